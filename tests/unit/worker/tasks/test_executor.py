@@ -586,6 +586,18 @@ async def test_a_check_that_hangs_is_a_failed_one(bench: Bench) -> None:
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
 
 
+async def test_what_a_check_writes_takes_no_memory(bench: Bench) -> None:
+    check = health("echo it is ill; head -c 300000000 /dev/zero | tr '\\0' ' '; exit 1", interval=0.1)
+    check.retries = 1
+    bench.start("sleep", "100", health=check, limits=types.Resources(memory_bytes=64 << 20))
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
+
+
+async def test_a_check_that_writes_without_end_is_given_up_in_time(bench: Bench) -> None:
+    bench.start("sleep", "100", health=health("yes", interval=0.1, timeout=0.1))
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
+
+
 async def test_another_worker_waits_for_the_health_of_what_it_adopts(bench: Bench, flag: Flag) -> None:
     check = health(flag.check, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)

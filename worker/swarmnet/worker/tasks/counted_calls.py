@@ -87,10 +87,11 @@ class Answers:
             until = min((each for each in (deadline, self._names_at) if each is not None), default=None)
             left_ms = None if until is None else max(until - time.monotonic(), 0) * 1000
             ready = dict(self._poll.poll(left_ms))
-            if self._signals in ready or (not ready and until == deadline):
+            if not ready and until == deadline:
                 return
             if not ready or ready.pop(self._mounts, 0):
                 self._names_at = None if put_names_back() else time.monotonic() + _AGAIN_S
+            signalled = ready.pop(self._signals, 0)
             for descriptor, events in ready.items():
                 if descriptor == self._door.fileno():
                     self._poll.register(_received(self._door), select.POLLIN)
@@ -99,6 +100,8 @@ class Answers:
                 else:  # all programs with that filter have ended
                     self._poll.unregister(descriptor)
                     os.close(descriptor)
+            if signalled or (deadline is not None and time.monotonic() >= deadline):
+                return
 
     def _answer(self, listener: int) -> None:
         try:

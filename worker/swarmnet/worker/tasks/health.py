@@ -8,10 +8,10 @@ failures do not count as long as docker would not have checked yet.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import time
 
-from swarmnet.host import libc
 from swarmnet.worker.tasks.supervision import HEALTHY
 
 TYPE_CHECKING = False
@@ -23,6 +23,7 @@ else:
 
 _FIRST_S = 0.1
 _LONGEST_OUTPUT = 200
+_PIPE_BYTES = 64 * 1024
 
 
 class Health:
@@ -60,6 +61,7 @@ class Checks:
     def __init__(self, health: Health, run: Callable[[int], None], tell: Callable[[bytes], None]) -> None:
         self._health, self._run, self._tell = health, run, tell
         self._child = self._output = 0
+        self._said = b""
         self._late = self._over = False
         self._kill_at = 0.0
 
@@ -74,19 +76,31 @@ class Checks:
             self._late, self._kill_at = True, time.monotonic() + 3600
             _kill_group(self._child)
             return
-        self._output = libc.memfd_create("health")
+        self._output, theirs = _signalling_pipe()
+        self._said = b""
         self._late, self._kill_at = False, time.monotonic() + self._health.timeout_s
         self._child = os.fork()
         if self._child == 0:
             os.setpgid(0, 0)
-            self._run(self._output)
+            self._run(theirs)
             os._exit(127)
+        os.close(theirs)
+
+    def on_output(self) -> None:
+        """SIGIO has come. Only the beginning is kept: a check may write without end."""
+        if not self._child:
+            return
+        try:
+            self._said = (self._said + os.read(self._output, _PIPE_BYTES))[:_LONGEST_OUTPUT]
+        except BlockingIOError:
+            return
 
     def on_exit(self, pid: int, status: int) -> None:
         """A child of init has ended."""
         if pid != self._child:
             return
-        said = b" ".join(os.pread(self._output, _LONGEST_OUTPUT, 0).split())
+        self.on_output()
+        said = b" ".join(self._said.split())
         os.close(self._output)
         self._child = 0
         was_healthy = self._health.healthy
@@ -100,6 +114,14 @@ class Checks:
             self._tell(b"unhealthy: " + why)
         elif self._health.healthy and not was_healthy:
             self._tell(HEALTHY)
+
+
+def _signalling_pipe() -> tuple[int, int]:
+    """Its reader gets SIGIO for what is written, and never waits: init waits for signals."""
+    reading, writing = os.pipe()
+    fcntl.fcntl(reading, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(reading, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
+    return reading, writing
 
 
 def _kill_group(leader: int) -> None:

@@ -214,7 +214,11 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
         os.write(errors, reason(error).encode(errors="replace"))
         os._exit(NOT_STARTED)
     os.close(errors)
-    checks = _checks(spec, reports)
+    _look_after(spec, task, _checks(spec, reports), answers)
+
+
+def _look_after(spec: Spec, task: int, checks: Checks | None, answers: Answers | None) -> NoReturn:
+    """What init does until the task's command ends."""
     while True:
         caught = _next_signal(checks.deadline() if checks is not None else None, answers)
         if caught is None and checks is not None:
@@ -226,6 +230,8 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
                     os._exit(exit_code(status))
                 if checks is not None:
                     checks.on_exit(pid, status)
+        elif caught == signal.SIGIO and checks is not None:
+            checks.on_output()
         elif caught is not None:
             os.kill(task, spec.stop_signal if caught == signal.SIGTERM else caught)
 
@@ -264,12 +270,13 @@ def _tell(descriptor: int, text: bytes) -> None:
 
 
 def _next_signal(deadline: float | None, answers: Answers | None) -> int | None:
-    """None: the deadline (monotonic) passed first."""
+    """None: the deadline (monotonic) has passed, however many signals come."""
     if answers is not None:
         answers.serve(deadline)
     if deadline is None:
         return signal.sigwaitinfo(_WAITED_FOR).si_signo
-    info = signal.sigtimedwait(_WAITED_FOR, max(deadline - time.monotonic(), 0))
+    left_s = deadline - time.monotonic()
+    info = signal.sigtimedwait(_WAITED_FOR, left_s) if left_s > 0 else None
     return info.si_signo if info is not None else None
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
     import _signal as signal  # as shim.py has it
 
-WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGIO)
 HEALTHY = b"healthy"
 REPORTS = "reports"
 _CHUNK = 64 * 1024
@@ -98,7 +98,7 @@ class Supervision:
             if pid:
                 code = os.waitstatus_to_exitcode(status)
                 return code if code >= 0 else 128 - code
-        elif info is not None and not self.stopped:
+        elif info is not None and info.si_signo != signal.SIGIO and not self.stopped:
             self.stopped = True
             self._stop()
         return None
