@@ -251,6 +251,26 @@ def test_what_is_to_be_encrypted_leaves_but_for_that_of_users(host: Host) -> Non
 
 
 @pytest.mark.kernel
+def test_what_comes_through_a_vpn_is_for_the_hosts_firewall_to_decide(lab: Lab) -> None:
+    host, other = lab.host("w1"), lab.bare("x")
+    way = f"src {other.address} dst {host.address}"
+    for end, direction in ((other, "out"), (host, "in")):
+        state = (
+            f"ip xfrm state add {way} proto esp spi 7 mode tunnel aead rfc4106(gcm(aes)) 0x{'07' * 20} 128"
+        )
+        policy = f"ip xfrm policy add {way} dir {direction} tmpl {way} proto esp mode tunnel"
+        for command in (state, policy):
+            run(end, *command.split())
+    run(host, "iptables-legacy", "-A", "INPUT", "-p", "esp", "-j", "ACCEPT")
+    with host.underlay_socket(PORT) as server, other.underlay_socket(PORT) as client:
+        client.sendto(b"hello", (host.address, PORT))
+        assert server.recv(100) == b"hello", "the control"
+        run(host, "iptables-legacy", "-P", "INPUT", "DROP")
+        client.sendto(b"hello", (host.address, PORT))
+        assert silent(server)
+
+
+@pytest.mark.kernel
 def test_encrypted_networks_work_where_the_firewall_drops_what_it_does_not_know(lab: Lab) -> None:
     """It is enough to let ESP in and out, though what is in it passes the firewall as well."""
     one, two = lab.host("w1"), lab.host("w2")

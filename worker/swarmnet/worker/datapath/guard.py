@@ -70,11 +70,13 @@ GUARD_OF_PORTS: Final = Rules("swarmnet", iptables={"filter": _in_clear()}, ip6t
 """The guard where iptables cannot look into a packet: it drops whatever comes to these ports in clear,
 and cannot tell whose packets XFRM seals."""
 
+_OURS: Final = "--pol ipsec --mode transport"
+"""Others' VPNs are tunnels: what comes through them is for the host's firewall to decide."""
 ARRIVALS: Final = Rules(
     "swarmnet-arrivals",
-    iptables={"filter": (arrived := (f"INPUT {_PORTS} -m policy --dir in --pol ipsec -j ACCEPT",))},
+    iptables={"filter": (arrived := (f"INPUT {_PORTS} -m policy --dir in {_OURS} -j ACCEPT",))},
     ip6tables={"filter": arrived},
-    last=(f"OUTPUT {_PORTS} -m policy --dir out --pol ipsec -j ACCEPT",),
+    last=(f"OUTPUT {_PORTS} -m policy --dir out {_OURS} -j ACCEPT",),
 )
 """A firewall sees what came as ESP once more when it is decrypted, and what leaves as ESP before that is
 encrypted. One that drops what it does not know would drop all packets of encrypted networks. The rule for
