@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 from tests.e2e.manager_process import Manager
 from tests.patience import PATIENCE_S
-from tests.unit.worker.tasks.test_executor import Bench, bench, mini, namespace
+from tests.unit.worker.tasks.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.tasks import private
+from swarmnet.worker.tasks import private, private_watch
 from swarmnet.worker.tasks.inotify_guard import _user_and_filters
 from swarmnet.worker.tasks.taskdir import Launch, TaskDirectory
 
@@ -49,6 +49,22 @@ async def test_neither_the_state_of_a_manager_nor_its_sockets_are_seen(
         assert bench.log().splitlines() == [str(usual), "1"], "the others are in its host's /tmp"
     finally:
         await beside.stop()
+
+
+async def test_nor_those_of_a_daemon_that_comes_after_the_task(bench: Bench) -> None:
+    async def seen(folder: str) -> bytes:
+        return (await bench.executor.execute(TASK, ["ls", folder])).out
+
+    bench.start("sleep", "100", user="root")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    hidden = private_watch.look(bench.state_dir, (), {})
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        os.mkdir(f"{folder}/kek")
+        assert await seen(folder) == b"kek\n", "the control"
+        hidden = private_watch.look(bench.state_dir, [Path(folder)], hidden)
+        assert await seen(folder) == b""
+        assert os.listdir(folder) == ["kek"]
+        assert Path(folder) in hidden[TASK]
 
 
 async def test_nor_while_a_manager_is_restarted(tmp_path: Path) -> None:
@@ -138,6 +154,10 @@ async def test_a_task_that_calls_itself_a_manager_hides_nothing(bench: Bench, us
         while not bench.log():  # noqa: ASYNC110 - a file says nothing
             await asyncio.sleep(0.01)
     assert Path("/etc") not in private.directories([])
+
+
+def test_a_workers_images_are_private_wherever_they_are() -> None:
+    assert list(private._given(["swarmnet-worker", "--image-store=/srv/images"])) == [Path("/srv/images")]
 
 
 def test_a_command_line_that_no_daemon_would_take_stops_nobody(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ from swarmnet.worker import long_waits
 from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.resolver.outside import read_resolv_conf, task_resolv_conf
-from swarmnet.worker.tasks import cgroups, exec_process, inotify_guard, private, shims, taskdir
+from swarmnet.worker.tasks import cgroups, exec_process, inotify_guard, private, private_watch, shims, taskdir
 from swarmnet.worker.tasks.execution import run_in_process
 from swarmnet.worker.tasks.images import Image, ImageStore, arguments_of, groups_of, user_of
 from swarmnet.worker.tasks.launch_fields import (
@@ -201,6 +201,7 @@ class Executor:
         """Find the tasks of an earlier worker."""
         self._jobs.start(self._threads.run(make_usual_filter))
         self._jobs.start(inotify_guard.run(self._threads, self._state_dir))
+        self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
         for directory, kept in await self._threads.run(taskdir.found, self._state_dir):
             status = TaskStatus(task_id=directory.task_id)
             run = Run(directory, status, kept.grace_s, kept.volumes)

@@ -272,7 +272,7 @@ def make_store(config: Config) -> ImageStore:
 def make_executors(config: Config, changed: Callable[[], None]) -> Executors:
     """FailedPrecondition without the client of an engine that is asked for."""
     store = make_store(config)
-    hidden = (config.state_dir, config.run_dir)
+    hidden = (config.state_dir, config.run_dir, config.image_store)
     processes = Executor(config.state_dir, store, hidden, changed, config.resolv_conf)
     if not config.docker_host:
         return Executors(processes, store, changed)

@@ -202,8 +202,8 @@ class _Parser(argparse.ArgumentParser):
 def _given(words: Sequence[str]) -> Iterator[Path]:
     """Directories as the daemon itself reads them; none from a command line that it would refuse."""
     parser = _Parser(add_help=False)
-    for option in ("--state-dir", "--run-dir"):
+    for option in ("--state-dir", "--run-dir", "--image-store"):
         parser.add_argument(option, type=Path)
     with suppress(ValueError):
         known, _ = parser.parse_known_args(words)
-        yield from (each for each in (known.state_dir, known.run_dir) if each is not None)
+        yield from (each for each in vars(known).values() if each is not None)

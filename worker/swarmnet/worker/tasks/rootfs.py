@@ -68,7 +68,7 @@ def stay_on_host(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str
     _make_devices("/dev")
     _write(_OWN_RESOLV_CONF, names)
     _mount(_OWN_RESOLV_CONF, here, "", _MS_BIND)
-    _hide(hidden)
+    hide(hidden)
     _cover(sockets)
 
 
@@ -136,15 +136,15 @@ def _mount_kernel_views(root: str) -> None:
     for path in filter(os.path.exists, (f"{root}{each}" for each in _WRITABLE_BY_ROOT)):
         _mount(path, path, "", _MS_BIND | _MS_REC)
         _mount("none", path, "", _MS_REMOUNT | _MS_BIND | _MS_RDONLY)
-    _hide(f"{root}{each}" for each in _OF_THE_MACHINE)
-    _hide(_heat(f"{root}{_PROCESSORS}"))
+    hide(f"{root}{each}" for each in _OF_THE_MACHINE)
+    hide(_heat(f"{root}{_PROCESSORS}"))
 
 
 def _heat(processors: str) -> Iterable[str]:
     return (f"{processors}/{each}/thermal_throttle" for each in os.listdir(processors))
 
 
-def _hide(paths: Iterable[str]) -> None:
+def hide(paths: Iterable[str]) -> None:
     """Mounts something empty over those that are there."""
     for path in filter(os.path.exists, paths):
         if os.path.isdir(path):

@@ -90,6 +90,7 @@ class Kept:
     grace_s: float = STOP_GRACE_PERIOD_S
     volumes: frozenset[str] = frozenset()
     root: Path = Path("/")
+    hidden: frozenset[Path] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +129,7 @@ class TaskDirectory:
                 grace_s=float(fields.get("grace_s", [str(STOP_GRACE_PERIOD_S)])[0]),
                 volumes=frozenset(fields.get("volume", ())),
                 root=Path(fields.get("root", ["/"])[0]),
+                hidden=frozenset(map(Path, fields.get("hidden", ()))),
             )
         except (OSError, ValueError):
             return Kept()
