@@ -26,9 +26,8 @@ class ImageNoun(Noun):
         self, request: control.ListImagesRequest, context: object
     ) -> control.ListImagesResponse:
         response = control.ListImagesResponse()
-        nodes = [lookup.node(self._store.state, ref).meta.id for ref in request.nodes]
         question = dispatcher.Question(images=ImagesQuestion())
-        answers = await self._context.ask(nodes or workers(self._store.state), question)
+        answers = await self._context.ask(workers(self._store.state, request.nodes), question)
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _image_of)
             if answer.error:
@@ -63,7 +62,10 @@ class ImageNoun(Noun):
             errors += [f"{holders[id_]}: {answer.error}" for id_, answer in answers.items() if answer.error]
         left = [f"image {request.ref} was not removed from {'; '.join(errors)}"] if errors else []
         if left := [*left, *listed.warnings]:
-            raise FailedPrecondition("; ".join(left), hint="Try again once these nodes answer.")
+            done = "" if errors else f"image {request.ref} was removed from the nodes that answer, but "
+            raise FailedPrecondition(
+                done + "; ".join(left), hint="Try again once these nodes answer, or are removed."
+            )
         return control.RemoveResponse(id=request.ref)
 
     async def LoadImage(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -19,8 +21,7 @@ class VolumeNoun(Noun):
         self, request: control.ListVolumesRequest, context: object
     ) -> control.ListVolumesResponse:
         response = control.ListVolumesResponse()
-        nodes = [lookup.node(self._store.state, ref).meta.id for ref in request.nodes]
-        answers = await self._context.ask(nodes or workers(self._store.state), _question())
+        answers = await self._context.ask(workers(self._store.state, request.nodes), _question())
         for node_id, answer in answers.items():
             hostname, users = self._hostname(node_id), uses_on(self._store.state, node_id, _volumes_of)
             if answer.error:
@@ -65,13 +66,11 @@ def _question(remove: str = "") -> dispatcher.Question:
     return dispatcher.Question(volumes=VolumesQuestion(remove=remove))
 
 
-def workers(state: State) -> list[str]:
-    """Ids of the workers that are up, as far as is known."""
-    return [
-        node.meta.id
-        for node in state.all(types.Node)
-        if node.role == types.ROLE_WORKER and node.state == types.NODE_STATE_READY
-    ]
+def workers(state: State, named: Sequence[str]) -> list[str]:
+    """Ids of these nodes, or of all workers: those that are down may have something, too."""
+    if named:
+        return [lookup.node(state, ref).meta.id for ref in named]
+    return [node.meta.id for node in state.all(types.Node) if node.role == types.ROLE_WORKER]
 
 
 def _volumes_of(spec: types.ServiceSpec) -> list[str]:

@@ -98,6 +98,16 @@ async def test_a_node_that_may_still_have_it_is_named(api: Control, nodes: Nodes
     assert nodes.removed == [("node-w2", "web:latest")]
 
 
+async def test_and_so_is_one_that_is_down(api: Control, swarm: Store, nodes: Nodes) -> None:
+    edit(swarm.state, types.Node, "node-w1", lambda node: setattr(node, "state", types.NODE_STATE_DOWN))
+    nodes.silent = "node-w1"
+    listed = await api.ListImages(control.ListImagesRequest(), NO_CONTEXT)
+    assert listed.warnings == ["nothing is known of node w1: silent"]
+    with pytest.raises(FailedPrecondition, match="nothing is known of node w1: silent"):
+        await remove(api, "web")
+    assert nodes.removed == [("node-w2", "web:latest")]
+
+
 async def test_one_stays_while_a_rollback_may_bring_it_back(api: Control, swarm: Store) -> None:
     def update(service: types.Service) -> None:
         service.previous_spec.image, service.spec.image = "web", "web:2"
