@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Final, NamedTuple, TypeAlias
 
 from swarmnet.core.datapath import frames
@@ -19,6 +19,7 @@ from swarmnet.core.datapath import frames
 INSTRUCTION: Final = struct.Struct("<BBhI")
 
 WORD, HALF, BYTE, PUT_HALF = 0x61, 0x69, 0x71, 0x6A
+_POINTER, _PUT_WORD, _EQUAL_64 = 0x79, 0x63, 0x15
 COPY, ADD, SET, SHIFT, OR, AND, EXIT = 0xBF, 0x07, 0xB7, 0x67, 0x4F, 0x54, 0x95
 GO_TO, PAST, CALL = 0x05, 0x2D, 0x85
 EQUAL, OTHER, EQUAL_X, OTHER_X = 0x16, 0x56, 0x1E, 0x5E
@@ -27,11 +28,17 @@ _ABOVE, _AT_MOST, _AT_LEAST, _BELOW = 0x26, 0xB6, 0x36, 0xA6
 ANSWER, CONTEXT, FRAME, END, NEXT = 0, 1, 2, 3, 4
 """Registers. The program is called with the context, and ends with the answer."""
 _X: Final = 5
-_LENGTH, _DATA, _DATA_END = 0, 76, 80
+_LENGTH, _MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
 """Offsets in struct __sk_buff of linux/bpf.h."""
+_FAMILY, _TYPE = 4, 8
+"""Offsets in struct bpf_sock."""
+_AF_INET, _AF_INET6, _SOCK_RAW = 2, 10, 3
+FROM_PACKET_SOCKET, FROM_RAW_SOCKET = 0x53, 0x54
+"""Marks that tell the host's firewall of packets whose headers a task may have written itself. They have none
+of the bits that Kubernetes and Tailscale look at."""
 _KEPT: Final = 6
 """The context, as a call takes the other registers."""
-_REDIRECT, _PULL_DATA = 23, 39
+_REDIRECT, _PULL_DATA, _FULL_SOCKET = 23, 39, 95
 _COMES_IN: Final = 1
 _COMMON_BYTES: Final = 54
 """Up to the addresses of IPv6."""
@@ -53,6 +60,26 @@ Line: TypeAlias = Step | str
 """A string labels what follows."""
 
 BEGIN: Final = (Step(WORD, FRAME, CONTEXT, _DATA), Step(WORD, END, CONTEXT, _DATA_END))
+
+_NOTE_SOCKET: Final[tuple[Line, ...]] = (
+    Step(_POINTER, CONTEXT, _KEPT, _SOCKET),
+    Step(_EQUAL_64, CONTEXT, at="noted", value=0),
+    Step(CALL, value=_FULL_SOCKET),
+    Step(_EQUAL_64, ANSWER, at="noted", value=0),
+    Step(SET, NEXT, value=FROM_PACKET_SOCKET),
+    Step(WORD, _X, ANSWER, _FAMILY),
+    Step(EQUAL, _X, at="of IP", value=_AF_INET),
+    Step(OTHER, _X, at="note", value=_AF_INET6),
+    "of IP",
+    Step(SET, NEXT, value=FROM_RAW_SOCKET),
+    Step(WORD, _X, ANSWER, _TYPE),
+    Step(OTHER, _X, at="noted", value=_SOCK_RAW),
+    "note",
+    Step(_PUT_WORD, _KEPT, NEXT, _MARK),
+    "noted",
+    Step(COPY, CONTEXT, _KEPT),
+)
+"""A frame still belongs to the socket that sent it when it comes out of a veth."""
 
 
 def reach(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
@@ -78,12 +105,14 @@ def assembled(lines: Iterable[Line]) -> bytes:
 def program(barred: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
     """The program that `frames.program` describes, as eBPF.
 
-    What passes is handed to the link with the index `host`, if there is one, as if it had come in there.
+    What passes is handed to the link with the index `host`, if there is one, as if it had come in there,
+    with a mark that tells of a raw or packet socket.
     """
     lines = frames.lines(barred, owner)
     return assembled(
         (
             Step(COPY, _KEPT, CONTEXT),
+            *(_NOTE_SOCKET if host else ()),
             *BEGIN,
             *reach(_COMMON_BYTES, "slow"),
             *_translated(lines, "fast", host, known=_COMMON_BYTES, lacking="slow"),
@@ -105,10 +134,10 @@ def program(barred: tuple[str, ...] = (), owner: str = "", host: int = 0) -> byt
     )
 
 
-@lru_cache(maxsize=256)
-def former(barred: tuple[str, ...] = ()) -> bytes:
+@cache
+def former() -> bytes:
     """The program of the first release, which read only the linear part of a frame's buffer."""
-    return assembled((*BEGIN, *_translated(frames.lines(barred, former=True), "")))
+    return assembled((*BEGIN, *_translated(frames.lines((), former=True), "")))
 
 
 _SIZES: Final = {frames.BYTE: 1, frames.HALF: 2, frames.WORD: 4}

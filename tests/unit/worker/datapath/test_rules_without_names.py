@@ -11,6 +11,7 @@ from swarmnet.core.datapath.balancing import Balancer, Published, Virtual
 from swarmnet.worker.datapath import iptables, silence
 from swarmnet.worker.datapath.egress_rules import egress_rules
 from swarmnet.worker.datapath.flows import flow_rules
+from swarmnet.worker.datapath.fragments import fragment_rules
 from swarmnet.worker.datapath.guard import GUARD
 from swarmnet.worker.datapath.nftables import ruleset
 from swarmnet.worker.datapath.port_rules import Forward, port_rules
@@ -28,6 +29,7 @@ SETS = (
     flow_rules(SUBNETS),
     silence.host_rules(),
     port_share_rules(),
+    fragment_rules(),
     port_rules(FORWARDS, SUBNETS),
 )
 BALANCER = Balancer(

@@ -13,7 +13,6 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from swarmnet.core.datapath import ebpf, frames
-from swarmnet.core.datapath.egress import LOOPBACK
 from swarmnet.worker.datapath import bpf
 from swarmnet.worker.datapath.netlink import (
     CREATE,
@@ -103,14 +102,14 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
     """Whether this program stands there, in either language. Those of earlier workers are replaced by it, so
     that an upgrade leaves tasks as they are."""
     current = _programs(guard)
-    before = guard._replace(barred=tuple(each for each in guard.barred if each != LOOPBACK))
-    first = {frames.program(before.barred, former=True), bpf.tag(ebpf.former(before.barred))}
-    former = (first | _programs(before)) - current
+    former = {frames.program(former=True), bpf.tag(ebpf.former())}
     for handle, options in _handled(netlink, index, direction):
         there = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
-        if there in former:
+        if there and there in current:
+            return True
+        ours = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
+        if there and (there in former or (guard.host and ours)):  # at the way out, each task has another one
             guard_port(netlink, index, direction, guard, replaced=handle)
-        if there and there in current | former:
             return True
     return False
 

@@ -18,6 +18,7 @@ from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.egress import HAS_IPV6, quiet_links
 from swarmnet.worker.datapath.egress_rules import egress_rules
 from swarmnet.worker.datapath.flows import flow_rules
+from swarmnet.worker.datapath.fragments import fragment_rules
 from swarmnet.worker.datapath.netlink import Netlink
 from swarmnet.worker.datapath.port_shares import port_share_rules
 from swarmnet.worker.datapath.routes import list_destinations
@@ -52,6 +53,8 @@ class EgressGateway:
         """What has the kernel remember silent flows of UDP, where it can do that."""
         self.port_shares: firewall.Firewall | None = None
         """What leaves ports towards each address outside to other tasks, where the kernel can do that."""
+        self.fragments: firewall.Firewall | None = None
+        """What leaves the host room for incomplete IP fragments, where the kernel can do that."""
         self.subnets: tuple[str, ...] = ()
         self.refusal = "the way out is not open yet"
         self.shadowed: Mapping[str, str] = {}
@@ -60,7 +63,7 @@ class EgressGateway:
     @property
     def firewalls(self) -> Sequence[firewall.Firewall | None]:
         """All rules of it."""
-        return self.firewall, self.flows, self.silence, self.port_shares
+        return self.firewall, self.flows, self.silence, self.port_shares, self.fragments
 
     async def open(self, beside: firewall.Firewall | None) -> None:
         """Go on with what a predecessor left, or choose."""
@@ -101,6 +104,9 @@ class EgressGateway:
                 )
                 self.port_shares = self.port_shares or await _by_nftables(
                     port_share_rules(), "a task can use up the ports of this host towards an address"
+                )
+                self.fragments = self.fragments or await _by_nftables(
+                    fragment_rules(), "a task can fill the room that this host has for IP fragments"
                 )
                 log.info("way out open", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:

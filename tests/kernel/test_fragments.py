@@ -1,0 +1,121 @@
+"""A task cannot fill the room that its host has for incomplete IP fragments, and its whole packets pass."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+from tests.kernel.hosts import TASK_PORT, Host, Lab, task_id
+from tests.kernel.test_published_ports import publishing
+from tests.patience import PATIENCE_S
+
+from swarmnet.cli.lab.demo.wire import checksum
+from swarmnet.core.datapath.egress import EGRESS
+from swarmnet.worker.datapath import rtnetlink as rt
+from swarmnet.worker.datapath.namespaces import Namespaces
+from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink, family_of
+
+_FLOOD = 6000
+_EXPERIMENTAL = 253
+"""A protocol of its own (RFC 3692), so that no real packet is taken for the rest of a fragment."""
+_MORE = {4: 0x2000, 6: 1}
+_LARGE = bytes(range(256)) * 200
+
+
+@dataclass
+class Way:
+    """From a task to its host's end of the way out."""
+
+    host: Host
+    source: str
+    gateway: str
+
+    def socket(self, family: int, kind: int, protocol: int = 0) -> socket.socket:
+        path = self.host.datapath.task_namespace(task_id(self.host))
+        with Namespaces(path.parent).entered(path.name):
+            return socket.socket(family, kind, protocol)
+
+    def fragment(self, number: int, length: int) -> bytes:
+        """The first one of a packet."""
+        version = ip_address(self.source).version
+        ends = ip_address(self.source).packed + ip_address(self.gateway).packed
+        body = struct.pack("!HHHH", 9, 9, 4000, 1).ljust(length, b"\0")
+        if version == 6:
+            header = struct.pack("!IHBB", 6 << 28, 8 + length, socket.IPPROTO_FRAGMENT, 64) + ends
+            return header + struct.pack("!BxHI", socket.IPPROTO_UDP, _MORE[6], number) + body
+        header = struct.pack("!BxHHHBBH", 0x45, 20 + length, number, _MORE[4], 64, _EXPERIMENTAL, 0) + ends
+        return header[:10] + struct.pack("!H", checksum(header)) + header[12:] + body
+
+    def flood_by_raw_socket(self, length: int) -> None:
+        with self.socket(family_of(self.source), socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+            for number in range(1, _FLOOD):
+                raw.sendto(self.fragment(number, length), (self.gateway, 0))
+
+    def flood_by_packet_socket(self, length: int) -> None:
+        underlay = self.host.here(lambda: Netlink(NETLINK_ROUTE))
+        mac = bytes.fromhex(rt.list_links(underlay)[EGRESS].mac.replace(":", ""))
+        underlay.close()
+        to = ("eth1", 0x86DD if ":" in self.source else 0x0800, 0, 0, mac)
+        with self.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as packets:
+            for number in range(1, _FLOOD):
+                packets.sendto(self.fragment(number, length), to)
+
+    def is_open(self, patience_s: float = PATIENCE_S) -> bool:
+        """Whether the host puts together a large packet, which an ordinary socket sends."""
+        with self.host.here(lambda: socket.socket(family_of(self.gateway), socket.SOCK_DGRAM)) as own:
+            own.bind((self.gateway, TASK_PORT))
+            own.settimeout(patience_s)
+            with self.socket(family_of(self.source), socket.SOCK_DGRAM) as task:
+                task.sendto(_LARGE, (self.gateway, TASK_PORT))
+            try:
+                return own.recv(1 << 16) == _LARGE
+            except TimeoutError:
+                return False
+
+
+@pytest.fixture(params=[4, 6])
+def way(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Way]:
+    lab = Lab(tmp_path)
+    try:
+        host, other = lab.host("w1"), lab.bare("x")
+        wanted = publishing(host, other)
+        report = host.apply(replace(wanted, tasks=wanted.tasks[:1]))
+        assert report.tasks == {}
+        at = request.param == 6
+        subnet = host.datapath._gateway.subnets[at].partition("/")[0]
+        yield Way(host, report.egress[task_id(host)][at], str(ip_address(subnet) + 1))
+    finally:
+        lab.close()
+
+
+@pytest.mark.parametrize("flood", [Way.flood_by_raw_socket, Way.flood_by_packet_socket])
+def test_fragments_whose_rest_never_comes_leave_room(way: Way, flood) -> None:
+    for length in (8, 1200):
+        flood(way, length)
+    assert way.is_open()
+    rules = way.host.datapath._gateway.fragments
+    assert not way.host.run(rules.mend())
+    way.host.run(rules.remove())
+    flood(way, 1200)
+    assert not way.is_open(0.2), "the control"
+
+
+def test_what_the_kernel_of_a_task_cuts_has_no_limit(way: Way) -> None:
+    assert all(way.is_open() for _ in range(200))
+
+
+def test_a_large_ping_by_a_raw_socket_is_answered(way: Way) -> None:
+    six = ":" in way.source
+    protocol, request, reply = (socket.IPPROTO_ICMPV6, 128, 129) if six else (socket.IPPROTO_ICMP, 8, 0)
+    echo = bytes([request]).ljust(4000, b"\0")
+    with way.socket(family_of(way.source), socket.SOCK_RAW, protocol) as ping:
+        ping.settimeout(PATIENCE_S)
+        ping.sendto(echo[:2] + struct.pack("!H", checksum(echo)) + echo[4:], (way.gateway, 0))
+        while len(answer := ping.recv(1 << 16)) < len(echo):  # neighbour discovery comes here, too
+            pass
+    assert answer[-len(echo)] == reply
