@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
@@ -94,6 +95,20 @@ def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, se
             client.sendall(b"still here")
             assert accepted.recv(100) == b"still here"
     assert answered_by(task, server) == TASKS[1]
+
+
+def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:
+    """The task had ended before this node heard of it."""
+    silence = ["iptables-legacy", "-A", "INPUT", "-d", TASKS[0], "-p", "tcp", "--dport", "80", "-j", "DROP"]
+    task.inside(lambda: subprocess.run(silence, check=True))
+    task.put(Virtual(WEB, TASKS[:1]))
+    with task.inside(socket.socket) as client:
+        client.setblocking(False)
+        assert client.connect_ex((WEB, 80)) == errno.EINPROGRESS
+        task.put(Virtual(WEB, TASKS[1:2]))
+        server.settimeout(PATIENCE_S)
+        with server.accept()[0] as accepted:
+            assert accepted.getsockname()[0] == TASKS[1]
 
 
 def test_a_connection_outlives_its_service_and_is_tracked_only_for_one(

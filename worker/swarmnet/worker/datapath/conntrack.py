@@ -53,6 +53,7 @@ _ESTABLISHED, _HALF_CLOSED = "nf_conntrack_tcp_timeout_established", "nf_conntra
 _PATIENCE: Final = {
     _ESTABLISHED: 2_000_000,
     _HALF_CLOSED: 2_000_000,
+    "nf_conntrack_tcp_timeout_syn_sent": 3,
     "nf_conntrack_tcp_timeout_fin_wait": 300,
     "nf_conntrack_tcp_timeout_last_ack": 300,
     "nf_conntrack_udp_timeout": 120,
@@ -63,6 +64,9 @@ _PATIENCE: Final = {
 kernels can count; a connection that ends, longer than the two minutes between the last tries to send a packet
 again. Nobody says when UDP has ended: a question is kept as RFC 4787 asks of address translation (REQ-5),
 unless silence.py has a place for it.
+
+A connection that no task has answered is forgotten soon: its task may be gone, and the client's next SYN then
+goes to one that is chosen anew.
 
 A packet that is late belongs to its connection all the same: else it would go on with an address that the
 other end does not know, which ends the connection there.
