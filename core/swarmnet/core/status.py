@@ -20,6 +20,25 @@ TRAILER: Final = "grpc-status-details-bin"
 """The trailing metadata key that carries an encoded Status."""
 RENEW: Final = "swarmnet-renew"
 """The trailing metadata key by which a manager tells a client that its certificate should be renewed."""
+_TRAILERS_BYTES: Final = 7500
+"""gRPC's clients take 8 KiB of trailing metadata. Of more they tell only that it was too large."""
+_SHORTENED_BYTES: Final = 1200
+_PRINTABLE: Final = frozenset(range(0x20, 0x7F)) - {ord("%")}
+
+
+def fitting(error: SwarmnetError) -> SwarmnetError:
+    """The error, without the middle of its texts if these are too long to arrive."""
+    escaped = sum(1 if byte in _PRINTABLE else 3 for byte in error.message.encode())  # as `grpc-message`
+    if escaped + len(encode(error)) * 4 // 3 <= _TRAILERS_BYTES:  # in base64
+        return error
+    return BY_REASON.get(error.reason, SwarmnetError)(_shortened(error.message), hint=_shortened(error.hint))
+
+
+def _shortened(text: str) -> str:
+    raw, half = text.encode(), _SHORTENED_BYTES // 2
+    if len(raw) <= _SHORTENED_BYTES:
+        return text
+    return f"{raw[:half].decode(errors='ignore')} ... {raw[-half:].decode(errors='ignore')}"
 
 
 def encode(error: SwarmnetError) -> bytes:

@@ -22,7 +22,7 @@ from swarmnet.core.errors import (
     NotAManager,
     SwarmnetError,
 )
-from swarmnet.core.status import TRAILER, encode
+from swarmnet.core.status import TRAILER, encode, fitting
 from swarmnet.host.monitor import log_lines
 from swarmnet.worker.cluster_store.rpcs import network_rpcs
 from swarmnet.worker.cluster_store.worker import SharedWorker
@@ -178,6 +178,7 @@ class _Errors(grpc.aio.ServerInterceptor):
 
 
 async def _refuse(context: Context, error: SwarmnetError) -> None:
+    error = fitting(error)
     await context.abort(grpc.StatusCode[error.status], error.message, ((TRAILER, encode(error)),))
 
 

@@ -16,7 +16,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmnet.core.errors import Internal, SwarmnetError
-from swarmnet.core.status import RENEW, TRAILER, encode
+from swarmnet.core.status import RENEW, TRAILER, encode, fitting
 from swarmnet.host.tracing import TRACING
 from swarmnet.manager.doors.admission import Admit, PeerContext, service_of
 from swarmnet.manager.doors.forward import is_leaders
@@ -167,7 +167,7 @@ async def _hear_first(context: Context) -> None:
 
 async def refuse(context: Context, error: SwarmnetError) -> None:
     """End the call with the error's status, and its reason and hint in the trailer."""
-    code = grpc.StatusCode[error.status]
+    code, error = grpc.StatusCode[error.status], fitting(error)
     try:
         await context.abort(code, error.message, ((TRAILER, encode(error)),))
     except grpc.aio.InternalError:  # the call is over: its caller has gone, or its time is

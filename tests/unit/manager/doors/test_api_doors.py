@@ -36,6 +36,7 @@ from tests.unit.manager_doors import (
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.core.errors import (
+    InUse,
     InvalidArgument,
     PermissionDenied,
     ResourceExhausted,
@@ -81,6 +82,15 @@ async def refused(channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ..
     assert error is not None, caught.value
     assert caught.value.code().name == error.status
     return error
+
+
+@pytest.mark.parametrize("name", ["web.1, ", "größe%, "])
+async def test_an_error_that_names_thousands_arrives(doors: Doors, swarm: MadeUpSwarm, name: str) -> None:
+    swarm.answers.failures.append(InUse(f"in use by {name * 5000}and the last", hint="Remove them."))
+    error = await refused(node_channel(AS_CLIENT, doors.nodes))
+    assert (type(error), error.hint) == (InUse, "Remove them.")
+    assert error.message.startswith(f"in use by {name}")
+    assert error.message.endswith("and the last")
 
 
 def test_no_rpc_is_open_by_omission() -> None:
