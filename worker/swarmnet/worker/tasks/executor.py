@@ -42,8 +42,8 @@ from swarmnet.worker.tasks.launch_fields import (
     variables,
     words,
 )
-from swarmnet.worker.tasks.shims import Starter, outcome
-from swarmnet.worker.tasks.taskdir import UNREADABLE, Launch, Status, TaskDirectory
+from swarmnet.worker.tasks.shims import Starter
+from swarmnet.worker.tasks.taskdir import UNREADABLE, Launch, Status, TaskDirectory, outcome
 from swarmnet.worker.tasks.volumes import NamedVolumes
 from swarmnet.worker.threads import Threads
 

@@ -1,4 +1,4 @@
-"""Shims, as their worker sees them: started, found again, watched, told to end, and how their tasks ended.
+"""Shims, as their worker sees them: started, found again, watched, and told to end.
 
 A worker starts them as forks of an interpreter that it keeps, or each with one of its own.
 """
@@ -18,22 +18,16 @@ from typing import Final
 
 import structlog
 
-from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.host import libc
-from swarmnet.worker.tasks import cgroups
 from swarmnet.worker.tasks.fork_server import LOCK_FD, READY_FD, SOCKET_FD
 from swarmnet.worker.tasks.programs import program
-from swarmnet.worker.tasks.taskdir import Launch, Status, TaskDirectory
+from swarmnet.worker.tasks.taskdir import Launch, TaskDirectory
 from swarmnet.worker.tasks.taskfiles import FILES_FD
 
 log = structlog.get_logger()
 _PATIENCE_S: Final = 10.0
 """A fork server that takes longer is stopped, or starved."""
 _PID_BYTES: Final = 16
-
-_KILLED: Final = 128 + signal.SIGKILL
-_LOST: Final = "the task ended while nobody watched: its host restarted, or its shim was killed"
 
 
 def find(directory: TaskDirectory) -> int:
@@ -190,25 +184,3 @@ def _spawn(command: Sequence[str], descriptors: Mapping[int, int]) -> int:
             copies.callback(os.close, above)
             actions.append((os.POSIX_SPAWN_DUP2, above, number))
         return libc.spawn(command, actions)
-
-
-def outcome(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
-    """`stopping`: the worker has asked the task to end."""
-    state, message = _state(task_id, last, stopping=stopping)
-    return TaskStatus(task_id=task_id, state=state, message=message, exit_code=last.code)
-
-
-def _state(task_id: str, last: Status, *, stopping: bool) -> tuple[types.TaskState.ValueType, str]:
-    if last.state != "ended":
-        return (types.TASK_STATE_SHUTDOWN, "") if stopping else (types.TASK_STATE_FAILED, _LOST)
-    if last.stopped:
-        return types.TASK_STATE_SHUTDOWN, ""
-    if last.trouble:
-        return types.TASK_STATE_REJECTED, f"cannot start: {last.trouble}"
-    if last.unhealthy:
-        return types.TASK_STATE_FAILED, last.unhealthy
-    if not last.code:
-        return types.TASK_STATE_COMPLETE, ""
-    if last.code == _KILLED and cgroups.ran_out_of_memory(task_id):
-        return types.TASK_STATE_FAILED, "it was killed: out of the memory that its limit allows"
-    return types.TASK_STATE_FAILED, f"the command ended with {last.code}"
