@@ -29,7 +29,7 @@ import structlog
 from swarmnet.core.endpoints import Endpoint, mac_of, public_key, sign_all
 from swarmnet.core.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.verify import statement
+from swarmnet.core.gossip.signatures import statement
 from swarmnet.core.ids import make_id
 from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
 from swarmnet.core.pair_key import PairKey

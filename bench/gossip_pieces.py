@@ -43,8 +43,8 @@ from swarmnet.core.gossip.messages import (
 )
 from swarmnet.core.gossip.outbox import SyncRequest
 from swarmnet.core.gossip.seal import CHALLENGE_BYTES, Sealer, receiver
+from swarmnet.core.gossip.signatures import Verifier, delta_statement
 from swarmnet.core.gossip.table import Delta, Entry
-from swarmnet.core.gossip.verify import Verifier, delta_statement
 from swarmnet.core.ids import make_id
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.pair_key import PairKey

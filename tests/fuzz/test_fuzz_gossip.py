@@ -24,7 +24,7 @@ from swarmnet.core.gossip.limits import MAX_DATAGRAM_BYTES
 from swarmnet.core.gossip.members import State
 from swarmnet.core.gossip.messages import DELTA, Ping, PingRequest, frame
 from swarmnet.core.gossip.seal import Sealer, receiver
-from swarmnet.core.gossip.verify import Verifier
+from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.gossip.wire_ids import Malformed
 from swarmnet.core.keys import GOSSIP_SCOPE, EpochSecret
 

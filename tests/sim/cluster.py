@@ -22,8 +22,8 @@ from swarmnet.core.gossip.outbox import Event, SyncRequest
 from swarmnet.core.gossip.pairing import gossip_cipher
 from swarmnet.core.gossip.protocol import Gossip
 from swarmnet.core.gossip.seal import CHALLENGE_BYTES, HEADER_BYTES, receiver
+from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.gossip.timing import Timing
-from swarmnet.core.gossip.verify import Verifier
 from swarmnet.core.gossip.wire_ids import scope_tag
 from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
 from swarmnet.core.pair_key import PairKey

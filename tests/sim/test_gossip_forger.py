@@ -14,13 +14,13 @@ from cryptography.exceptions import InvalidTag
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
 
 from swarmnet.core.endpoints import holds
-from swarmnet.core.gossip import messages, statements
+from swarmnet.core.gossip import messages, signatures
 from swarmnet.core.gossip.limits import MAX_FALSE_RUMORS
 from swarmnet.core.gossip.members import Rumor, State
 from swarmnet.core.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
 from swarmnet.core.gossip.seal import Sealer, receiver
+from swarmnet.core.gossip.signatures import delta_statement, statement
 from swarmnet.core.gossip.table import Delta, Entry, Row
-from swarmnet.core.gossip.verify import delta_statement, statement
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -241,9 +241,9 @@ def test_who_floods_with_false_signatures_is_not_read_for_a_while() -> None:
 def test_who_floods_with_endpoints_that_others_did_not_sign_is_not_read_for_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(statements, "MAX_FALSE_DELTAS", 20)
+    monkeypatch.setattr(signatures, "MAX_FALSE_DELTAS", 20)
     verified = []
-    monkeypatch.setattr(statements, "holds", lambda key, claim: verified.append(claim) or holds(key, claim))
+    monkeypatch.setattr(signatures, "holds", lambda key, claim: verified.append(claim) or holds(key, claim))
     forger = Forger()
     forger.cluster.run(10.0)
     network, row = forger.cluster.nodes["n000"].core._networks[NETWORK], forger.row()

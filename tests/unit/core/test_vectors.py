@@ -21,7 +21,7 @@ from swarmnet.core.gossip import seal
 from swarmnet.core.gossip.members import Rumor, State
 from swarmnet.core.gossip.messages import split_signature, with_signature
 from swarmnet.core.gossip.seal import Sealer
-from swarmnet.core.gossip.verify import Verifier, delta_statement, statement
+from swarmnet.core.gossip.signatures import Verifier, delta_statement, statement
 from swarmnet.core.gossip.wire_ids import scope_tag
 from swarmnet.core.key_chain import KeyOffer
 from swarmnet.core.keys import GOSSIP_SCOPE

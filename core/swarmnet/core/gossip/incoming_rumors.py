@@ -10,7 +10,7 @@ from math import inf
 
 from swarmnet.core.gossip.limits import MAX_MEMBERS, SYNCED_AT_ONCE
 from swarmnet.core.gossip.members import Rumor
-from swarmnet.core.gossip.statements import Statements
+from swarmnet.core.gossip.signatures import Statements
 from swarmnet.core.gossip.swim import Swim
 
 

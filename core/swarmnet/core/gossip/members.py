@@ -26,7 +26,7 @@ GONE = (State.DEAD, State.LEFT)
 class Rumor(NamedTuple):
     """What somebody says of a member. `address` is IP:port; `suspected_by` is a node id, or empty.
     `boot`: 32 bits, of the process that the member is now. `meta`: what it says of itself. `voucher`: the
-    managers' of its keys; `signature`: its own, of what it said of itself last (verify.py); both empty in
+    managers' of its keys; `signature`: its own, of what it said of itself last (signatures.py); both empty in
     earlier releases."""
 
     node_id: str

@@ -19,9 +19,8 @@ from swarmnet.core.gossip.limits import (
 )
 from swarmnet.core.gossip.members import Member, Members
 from swarmnet.core.gossip.messages import DELTA, FRAME_HEAD_BYTES, delta, delta_frames, frame, split_signature
-from swarmnet.core.gossip.statements import Statements
+from swarmnet.core.gossip.signatures import Statements, Verifier
 from swarmnet.core.gossip.table import Delta, LamportClock, Originals, Outcome, Row, Table
-from swarmnet.core.gossip.verify import Verifier
 from swarmnet.core.gossip.wire_ids import handle_number, short_tag
 
 IsGone: TypeAlias = Callable[[str], bool]

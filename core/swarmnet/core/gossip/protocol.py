@@ -33,12 +33,11 @@ from swarmnet.core.gossip.outbox import EndpointsChanged, Event, MemberDown, Mem
 from swarmnet.core.gossip.pairing import Derive, gossip_cipher
 from swarmnet.core.gossip.randomness import Randomness, some
 from swarmnet.core.gossip.seal import Opened, Refusal, Refused, Sealer
-from swarmnet.core.gossip.statements import Statements
+from swarmnet.core.gossip.signatures import Statements, Verifier
 from swarmnet.core.gossip.swim import Swim, SwimCallbacks
 from swarmnet.core.gossip.table import LamportClock
 from swarmnet.core.gossip.timers import Timers
 from swarmnet.core.gossip.timing import Timing
-from swarmnet.core.gossip.verify import Verifier
 from swarmnet.core.gossip.wire_ids import Malformed
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.pair_key import PairKey
@@ -76,7 +75,7 @@ class Gossip:
         self._timing = timing or Timing()
         self._randomness = randomness
         self._verifier = verifier or Verifier()
-        self._sealer = Sealer(node_id, boot, derive, pair_key=pair_key, verifier=self._verifier)
+        self._sealer = Sealer(node_id, boot, derive, pair_key=pair_key, vouched=self._verifier.vouched)
         self._statements = Statements(pair_key, self._sealer, self._verifier)
         self._early = Early()
         self._counters: Counter[str] = Counter()

@@ -17,6 +17,7 @@ because of the boot.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
@@ -27,7 +28,6 @@ from swarmnet.core.epochs import Epochs
 from swarmnet.core.gossip.channels import Channel, Channels
 from swarmnet.core.gossip.limits import MAX_CHANNELS, MAX_ID_BYTES
 from swarmnet.core.gossip.pairing import COMMON, PAIRED, Cipher, Derive, Pairing, Unpaired, gossip_cipher
-from swarmnet.core.gossip.verify import Verifier
 from swarmnet.core.gossip.wire_ids import HANDLE_BYTES, Malformed, handle, pack_id, scope_tag, unpack_id
 from swarmnet.core.keys import GOSSIP_SCOPE, EpochSecret
 from swarmnet.core.pair_key import PairKey
@@ -91,6 +91,10 @@ def receiver(node_id: str, boot: int) -> bytes:
     return handle(node_id) + boot.to_bytes(4, "big")
 
 
+def _nobody_vouches(_node_id: str, _voucher: bytes) -> bool:
+    return False
+
+
 class Sealer:
     """One node's sealing and opening, for all scopes that it holds.
 
@@ -106,7 +110,7 @@ class Sealer:
         derive: Derive = gossip_cipher,
         *,
         pair_key: PairKey | None = None,
-        verifier: Verifier | None = None,
+        vouched: Callable[[str, bytes], bool] = _nobody_vouches,
     ) -> None:
         self._node_id = node_id
         self._handle = handle(node_id)
@@ -115,7 +119,7 @@ class Sealer:
         self._counter = 0
         self.pairing = Pairing(node_id, derive, pair_key)
         self.voucher = b""
-        self._verifier = verifier or Verifier()
+        self._vouched = vouched
         self._scopes: dict[bytes, Epochs] = {}
         self._outbound_ciphers: dict[str, dict[bytes, tuple[bytes, Cipher]]] = {}
         """The start of the header and the cipher, by scope and receiver."""
@@ -262,7 +266,7 @@ class Sealer:
         if kind is Kind.SYNC_REQUEST and form == PAIRED:
             start += vouchers.VOUCHER_BYTES
             voucher = message[HEADER_BYTES:start]
-            if not self._verifier.vouched(sender, voucher):
+            if not self._vouched(sender, voucher):
                 raise Refused(Refusal.UNVOUCHED)
             public = vouchers.pair_key(voucher)
         try:

@@ -121,7 +121,7 @@ class Rumor(_message.Message):
     voucher: _builtins.bytes
     """the managers' of its keys, 128 bytes (core/vouchers.py)"""
     signature: _builtins.bytes
-    """its own, of id, address, incarnation, boot, meta (core/gossip/verify.py)"""
+    """its own, of id, address, incarnation, boot, meta (core/gossip/signatures.py)"""
     def __init__(
         self,
         *,
@@ -232,7 +232,7 @@ class TableDelta(_message.Message):
     until: _builtins.int
     span: _builtins.int
     signature: _builtins.bytes
-    """the owner's, of all before it (core/gossip/verify.py); last, so that it can be cut off"""
+    """the owner's, of all before it (core/gossip/signatures.py); last, so that it can be cut off"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableEntry]: ...
     def __init__(

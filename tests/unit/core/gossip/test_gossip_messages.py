@@ -11,8 +11,8 @@ from swarmnet.core.gossip import messages, wire_ids
 from swarmnet.core.gossip.limits import MAX_DELTA_BYTES, MAX_META_BYTES
 from swarmnet.core.gossip.members import Rumor, State
 from swarmnet.core.gossip.messages import Ack, Nack, Ping, PingRequest, Question, delta_frames, split
+from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.gossip.table import Delta, Entry
-from swarmnet.core.gossip.verify import Verifier
 from swarmnet.core.gossip.wire_ids import Malformed, pack_id, unpack_id
 from swarmnet.core.ids import make_id
 

@@ -9,7 +9,7 @@ from tests.sim.cluster import MANAGERS_KEY, Cluster, pair_key, paired_epochs
 
 from swarmnet.core.gossip.limits import MAX_FALSE_RUMORS, SYNCED_AT_ONCE
 from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.verify import statement
+from swarmnet.core.gossip.signatures import statement
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.vouchers import vouch
 

@@ -11,7 +11,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.endpoints import public_key
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.gossip.verify import Verifier
+from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import Transaction

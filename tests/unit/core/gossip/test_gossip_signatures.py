@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address
 
 from swarmnet.core.endpoints import Endpoint, mac_of, public_key, sign
-from swarmnet.core.gossip.verify import Verifier
+from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.secret import SecretBytes
 
 
