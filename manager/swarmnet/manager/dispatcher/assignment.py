@@ -64,11 +64,10 @@ class _Common(NamedTuple):
 
 
 class _Cached(NamedTuple):
-    """What a node is to have besides keys."""
+    """What a node is on."""
 
     scopes: tuple[str, ...]
     """Ids of the scopes whose keys the node holds."""
-    base: dispatcher.Assignment
     networks: Mapping[str, dispatcher.AssignedNetwork]
 
 
@@ -81,8 +80,8 @@ class Assignments:
         self._networks: dict[str, dispatcher.AssignedNetwork | None] = {}
         self._keys: dict[str, SecretBytes] = {}
         self._cached: dict[str, _Cached] = {}
-        """What nodes are to have besides keys, by node, until any of it changes: rotations change keys
-        alone."""
+        self._bases: dict[str, dispatcher.Assignment] = {}
+        """Both by node, until they change: a rotation changes neither, and news of a network no base."""
         self._names = ServiceNames(state.references)
         self._workers = Workers(state.all(types.Node), state.placement)
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
@@ -131,13 +130,17 @@ class Assignments:
         before, self._common = self._common, _common(self._state.cluster())
         if self._common == before:
             return False
-        self._cached.clear()
+        self._bases.clear()
         return True
 
     def _renew_network(self, network_id: str) -> set[str]:
         """Called when something on the network has changed. Returns the ids of its holders."""
         self._networks.pop(network_id, None)
         return self._workers.holders(network_id)
+
+    def _renew_bases(self, node_ids: Iterable[str]) -> None:
+        for node_id in node_ids:
+            self._bases.pop(node_id, None)
 
     def _note_node(self, node_id: str, new: types.Node | None) -> set[str]:
         """Returns the node itself, the nodes whose seeds for gossip are others now, and those on its networks
@@ -149,6 +152,7 @@ class Assignments:
         node_ids.add(node_id)
         for each in node_ids:
             self._seeds.pop(each, None)
+        self._renew_bases(node_ids)
         now = self._workers.get(node_id)
         if _as_peer(before) != _as_peer(now):
             for network_id in self._state.placement.networks_on(node_id):
@@ -160,6 +164,8 @@ class Assignments:
         node_ids: set[str] = set()
         for network_id in self._names.replace(old, new):
             node_ids |= self._renew_network(network_id)
+        if node_ids and old is not None:  # its tasks have its name
+            self._renew_bases(each.node_id for each in self._state.placement.tasks_of(old.meta.id).values())
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
@@ -179,6 +185,7 @@ class Assignments:
             if task is not None and (moved or len(places) > 1):
                 for network_id in task.spec.networks:
                     holders |= self._renew_network(network_id)
+        self._renew_bases(places)
         return holders | places
 
     def node(self, node_id: str) -> types.Node | None:
@@ -190,9 +197,11 @@ class Assignments:
             scopes = tuple(sorted(self._workers.held_by(node.meta.id)))
             networks = ((scope, self._network(scope)) for scope in scopes)
             there = {network_id: each for network_id, each in networks if each is not None}
-            kept = self._cached[node.meta.id] = _Cached(scopes, self._base(node), there)
+            kept = self._cached[node.meta.id] = _Cached(scopes, there)
+        if (base := self._bases.get(node.meta.id)) is None:
+            base = self._bases[node.meta.id] = self._base(node)
         keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in kept.scopes))
-        return NodeAssignment(keys, kept.base, kept.networks)
+        return NodeAssignment(keys, base, kept.networks)
 
     def _base(self, node: types.Node) -> dispatcher.Assignment:
         node_id = node.meta.id

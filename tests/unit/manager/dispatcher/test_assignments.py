@@ -182,6 +182,20 @@ def test_of_an_assignment_another_key_makes_only_the_keys_anew() -> None:
     assert after.base is before.base
 
 
+def test_another_service_on_a_network_makes_only_the_network_anew() -> None:
+    state = world().state
+    spec = types.ServiceSpec(networks=["net-n1"])
+    task = types.Task(meta=types.Meta(id="t"), node_id="node-w2", state=types.TASK_STATE_RUNNING, spec=spec)
+    local.put(state, task)
+    assignments, node = Assignments(state, ()), state.get(types.Node, "node-w2")
+    before = assignments.of(node)
+    local.put(state, local.service("db", networks=["net-n1"]))
+    assert assignments.note([Event(types.Service, None, state.get(types.Service, "svc-db"))]) == {"node-w2"}
+    after = assignments.of(node)
+    assert "db" in [each.name for each in after.networks["net-n1"].services]
+    assert after.base is before.base
+
+
 def test_a_node_that_comes_or_goes_concerns_itself_and_those_who_would_begin_to_gossip_with_it() -> None:
     store_ = world(101)
     assignments = Assignments(store_.state, ())
