@@ -178,7 +178,7 @@ check: .venv/.synced .venv/bin/promtool
 # come tests with daemons, which often wait: tests/e2e, two files at a time, and LONG. Simulations and unit tests take what these leave.
 LONG := $(wildcard $(addprefix tests/,attack chaos drills engine soak))
 COMPUTE := $(addprefix tests/,sim fuzz unit/manager)
-OTHERS := $(filter-out %/__pycache__ tests/e2e tests/unit $(LONG) $(COMPUTE),$(patsubst %/,%,$(wildcard tests/*/ tests/unit/*/)))
+REST := $(filter-out %/__pycache__ tests/e2e tests/unit $(LONG) $(COMPUTE),$(patsubst %/,%,$(wildcard tests/*/ tests/unit/*/)))
 
 test: setup
 	@mkdir -p out
@@ -189,12 +189,13 @@ test: setup
 	part -5 kernel test-kernel & parts=$$!
 	part 0 long test-host ARGS="$(LONG)" & parts+=" $$!"
 	part 10 compute test-host ARGS="$(COMPUTE)" & parts+=" $$!"
-	part 10 others test-host ARGS="$(OTHERS)" & parts+=" $$!"
+	part 10 units test-host ARGS="$(filter tests/unit/%,$(REST))" & parts+=" $$!"
+	part 10 others test-host ARGS="$(filter-out tests/unit/%,$(REST))" & parts+=" $$!"
 	status=0
 	$(MAKE) --no-print-directory test-host ARGS="-n 2 --dist loadfile --no-loadscope-reorder tests/e2e" | tee out/test-e2e.txt || status=1
 	for each in $$parts; do wait $$each || status=1; done
-	cat out/test-{kernel,long,compute,others}.txt
-	for each in e2e kernel long compute others; do echo "$$each: $$(grep '^=.* in [0-9]' out/test-$$each.txt | tail -n 1)"; done
+	cat out/test-{kernel,long,compute,units,others}.txt
+	for each in e2e kernel long compute units others; do echo "$$each: $$(grep '^=.* in [0-9]' out/test-$$each.txt | tail -n 1)"; done
 	exit $$status
 
 test-host: setup
