@@ -474,9 +474,8 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
 ) -> None:
     monkeypatch.setattr(agent_module, "FAREWELL_S", 0.001)
     monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * PATIENCE_S)
-    policy = types.UpdatePolicy(order=types.UPDATE_ORDER_START_FIRST)
-    patient, other = types.ServiceSpec(networks=[NET], update=policy), "o" * 25
-    both = [task(NET, spec=patient), task(NET, meta=types.Meta(id=other))]
+    other = "o" * 25
+    both = [task(NET, superseded=True), task(NET, meta=types.Meta(id=other))]
     await bench.after(assigned(*both))
     for assigned_task in both:
         assigned_task.task.desired_state = types.TASK_STATE_SHUTDOWN

@@ -389,8 +389,7 @@ class Agent:
     def _see_off(self, task: types.Task, status: dispatcher.TaskStatus) -> None:
         """Stop a task, once those that would connect to it know better."""
         said_at = asyncio.get_running_loop().time()
-        succeeded = task.spec.update.order == types.UPDATE_ORDER_START_FIRST
-        farewell_s = LONG_FAREWELL_S if succeeded else FAREWELL_S
+        farewell_s = LONG_FAREWELL_S if task.superseded else FAREWELL_S
         ends_at = self._farewells.setdefault(status.task_id, said_at + farewell_s)
         if self._now >= ends_at or status.state != types.TASK_STATE_RUNNING:
             self._tasks.stop(status.task_id)

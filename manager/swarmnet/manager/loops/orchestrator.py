@@ -345,7 +345,7 @@ class _Pass:
         elif newest:
             surplus += older
         for task in surplus:
-            self._stop(task, types.TASK_STATE_SHUTDOWN)
+            self._stop(task, types.TASK_STATE_SHUTDOWN, superseded=best.state == types.TASK_STATE_RUNNING)
         if not is_ended(best) or not restarts.may_restart(best, place.tasks, service.spec.restart):
             return False
         self._stop(best, types.TASK_STATE_SHUTDOWN)
@@ -390,14 +390,16 @@ class _Pass:
         for task in tasks:
             self._stop(task, types.TASK_STATE_REMOVE)
 
-    def _stop(self, task: types.Task, desired: types.TaskState.ValueType) -> types.Task:
+    def _stop(
+        self, task: types.Task, desired: types.TaskState.ValueType, *, superseded: bool = False
+    ) -> types.Task:
         """Have the task stop. A task that has no node yet leaves no history."""
         if task.state < types.TASK_STATE_ASSIGNED:
             desired = types.TASK_STATE_REMOVE
         if task.desired_state >= desired:
             return task
         changed = self._transaction.edit(task)
-        changed.desired_state = desired
+        changed.desired_state, changed.superseded = desired, superseded
         self._put(changed)
         return changed
 

@@ -2442,6 +2442,7 @@ class Task(_message.Message):
     STARTED_AT_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
     """empty: an attachment, for a command that somebody runs on the node"""
@@ -2459,6 +2460,8 @@ class Task(_message.Message):
     """id of the task that has to have ended before this one gets a node"""
     kept: _builtins.bool
     """older than the spec that it has, which changed nothing for it"""
+    superseded: _builtins.bool
+    """it was told to stop because its successor runs already"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2500,11 +2503,12 @@ class Task(_message.Message):
         started_at: _timestamp_pb2.Timestamp | None = ...,
         after: _builtins.str = ...,
         kept: _builtins.bool = ...,
+        superseded: _builtins.bool = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "not_before", b"not_before", "spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "attachments", b"attachments", "desired_state", b"desired_state", "exit_code", b"exit_code", "generic_resources", b"generic_resources", "kept", b"kept", "message", b"message", "meta", b"meta", "node_id", b"node_id", "not_before", b"not_before", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "started_at", b"started_at", "state", b"state", "state_at", b"state_at", "superseded", b"superseded"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -90,6 +90,21 @@ def test_a_new_task_that_fails_pauses_the_update_and_the_next_one_goes_on() -> N
     assert list(running(state).values()) == [NEW] * 3
 
 
+@pytest.mark.parametrize("starts_first", [False, True])
+def test_an_old_task_is_told_whether_its_successor_runs(starts_first: bool) -> None:
+    """By the order of this update, whichever the task itself was made with."""
+    orders = types.UPDATE_ORDER_STOP_FIRST, types.UPDATE_ORDER_START_FIRST
+    state = swarm(1, update=policy(order=orders[not starts_first]))
+    (old,) = local.tasks(state)
+    local.edit(
+        state, types.Service, old.service_id, lambda s: setattr(s.spec.update, "order", orders[starts_first])
+    )
+    update(state, NOW)
+    rest(state, NOW)
+    old = state.get(types.Task, old.meta.id)
+    assert (old.desired_state, old.superseded) == (types.TASK_STATE_SHUTDOWN, starts_first)
+
+
 def test_start_first_keeps_the_old_task_until_a_new_one_runs() -> None:
     state = swarm(update=policy(order=types.UPDATE_ORDER_START_FIRST))
     update(state, NOW, [HOPELESS])
