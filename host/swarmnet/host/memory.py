@@ -1,4 +1,4 @@
-"""How a daemon's memory gives away nothing but what is in use in it.
+"""How a daemon's memory gives away nothing but what is in use in it, and is little more than that.
 
 Secrets pass through bytes objects, protobuf's arenas, gRPC's and netlink's buffers, whose memory nobody wipes
 when it is freed. glibc can do it, in every library at once, but only from the start of a process (mallopt(3),
@@ -23,6 +23,9 @@ _WIPING: Final[Mapping[str, str]] = {
 }
 _SET_DUMPABLE: Final = 4
 """linux/prctl.h"""
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
+"""malloc.h"""
+_HEAP: Final = {_ARENA_MAX: 1, _MMAP_THRESHOLD: 1 << 20, _TRIM_THRESHOLD: 2 << 20}
 
 
 def wiping_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
@@ -30,6 +33,20 @@ def wiping_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
     if all(environment.get(name) == value for name, value in _WIPING.items()):
         return None
     return {**environment, **_WIPING}
+
+
+def keep_heap_small() -> None:
+    """Called before there are threads. glibc would give each of them a heap that stays as large as it ever
+    was, and after one large block it would take ever larger ones from there."""
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        for setting, value in _HEAP.items():
+            mallopt(setting, value)
+
+
+def trim_heap() -> None:
+    """Gives the kernel the free pages in the middle of the heap."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
 
 
 def dump_no_core() -> None:

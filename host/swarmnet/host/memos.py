@@ -12,8 +12,12 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final
 
+from swarmnet.host.memory import trim_heap
+
 _CACHE: Final = type(lru_cache(len))
-_PAUSE_S: Final = 10.0
+_PAUSE_S: Final = 1.0
+_ROUND: Final = 20
+"""So many pauses lie between two rounds: in one round, the living are to be asked about again."""
 _FEW: Final = 256
 """Answers that may always stay."""
 
@@ -41,10 +45,11 @@ async def forget_the_past(pause_s: float = _PAUSE_S) -> None:
     time."""
     known: dict[int, Memo] = {}
     while True:
-        await asyncio.sleep(pause_s)
+        await asyncio.sleep(_ROUND * pause_s)
         for cache in caches():  # some modules are loaded later
             await asyncio.sleep(pause_s)
             known.setdefault(id(cache), Memo(cache)).turn()
+        trim_heap()
 
 
 def caches() -> Sequence[Any]:

@@ -20,7 +20,7 @@ from swarmnet.host import logs, own_address
 from swarmnet.host.directories import claim, prepare
 from swarmnet.host.encoding import speak_utf8
 from swarmnet.host.loop import HasFileno, Ts, taking_all
-from swarmnet.host.memory import dump_no_core
+from swarmnet.host.memory import dump_no_core, keep_heap_small
 from swarmnet.host.memos import forget_the_past
 from swarmnet.host.metrics import checked_loopback
 from swarmnet.host.options import add_common_options
@@ -143,6 +143,7 @@ async def _serve(settings: Settings) -> None:
 def main() -> None:
     speak_utf8()
     dump_no_core()
+    keep_heap_small()
     set_switch_interval()
     arguments = parser().parse_args()
     logs.configure(arguments.log_format, arguments.log_level)
