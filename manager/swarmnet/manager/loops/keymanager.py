@@ -233,7 +233,7 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
             return () if terms_of(old) == terms_of(new) else None
-        case _, types.KeyScope() as scope:
+        case (_, types.KeyScope() as scope) | (types.KeyScope() as scope, None):
             return (scope.meta.id,)
         case (types.Task() | None) as old, (types.Task() | None) as new if _place(old) != _place(new):
             return {

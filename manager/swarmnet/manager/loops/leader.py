@@ -73,6 +73,7 @@ class Leader:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+        self._dispatcher.acks.on_change = lambda: None  # it held the key manager, and all that this knew
         if running:
             log.info("no longer leading", loops="stopped")
         self._dispatcher.close_sessions(NotLeader("this manager no longer leads", hint="Ask another one."))

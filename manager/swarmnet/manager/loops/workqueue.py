@@ -42,6 +42,8 @@ Concerned = Callable[[Event, Transaction], "Iterable[str] | None"]
 Everything = Callable[[Transaction], Iterable[str]]
 _SET_S: Final = 1.0
 """Wall clocks that are adjusted without being set go a little faster or slower."""
+_OUTDATED: Final = 64
+"""So many times may always stay in the heap that count no more. They would until they are due, in hours."""
 _DIGITS: Final = 6
 """Times in the state have microseconds: by less than one, a plan would be early, and find nothing to do."""
 
@@ -103,6 +105,8 @@ class WorkQueue:
         if due is not None:
             self._due[id_] = at = self.time_s + due - self._now
             heappush(self._by_time, (at, id_))
+        if len(self._by_time) > 2 * len(self._due) + _OUTDATED:
+            self._by_time = sorted((at, each) for each, at in self._due.items())
 
     def hold(self, id_: str) -> None:
         """Something was changed for it after all."""

@@ -16,7 +16,7 @@ from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.state import Applied, Rejected, State, Transaction
 from swarmnet.core.timestamps import duration, stamp
 from swarmnet.manager.dispatcher.acks import Acknowledgements
-from swarmnet.manager.loops.keymanager import KeyManager, rekey_without, request_rotation
+from swarmnet.manager.loops.keymanager import KeyManager, create_scope, rekey_without, request_rotation
 from swarmnet.manager.loops.loop import AGAIN
 
 NET = "net-net"
@@ -380,3 +380,15 @@ def test_a_scope_that_nothing_happened_to_is_not_looked_at_again(monkeypatch: py
     local.edit(swarm.state, types.Node, "node-w1", is_down)
     swarm.settle()
     assert sorted(set(looked_at)) == sorted((GOSSIP_SCOPE, NET))
+
+
+def test_nothing_is_remembered_of_a_network_that_is_gone() -> None:
+    swarm = Swarm()
+    local.put(swarm.state, local.network("short", "10.0.9.0/24", 9))
+    local.commit(swarm.state, lambda t: create_scope(t, scope_id="net-short", now=swarm.now, period_s=43200))
+    swarm.settle()
+    assert "net-short" in swarm.keys._queue._due
+    for kind in (types.Network, types.KeyScope, store.ScopeSecrets):
+        local.remove(swarm.state, kind, "net-short")
+    swarm.settle()
+    assert "net-short" not in swarm.keys._queue._due

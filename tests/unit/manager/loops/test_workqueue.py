@@ -108,3 +108,14 @@ def test_what_is_due_by_a_clock_that_was_set_forward_is_due() -> None:
     desk = Desk("a")
     desk.look(Moment(10_000.0, 50.0), due=10_005.0)
     assert desk.look(Moment(10_006.0, 51.0)) == ["net-a"]
+
+
+def test_times_that_count_no_more_are_not_kept_until_they_are_due() -> None:
+    desk = Desk("a", "b")
+    desk.look(due=1000.0)
+    for turn in range(1000):
+        desk.queue.add("net-b")
+        desk.look(due=2000.0 + turn)
+    assert len(desk.queue._by_time) < 100
+    assert desk.look(1000.0) == ["net-a"]
+    assert desk.queue.rest() == 2999.0
