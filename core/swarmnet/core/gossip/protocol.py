@@ -406,6 +406,9 @@ class Gossip:
         for network in self._networks.values():
             if network.keep_house(self._swim.members.knows, now - self._timing.tombstone_keep_s):
                 self._changed(network)
+        self._verifier.forget_oldest(
+            len(self._swim.members) + sum(map(Network.size, self._networks.values()))
+        )
 
     def _join_network(self, network_id: str) -> Network:
         news = Broadcast(self._timing, self._pace)

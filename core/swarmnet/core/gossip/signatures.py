@@ -25,6 +25,8 @@ from swarmnet.core.pair_key import PairKey
 _LABEL: Final = b"swarmnet/1 gossip member"
 _LABEL_DELTA: Final = b"swarmnet/1 gossip delta"
 _FIXED: Final = struct.Struct("!QI?")
+_FEW: Final = 1024
+"""Signatures that may always be remembered."""
 
 
 def statement(rumor: Rumor, *, left: bool) -> bytes:
@@ -83,6 +85,11 @@ class Verifier:
             else (False, True)
         )
         return any(holds(key, Claim(statement(rumor, left=left), rumor.signature)) for left in said)
+
+    def forget_oldest(self, in_use: int) -> None:
+        """Called now and then: of tasks that come and go, most signatures are never asked about again."""
+        for _ in range(len(self._genuine) - 2 * in_use - _FEW):
+            self._genuine.popitem(last=False)
 
     def _holds(self, signed: Claim) -> bool:
         mark = sha256(signed.ed25519 + signed.message).digest()
