@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from google.protobuf.message import Message
 
@@ -56,6 +56,7 @@ WATCHABLE: Final[frozenset[type[Object]]] = frozenset(
     }
 )
 """The kinds whose changes clients may watch, and the history remembers: none that has secrets."""
+M = TypeVar("M", bound=Object)
 NAMES: Final[Mapping[str, Callable[..., str]]] = {
     "node": lambda node: node.hostname,
     "network": lambda network: network.name,
@@ -100,3 +101,15 @@ class Rejected:
 
     kind: str
     id: str
+
+
+def copy_of(obj: M) -> M:
+    copy = type(obj)()
+    copy.CopyFrom(obj)  # type: ignore[arg-type]
+    return copy
+
+
+def told_change(event: LoggedEvent) -> Event:
+    """The event as a change of the state: for clients that watch changes it is a new object, like any
+    other."""
+    return Event(types.Event, None, event.message(), event.index)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -33,9 +33,12 @@ from swarmnet.core.objects import (
     WATCHABLE,
     Applied,
     Event,
+    M,
     Object,
     Rejected,
     Written,
+    copy_of,
+    told_change,
 )
 from swarmnet.core.placement import Placement
 from swarmnet.core.references import References, What, references
@@ -55,7 +58,6 @@ __all__ = [
     "Written",
     "told_change",
 ]
-M = TypeVar("M", bound=Object)
 _ROWS_AT_ONCE: Final = 100
 """Rows in one part of a snapshot: whoever encodes it holds up the event loop for as long as a part takes."""
 
@@ -261,7 +263,8 @@ class State:
             elif is_row(written.table, written.object.meta.id):
                 self._rows[written.object.meta.id] = written.object.meta.version
             else:
-                self._replace(written.table, None, written.object)
+                # A copy: a part of a message keeps the memory of the whole for as long as it lives.
+                self._replace(written.table, None, copy_of(written.object))
 
 
 def _part(table: str, obj: Object) -> bytes:
@@ -277,12 +280,6 @@ def _encoded_rows(rows: Iterable[tuple[str, int]]) -> bytes:
     for id_, version in rows:
         snapshot.objects.add().scope_secrets.meta.MergeFrom(types.Meta(id=id_, version=version))
     return snapshot.SerializeToString()
-
-
-def told_change(event: LoggedEvent) -> Event:
-    """The event as a change of the state: for clients that watch changes it is a new object, like any
-    other."""
-    return Event(types.Event, None, event.message(), event.index)
 
 
 def _written(change: store.Change) -> Written:
@@ -412,9 +409,7 @@ class Transaction:
 
     def edit(self, obj: M) -> M:
         """A copy that may be modified and then put."""
-        copy = type(obj)()
-        copy.CopyFrom(obj)  # type: ignore[arg-type]
-        return copy
+        return copy_of(obj)
 
     def put(self, obj: Object) -> None:
         """Creates or replaces an object. meta.version is the version that was read (0 = new)."""

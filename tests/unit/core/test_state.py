@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterable
 from itertools import count
 from types import SimpleNamespace
@@ -215,3 +217,30 @@ def test_looking_without_reading_is_no_precondition() -> None:
     remover.remove(next(iter(state.all(types.Network))))
     assert isinstance(commit(state, remover), Applied)
     assert isinstance(commit(state, late), Applied)
+
+
+_RESTORED = """
+import ctypes, sys
+from swarmnet.core.state import State
+
+def resident_mib():
+    ctypes.CDLL(None).malloc_trim(0)
+    return next(int(line.split()[1]) for line in open("/proc/self/status") if "RssAnon" in line) >> 10
+
+state = State()
+state.restore(sys.stdin.buffer.read())
+whole = resident_mib()
+configs = state._tables["config"]
+for id_ in list(configs)[1:]:
+    state._replace("config", configs[id_], None)
+print(whole - resident_mib())
+"""
+
+
+def test_an_object_of_a_snapshot_does_not_keep_the_others_in_memory() -> None:
+    snapshot = store.Snapshot()
+    for number in range(100):
+        config = types.Config(meta=types.Meta(id=str(number)), name=str(number), data=bytes(300_000))
+        snapshot.objects.add(config=config)
+    freed_mib = subprocess.check_output([sys.executable, "-c", _RESTORED], input=snapshot.SerializeToString())
+    assert int(freed_mib) > 20
