@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import Final
@@ -40,6 +41,9 @@ _BRIEF_S: Final = 60.0
 _SOON_S: Final = (1.0, 4.0)
 _WARM: Final = 0.25
 """Of the time, before it is measured for the first time."""
+_AFTER_FILLING_S: Final = 360.0
+"""Until the last changes that managers remember are those of the churn, as at the end, and not the much
+smaller ones of the filling."""
 _TELL_S: Final = 30.0
 _LOOK_S: Final = 3.0
 _SETTLES_S: Final = 90.0
@@ -73,10 +77,7 @@ class Story:
             self._faults.pause_s = _SOON_S
         self._picture.begin()
         try:
-            filling = history.begin(self._stage.sockets()) if self._long else None
-            self._live(seconds * _WARM)
-            if filling is not None:
-                filling.join()
+            self._live(seconds * _WARM, history.begin(self._stage.sockets()) if self._long else None)
             before = self._rest({})
             self._live(seconds * (1 - _WARM))
             self._compare(before, self._rest(before))
@@ -88,7 +89,7 @@ class Story:
         for check in Check:
             self.figure(check, self._journal.faults[check], 0)
 
-    def _live(self, seconds: float) -> None:
+    def _live(self, seconds: float, filling: threading.Thread | None = None) -> None:
         self._build()
         self._journal.say("the churn begins")
         self._stage.over.clear()
@@ -97,6 +98,8 @@ class Story:
         until = time.monotonic() + seconds
         while (left_s := until - time.monotonic()) > 0:
             time.sleep(min(left_s, _TELL_S))
+            if filling is not None and filling.is_alive():
+                until = max(until, time.monotonic() + _AFTER_FILLING_S)
             self._start_the_dead()
             self._journal.say(f"{sum(self._journal.counts.values())} things done, faults: {self._found()}")
         self._stage.over.set()
