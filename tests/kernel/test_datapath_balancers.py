@@ -18,7 +18,7 @@ from tests.patience import PATIENCE_S
 from swarmnet.core.datapath.balancing import Balancer, Published, Virtual, balancer
 from swarmnet.core.endpoints import mac_of
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.worker.datapath import balancers
+from swarmnet.worker.datapath import balancers, nftables
 from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.balancers import Balancers
 from swarmnet.worker.datapath.conntrack import forget_udp
@@ -95,6 +95,31 @@ def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, se
             client.sendall(b"still here")
             assert accepted.recv(100) == b"still here"
     assert answered_by(task, server) == TASKS[1]
+
+
+def test_the_chains_that_translate_stay_while_their_rules_change(tmp_path: Path) -> None:
+    """Between a chain and its successor a packet now and then found no rule, and its connection failed."""
+    task = Task(tmp_path, 2)
+
+    def hooks(targets: tuple[str, ...]) -> list[str]:
+        task.balancers.put("t-1", balancer([Virtual(WEB, targets)], [Published("tcp", 8080, 80, targets)]))
+        command = ["nft", "--handle", "list", "table", "inet", "swarmnet"]
+        listed = task.inside(lambda: subprocess.check_output(command, text=True))
+        assert {each for each in TASKS if each in listed} == set(targets)
+        return [line for line in listed.splitlines() if " { # handle" in line]
+
+    assert hooks(TASKS[:2]) == hooks(TASKS[1:]) != []
+    task.namespaces.close()
+    task.namespaces.remove("t-1")
+
+
+def test_the_mark_that_an_earlier_release_left_counts_no_more(tmp_path: Path) -> None:
+    task = Task(tmp_path, 2)
+    task.inside(lambda: nftables.run("table inet swarmnet { chain mark-earlier { }; }"))
+    task.put(Virtual(WEB, TASKS))
+    assert task.balancers.see(["t-1"]) == {"t-1": balancer([Virtual(WEB, TASKS)])}
+    task.namespaces.close()
+    task.namespaces.remove("t-1")
 
 
 def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:

@@ -28,9 +28,11 @@ from tests.patience import PATIENCE_S
 from swarmnet.core.datapath.balancing import HostPort
 from swarmnet.core.datapath.desired import Desired
 from swarmnet.core.datapath.egress import EGRESS
+from swarmnet.worker.datapath.egress_rules import egress_rules
 from swarmnet.worker.datapath.firewall import Firewall, Iptables, Nftables, Rules, install_beside
 from swarmnet.worker.datapath.firewall_watch import watch
 from swarmnet.worker.datapath.guard import ARRIVALS, GUARD
+from swarmnet.worker.datapath.port_rules import Forward, port_rules
 
 
 @pytest.fixture
@@ -77,6 +79,26 @@ def test_no_set_of_ours_touches_another_one(host: Host) -> None:
         assert host.run(host.datapath.reconcile()).repairs == {}
         run(host, "iptables", "-D", "INPUT", "-d", "192.0.2.2", "-j", "DROP")
     assert rules(host) == before
+
+
+@pytest.mark.parametrize(
+    "ours",
+    [GUARD, egress_rules(["172.18.0.0/16"]), port_rules([Forward("tcp", 80, "172.18.0.2", 80)], [])],
+    ids=lambda ours: ours.name,
+)
+def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: Rules) -> None:
+    """A packet could pass both a chain and its successor unseen. Those of another priority have to go."""
+
+    def hooks() -> list[str]:
+        host.run(Nftables(ours).install())
+        listed = run(host, "nft", "--handle", "list", "table", "inet", ours.name)
+        assert "priority 77" not in listed
+        return [line for line in listed.splitlines() if " { # handle" in line]
+
+    table = f"table inet {ours.name}"
+    earlier = f"{table} {{ chain input {{ type filter hook input priority 77; }}; }}"
+    run(host, "nft", "-f", "-", stdin=f"add {table}\ndelete {table}\n{earlier}\n")
+    assert hooks() == hooks() != []
 
 
 def test_the_last_published_port_takes_all_along(host: Host) -> None:

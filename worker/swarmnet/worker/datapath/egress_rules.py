@@ -77,6 +77,7 @@ def egress_rules(subnets: Sequence[str], quiet: Sequence[str] = ()) -> Rules:
         ipv6,
         last=(f"FORWARD -i {EGRESS} -j ACCEPT",),
         former=[f"{start} -m comment --comment {EGRESS} -j DROP" for start in _between(quiet)],
+        lasting=True,
     )
 
 

@@ -49,8 +49,8 @@ class Rules:
     `iptables` and `ip6tables`: by table, the rules in order, each with its chain, as iptables lists them but
     for the comment. `last`: those of the filter table, for both, that come after what others decide; only a
     refusal of all that is left stands behind them. `former`: rules of earlier releases, which had no comment;
-    so had those that are here still. `lasting`: connections refer to what the table has besides rules, which
-    therefore stays while the rules are replaced.
+    so had those that are here still. `lasting`: the table stays while its rules are replaced. Connections may
+    refer to what else it has; and a packet could pass both a new chain and the one that it replaces unseen.
     """
 
     name: str
@@ -132,9 +132,15 @@ class Nftables:
 
     async def install(self) -> None:
         """Puts the rules in by one transaction: at no moment are there neither the old nor the new ones."""
-        table = f"table inet {self.rules.name}"
-        cleared = f"add {table}\nflush {table}\n" if self.rules.lasting else self._removal()
-        await _run("nft", "-f", "-", stdin=f"{cleared}{table} {{\n{self.rules.nftables}}}\n")
+        if self.rules.lasting:
+            with suppress(CommandFailed):  # chains of these names are there, of another kind or priority
+                await self._put(f"add table inet {self.rules.name}\nflush table inet {self.rules.name}\n")
+                return
+        await self._put(self._removal())
+
+    async def _put(self, clearing: str) -> None:
+        table = f"table inet {self.rules.name} {{\n{self.rules.nftables}}}\n"
+        await _run("nft", "-f", "-", stdin=clearing + table)
         self._installed = await self._listed()
 
     async def change(self, rules: Rules) -> Firewall:

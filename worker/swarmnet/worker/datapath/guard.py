@@ -65,7 +65,7 @@ _RULES: Final = {
         f"OUTPUT {_PORTS} -m owner --uid-owner 1-4294967294{_IS_VXLAN} -j DROP",
     )
 }
-GUARD: Final = Rules("swarmnet", _NFTABLES, _RULES, _RULES, former=_in_clear())
+GUARD: Final = Rules("swarmnet", _NFTABLES, _RULES, _RULES, former=_in_clear(), lasting=True)
 GUARD_OF_PORTS: Final = Rules("swarmnet", iptables={"filter": _in_clear()}, ip6tables={"filter": _in_clear()})
 """The guard where iptables cannot look into a packet: it drops whatever comes to these ports in clear,
 and cannot tell whose packets XFRM seals."""

@@ -43,10 +43,14 @@ _CHAIN_NAME: Final = 3
 _OBJECT_TABLE, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 1, 2, 3, 4
 _COUNTER, _PACKETS = 1, 2
 _TABLE: Final = "swarmnet"
+_MARKED: Final = "swarmnet-marked"
 _COUNTS: Final = "swarmnet-counts"
 _BEGUN: Final = "begun"
 _CLONE_FILES: Final = 0x400
-_BY_TCP_OR_UDP: Final = f"meta l4proto {{ {IPPROTO_TCP:d}, {IPPROTO_UDP:d} }}"
+_TO_RESOLVER: Final = "".join(
+    f"    ip daddr {RESOLVER_ADDRESS} meta l4proto {each:d} dnat ip to {RESOLVER_ADDRESS}:{RESOLVER_PORT}\n"
+    for each in (IPPROTO_TCP, IPPROTO_UDP)
+)
 
 
 class Nftables:
@@ -67,14 +71,16 @@ class Nftables:
         run(rules)
 
     def names(self) -> list[str]:
-        """The names of the chains."""
+        """The names of the chains. The mark comes first: an earlier release may have left its own."""
         netlink = Netlink(NETLINK_NETFILTER)
         try:
-            return [string(attributes(each[4:]), _CHAIN_NAME) for each in netlink.dump(_GET_CHAIN, _INET)]
+            chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]
         except NetlinkError:
             return []  # a kernel without it
         finally:
             netlink.close()
+        chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARKED)
+        return [string(chain, _CHAIN_NAME) for chain in chains]
 
     def begun(self, netlink: Netlink) -> int | None:
         named = text(_OBJECT_TABLE, _COUNTS) + text(_OBJECT_NAME, _BEGUN)
@@ -138,8 +144,13 @@ def ruleset(balancer: Balancer, mark: str) -> str:
 
     While no worker listens, questions for names are not refused: who asks would give up and not ask again.
     What is counted stays: the first packets of all flows of UDP that begin here, but for such questions.
+
+    The chains stay, too: a packet could pass a new one before it counts, and the old one when it counts no
+    more. In some kernels it can also miss a map that is just replaced; then it takes the first target.
     """
-    rules = "".join(f"    {_rule(each)}\n" for each in balancer.virtuals if each.targets)
+    served = [each for each in balancer.virtuals if each.targets]
+    missed = [Virtual(each.address, each.targets[:1]) for each in served if len(each.targets) > 1]
+    rules = "".join(f"    {_rule(each)}\n" for each in (*served, *missed))
     refused = "".join(f"    {_to(each.address)} reject\n" for each in balancer.virtuals if not each.targets)
     return f"""\
 add table inet {_COUNTS}
@@ -148,15 +159,16 @@ add chain inet {_COUNTS} output {{ type nat hook output priority -101; policy ac
 flush chain inet {_COUNTS} output
 add rule inet {_COUNTS} output ip daddr {RESOLVER_ADDRESS} accept
 add rule inet {_COUNTS} output meta l4proto udp counter name {_BEGUN}
+add table inet {_MARKED}
+delete table inet {_MARKED}
+add table inet {_MARKED}
+add chain inet {_MARKED} {mark}
 add table inet {_TABLE}
-delete table inet {_TABLE}
+flush table inet {_TABLE}
 table inet {_TABLE} {{
-  chain {mark} {{
-  }}
   chain output {{
     type nat hook output priority -100; policy accept;
-    ip daddr {RESOLVER_ADDRESS} {_BY_TCP_OR_UDP} dnat ip to {RESOLVER_ADDRESS}:{RESOLVER_PORT}
-{rules}  }}
+{_TO_RESOLVER}{rules}  }}
 {_published(balancer.ports)}  chain refused {{
     type filter hook output priority 0; policy accept;
     ip saddr {RESOLVER_ADDRESS} icmp type destination-unreachable drop
@@ -182,10 +194,11 @@ def _published(ports: Sequence[Published]) -> str:
     if not ports:
         return ""
     rules = "".join(
-        f"    {port.protocol} dport {port.number} dnat {family} to {_one_of(targets)}:{port.target}\n"
+        f"    {port.protocol} dport {port.number} dnat {family} to {_one_of(some)}:{port.target}\n"
         for port in ports
         for family, version in (("ip", 4), ("ip6", 6))
         if (targets := port.of_version(version))
+        for some in dict.fromkeys((targets, targets[:1]))
     )
     return f"""\
   chain prerouting {{

@@ -64,6 +64,7 @@ def port_rules(forwards: Iterable[Forward], subnets: Sequence[str], before: Iter
         {"filter": (guard,), "nat": _iptables(ipv4, near)},
         {"nat": _iptables(ipv6, near_v6)},
         former=_iptables(tuple(before), ()),
+        lasting=True,
     )
 
 
