@@ -5,6 +5,8 @@
 Three managers and five workers in a lab of this kernel; one lab for each seed, side by side. Tells what
 happens on standard error, and on standard output one JSON object a figure. The exit status is 1 if anything
 did not hold: faults.txt, beside the logs, then tells of each fault what happened around it.
+
+A long run takes more than its minutes: the first measure waits until the managers' histories are full.
 """
 
 from __future__ import annotations
