@@ -19,7 +19,7 @@ from swarmnet.manager.raft.node import RaftNode
 
 _GRACE_S: Final = 1.0
 _UNTIL_ITS_CALLS_END_S: Final = 10 * 365 * 86400.0
-"""A worker's session lasts for as long as both ends do."""
+"""A worker's session lasts for as long as both ends do, and that leader leads."""
 
 
 class Peers:
@@ -31,11 +31,10 @@ class Peers:
         self._raft: RaftNode | None = None
         self._channel: grpc.aio.Channel | None = None
         self._channel_for: tuple[Member, Identity] | None = None
-        self._opened: dict[grpc.aio.Channel, float] = {}
-        """When each channel to a leader was opened."""
-        self._parting: dict[grpc.aio.Channel, asyncio.Task[None]] = {}
+        self._opened_at = 0.0
         self._pipe: Pipe | None = None
-        self._ending: set[asyncio.Task[None]] = set()
+        self._closing: dict[asyncio.Task[None], float] = {}
+        """Former channels and pipes, and how long each waits for its calls."""
 
     def attach(self, raft: RaftNode) -> None:
         self._raft = raft
@@ -88,12 +87,10 @@ class Peers:
             return None
         wanted = (leader, self._credentials())
         if self._channel is None or self._channel_for != wanted:
-            if self._channel_for is not None and self._channel_for[0] == leader:  # renewed
-                self._drop_channel(_UNTIL_ITS_CALLS_END_S)
-            else:
-                self._drop_all()
+            renewed = self._channel_for is not None and self._channel_for[0] == leader
+            self._drop_channel(_UNTIL_ITS_CALLS_END_S if renewed else _GRACE_S)
             self._channel, self._channel_for = self.dial(leader), wanted
-            self._opened[self._channel] = time.monotonic()
+            self._opened_at = time.monotonic()
         return self._channel
 
     def leader_pipe(self) -> Pipe:
@@ -105,31 +102,24 @@ class Peers:
         return self._pipe
 
     def _drop_channel(self, grace_s: float) -> None:
-        """The channel takes no new calls; those under way go on until they end, or for `grace_s`."""
-        if self._channel is not None:
-            self._part_with(self._channel, grace_s)
+        """The channel takes no new calls; those under way go on until they end, or for `grace_s`. This cannot
+        be shortened later: gRPC never closes a channel whose `close` was cancelled."""
+        closings = [_close(self._channel, grace_s, self._opened_at)] if self._channel is not None else []
         if self._pipe is not None:
-            ending = asyncio.create_task(self._pipe.close(grace_s))
-            self._ending.add(ending)
-            ending.add_done_callback(self._ending.discard)
+            closings.append(self._pipe.close(grace_s))
+        for task in map(asyncio.create_task, closings):
+            self._closing[task] = grace_s
+            task.add_done_callback(self._closing.pop)
         self._channel = self._pipe = None
 
-    def _drop_all(self) -> None:
-        for channel in list(self._parting):
-            self._part_with(channel, _GRACE_S)
-        self._drop_channel(_GRACE_S)
-
-    def _part_with(self, channel: grpc.aio.Channel, grace_s: float) -> None:
-        if (earlier := self._parting.pop(channel, None)) is not None:
-            earlier.cancel()
-        self._parting[channel] = parting = asyncio.create_task(channel.close(grace_s))
-        parting.add_done_callback(lambda done: self._parted(channel, done))
-
-    def _parted(self, channel: grpc.aio.Channel, done: asyncio.Task[None]) -> None:
-        if self._parting.get(channel) is done:
-            del self._parting[channel]
-            ENDS.note(time.monotonic() - self._opened.pop(channel), least_s=0.0)
-
     async def close(self) -> None:
-        self._drop_all()
-        await asyncio.gather(*self._parting.values(), *self._ending)
+        self._drop_channel(_GRACE_S)
+        for task, grace_s in self._closing.items():
+            if grace_s > _GRACE_S:
+                task.cancel()
+        await asyncio.gather(*self._closing, return_exceptions=True)
+
+
+async def _close(channel: grpc.aio.Channel, grace_s: float, opened_at: float) -> None:
+    await channel.close(grace_s)
+    ENDS.note(time.monotonic() - opened_at, least_s=0.0)

@@ -19,7 +19,8 @@ YEAR_S = 365 * 86400
 
 
 class Channel:
-    """Closed as soon as nothing goes over it, which `idle` says."""
+    """Closed as soon as nothing goes over it, which `idle` says. As with gRPC's own, only the first call of
+    `close` does anything."""
 
     def __init__(self, mine: Identity) -> None:
         self.mine = mine
@@ -29,8 +30,9 @@ class Channel:
 
     async def close(self, grace_s: float) -> None:
         self.graces.append(grace_s)
-        if grace_s > YEAR_S:
-            await self.idle.wait()
+        if len(self.graces) > 1:
+            return
+        await (self.idle.wait() if grace_s > YEAR_S else asyncio.sleep(0))
         self.closed = True
 
 
@@ -80,17 +82,28 @@ async def test_after_a_renewal_calls_end_by_themselves_and_new_ones_use_the_new_
     assert len(first.graces) == 1
 
 
-async def test_with_another_leader_all_that_is_left_ends_soon(made: Made) -> None:
+async def test_every_channel_is_closed_however_fast_leaders_change(made: Made) -> None:
     peers: Any
     peers, raft, held = made
-    first = peers.leader_channel()
+    channels = [peers.leader_channel()]
+    held.append(certificate(CallerRole.MANAGER, MANAGER))
+    channels.append(peers.leader_channel())
+    for letter in "no":
+        raft.leader = Member(letter * 25, "192.0.2.2:2377", "192.0.2.2:2374")
+        channels.append(peers.leader_channel())
+        await asyncio.sleep(0)
+    channels[0].idle.set()  # a former leader ends its streams
+    await turns()
+    assert [each.closed for each in channels] == [True, True, True, False]
+    await peers.close()
+
+
+async def test_a_manager_that_stops_waits_for_no_call_of_before_a_renewal(made: Made) -> None:
+    peers: Any
+    peers, _, held = made
+    peers.leader_channel()
     held.append(certificate(CallerRole.MANAGER, MANAGER))
     second = peers.leader_channel()
     await turns()
-    raft.leader = Member("n" * 25, "192.0.2.2:2377", "192.0.2.2:2374")
-    peers.leader_channel()
-    await turns()
-    assert (first.graces[-1], second.graces) == (1.0, [1.0])
-    assert first.closed
-    assert second.closed
     await peers.close()
+    assert second.closed
