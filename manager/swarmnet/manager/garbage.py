@@ -29,7 +29,8 @@ _MANY: Final = 500_000
 """Blocks of memory, some 50 MiB. Less is not worth a look at everything: most of what is new is alive."""
 _ALL_EVERY_S: Final = 20.0
 _REST: Final = 500.0
-"""After a look at all objects, the next one waits for so many times as long as that look took."""
+"""After a look at all objects, the next one waits for so many times as long as that look had the processor.
+By the clock it would wait for minutes on a busy host, and former leaders would keep their connections."""
 _ENDING_S: Final = 1.0
 """What has ended is let go of within this time."""
 _AT_LEAST_EVERY_S: Final = 900.0
@@ -82,9 +83,10 @@ async def collect_in_portions() -> None:
             or began >= latest
             or sys.getallocatedblocks() > max(_GROWN * left, left + _MANY)
         ):
+            worked_s = time.thread_time()
             _look_at_all()
             left, wanted = sys.getallocatedblocks(), False
-            due = began + max(_ALL_EVERY_S, _REST * (clock() - began))
+            due = began + max(_ALL_EVERY_S, _REST * (time.thread_time() - worked_s))
             latest = began + _AT_LEAST_EVERY_S
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
@@ -112,6 +113,17 @@ async def test_it_passes_over_a_whole_state_until_something_has_ended_that_was_t
     garbage.ENDS.note(1000.0)
     await until(lambda: passed_over() is None)
     following.close()
+
+
+@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 1e9, "_ENDING_S": 0.0}], indirect=True)
+async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_look(
+    blocks: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(garbage, "time", SimpleNamespace(monotonic=time.monotonic, thread_time=lambda: 0.0))
+    for _ in range(2):
+        old = dropped_when_old()
+        garbage.ENDS.note(100.0)
+        await until(lambda old=old: old() is None)
 
 
 @pytest.mark.parametrize("blocks", [{"_AT_LEAST_EVERY_S": 0.2}], indirect=True)
