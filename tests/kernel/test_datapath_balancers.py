@@ -122,6 +122,15 @@ def test_the_mark_that_an_earlier_release_left_counts_no_more(tmp_path: Path) ->
     task.namespaces.remove("t-1")
 
 
+def test_a_mark_counts_no_more_when_its_rules_were_removed(tmp_path: Path) -> None:
+    task = Task(tmp_path, 2)
+    task.put(Virtual(WEB, TASKS))
+    task.inside(lambda: nftables.run("delete table inet swarmnet"))
+    assert task.balancers.see(["t-1"]) == {}
+    task.namespaces.close()
+    task.namespaces.remove("t-1")
+
+
 def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:
     """The task had ended before this node heard of it."""
     silence = ["iptables-legacy", "-A", "INPUT", "-d", TASKS[0], "-p", "tcp", "--dport", "80", "-j", "DROP"]

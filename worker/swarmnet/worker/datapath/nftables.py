@@ -79,6 +79,8 @@ class Nftables:
             return []  # a kernel without it
         finally:
             netlink.close()
+        if all(string(chain, _TABLE_NAME) != _TABLE for chain in chains):  # a mark without its rules
+            chains = [chain for chain in chains if string(chain, _TABLE_NAME) != _MARKED]
         chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARKED)
         return [string(chain, _CHAIN_NAME) for chain in chains]
 
