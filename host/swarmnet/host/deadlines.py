@@ -47,7 +47,8 @@ class Deadlines(Generic[K]):
     def _look(self) -> None:
         self._timer = None
         now = self._loop.time()
-        for key in [key for key, ends_at in self._ends_at.items() if ends_at <= now]:
+        over = [key for key, ends_at in self._ends_at.items() if ends_at <= now]
+        for key in sorted(over, key=self._ends_at.__getitem__):
             del self._ends_at[key]
             self._over(key)
         if self._ends_at and self._timer is None:

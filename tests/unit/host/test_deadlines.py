@@ -16,11 +16,21 @@ async def test_each_key_is_told_of_once_in_order() -> None:
     begun = asyncio.get_running_loop().time()
     for key, seconds in (("late", 0.09), ("soon", 0.03), ("never", 60.0), ("later", 0.06)):
         deadlines.add(key, seconds)
+    due = sorted(["soon", "later", "late"], key=deadlines._ends_at.get)  # adding them takes time, too
     async with asyncio.timeout(PATIENCE_S):
-        assert [await over.get() for _ in range(3)] == ["soon", "later", "late"]
+        assert [await over.get() for _ in range(3)] == due
     assert asyncio.get_running_loop().time() - begun >= 0.09
     assert over.empty()
     deadlines.close()
+
+
+async def test_the_order_holds_when_the_loop_comes_late() -> None:
+    over = asyncio.Queue[str]()
+    deadlines = Deadlines(over.put_nowait)
+    for key, seconds in (("late", -1000), ("soon", -3000), ("later", -2000)):
+        deadlines.add(key, seconds)
+    async with asyncio.timeout(PATIENCE_S):
+        assert [await over.get() for _ in range(3)] == ["soon", "later", "late"]
 
 
 async def test_what_was_discarded_is_not_told_of() -> None:
