@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
 import random
 import socket
 from collections.abc import Iterator
@@ -13,10 +15,12 @@ _PORTS: Final = range(12_000, 32_000)
 that was free a moment ago."""
 _choose: Final = random.SystemRandom().choice
 _given: Final[set[int]] = set()
+_TAKEN: Final = os.open("/tmp/swarmnet-tests-ports", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+"""A process locks the byte of each port that it was given: its server may listen only seconds later."""
 
 
 def free_port() -> int:
-    """Nobody listens there on 127.0.0.1, and nobody in this process was given it before."""
+    """Nobody listens there on 127.0.0.1, and no test process that still runs was given it before."""
     while True:
         port = _choose(_PORTS)
         if port in _given:
@@ -24,6 +28,7 @@ def free_port() -> int:
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
+                fcntl.lockf(_TAKEN, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
             except OSError:
                 continue
         _given.add(port)
