@@ -272,6 +272,6 @@ def test_tasks_start_while_a_process_ends_whose_folder_names_a_socket() -> None:
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         with pytest.raises(FileNotFoundError):  # the link is there, and leads nowhere
-            os.path.realpath(name)
+            Path(name).parent.readlink()
         assert not {each for each in private.sockets() if each.match("socket") and here in str(each)}
         assert Path(name) not in private.directories([Path(name)])
