@@ -69,11 +69,10 @@ async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
             assert not any(each.done() for each in crowd)
             async with idle(address, 1) as late:
                 async with asyncio.timeout(PATIENCE_S):
-                    while not any(each.done() for each in crowd):  # gRPC closes them, and takes its time
+                    # gRPC takes its time to accept the late one, and to close the others.
+                    while sum(each.done() for each in crowd) <= most:
                         await crowds.look()
                         await asyncio.sleep(0.01)
-                for ending in islice(asyncio.as_completed(crowd, timeout=PATIENCE_S), most + 1):
-                    await ending
                 await crowds.look()
                 await get_cluster(channel)
                 assert len(set(swarm.met)) == 1, "the operator's connection was among them"
