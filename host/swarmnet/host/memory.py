@@ -16,6 +16,8 @@ import ctypes
 from collections.abc import Mapping
 from typing import Final
 
+from swarmnet.host.libc import libc
+
 _WIPING: Final[Mapping[str, str]] = {
     "GLIBC_TUNABLES": "glibc.malloc.perturb=165:glibc.malloc.tcache_count=0",
     "PYTHONMALLOC": "malloc",
@@ -38,14 +40,14 @@ def wiping_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
 def keep_heap_small() -> None:
     """Called before there are threads. glibc would give each of them a heap that stays as large as it ever
     was, and after one large block it would take ever larger ones from there."""
-    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+    if (mallopt := getattr(libc, "mallopt", None)) is not None:
         for setting, value in _HEAP.items():
             mallopt(setting, value)
 
 
 def trim_heap() -> None:
     """Gives the kernel the free pages in the middle of the heap."""
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    if (trim := getattr(libc, "malloc_trim", None)) is not None:
         trim(0)
 
 
