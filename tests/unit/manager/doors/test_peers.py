@@ -95,6 +95,7 @@ async def test_every_channel_is_closed_however_fast_leaders_change(made: Made) -
     channels[0].idle.set()  # a former leader ends its streams
     await turns()
     assert [each.closed for each in channels] == [True, True, True, False]
+    assert [each.graces for each in channels[1:3]] == [[1.0], [1.0]]
     await peers.close()
 
 
