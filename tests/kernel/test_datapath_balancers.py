@@ -97,9 +97,12 @@ def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, se
     assert answered_by(task, server) == TASKS[1]
 
 
-def test_the_chains_that_translate_stay_while_their_rules_change(tmp_path: Path) -> None:
+by_nftables = pytest.mark.parametrize("task", [2], ids=["best"], indirect=True)
+
+
+@by_nftables
+def test_the_chains_that_translate_stay_while_their_rules_change(task: Task) -> None:
     """Between a chain and its successor a packet now and then found no rule, and its connection failed."""
-    task = Task(tmp_path, 2)
 
     def hooks(targets: tuple[str, ...]) -> list[str]:
         task.balancers.put("t-1", balancer([Virtual(WEB, targets)], [Published("tcp", 8080, 80, targets)]))
@@ -109,26 +112,20 @@ def test_the_chains_that_translate_stay_while_their_rules_change(tmp_path: Path)
         return [line for line in listed.splitlines() if " { # handle" in line]
 
     assert hooks(TASKS[:2]) == hooks(TASKS[1:]) != []
-    task.namespaces.close()
-    task.namespaces.remove("t-1")
 
 
-def test_the_mark_that_an_earlier_release_left_counts_no_more(tmp_path: Path) -> None:
-    task = Task(tmp_path, 2)
+@by_nftables
+def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> None:
     task.inside(lambda: nftables.run("table inet swarmnet { chain mark-earlier { }; }"))
     task.put(Virtual(WEB, TASKS))
     assert task.balancers.see(["t-1"]) == {"t-1": balancer([Virtual(WEB, TASKS)])}
-    task.namespaces.close()
-    task.namespaces.remove("t-1")
 
 
-def test_a_mark_counts_no_more_when_its_rules_were_removed(tmp_path: Path) -> None:
-    task = Task(tmp_path, 2)
+@by_nftables
+def test_a_mark_counts_no_more_when_its_rules_were_removed(task: Task) -> None:
     task.put(Virtual(WEB, TASKS))
     task.inside(lambda: nftables.run("delete table inet swarmnet"))
     assert task.balancers.see(["t-1"]) == {}
-    task.namespaces.close()
-    task.namespaces.remove("t-1")
 
 
 def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:
