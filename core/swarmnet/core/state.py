@@ -11,9 +11,9 @@ snapshot is a shallow copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
-from typing import Any, Final, cast
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, cast
 
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -44,6 +44,7 @@ from swarmnet.core.placement import Placement
 from swarmnet.core.references import References, What, references
 from swarmnet.core.requests import AppliedRequests
 from swarmnet.core.secrecy import secrets_in
+from swarmnet.core.snapshot import FrozenState
 
 __all__ = [
     "TABLES",
@@ -58,8 +59,6 @@ __all__ = [
     "Written",
     "told_change",
 ]
-_ROWS_AT_ONCE: Final = 100
-"""Rows in one part of a snapshot: whoever encodes it holds up the event loop for as long as a part takes."""
 
 
 class State:
@@ -225,27 +224,14 @@ class State:
     def freeze(self, join: Callable[[Iterable[bytes]], bytes] = b"".join) -> Callable[[], bytes]:
         """A cheap copy. The function that it returns encodes the state as it is now, on any thread. `join`
         gets the encoded parts and puts them together."""
-        tables = {name: list(table.values()) for name, table in self._tables.items()}
-        events, versions, requests = self._event_log.all(), dict(self._versions), self._requests.freeze()
-        index, erased_index, rows = self.index, self.erased_index, dict(self._rows)
-
-        def parts() -> Iterator[bytes]:
-            """Encoded messages in a row are one message that has the fields of all (protobuf.dev, Encoding).
-
-            In loops: compiled, a generator expression makes all of its parts before it gives the first."""
-            start = store.Snapshot(index=index, table_versions=versions, erased_index=erased_index)
-            yield start.SerializeToString()
-            for name, objects in tables.items():
-                for each in objects:
-                    yield _part(name, each)
-            left = iter(rows.items())
-            while some := list(islice(left, _ROWS_AT_ONCE)):
-                yield _encoded_rows(some)
-            for event in events:
-                yield _part("event", event.message())
-            yield from requests()
-
-        return lambda: join(parts())
+        frozen = FrozenState(
+            store.Snapshot(index=self.index, table_versions=self._versions, erased_index=self.erased_index),
+            {name: list(table.values()) for name, table in self._tables.items()},
+            dict(self._rows),
+            self._event_log.all(),
+            self._requests.freeze(),
+        )
+        return partial(frozen.encoded, join)
 
     def restore(self, raw: bytes) -> None:
         """Become what `freeze` saw."""
@@ -265,21 +251,6 @@ class State:
             else:
                 # A copy: a part of a message keeps the memory of the whole for as long as it lives.
                 self._replace(written.table, None, copy_of(written.object))
-
-
-def _part(table: str, obj: Object) -> bytes:
-    """A part of a snapshot: one object. The Change is made in place, because to copy one costs more than all
-    the rest."""
-    snapshot = store.Snapshot()
-    getattr(snapshot.objects.add(), table).CopyFrom(obj)
-    return snapshot.SerializeToString()
-
-
-def _encoded_rows(rows: Iterable[tuple[str, int]]) -> bytes:
-    snapshot = store.Snapshot()
-    for id_, version in rows:
-        snapshot.objects.add().scope_secrets.meta.MergeFrom(types.Meta(id=id_, version=version))
-    return snapshot.SerializeToString()
 
 
 def _written(change: store.Change) -> Written:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -244,3 +245,16 @@ def test_an_object_of_a_snapshot_does_not_keep_the_others_in_memory() -> None:
         snapshot.objects.add(config=config)
     freed_mib = subprocess.check_output([sys.executable, "-c", _RESTORED], input=snapshot.SerializeToString())
     assert int(freed_mib) > 20
+
+
+def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -> None:
+    """Compiled, too: it would keep the former version of every object until a manager looks at all."""
+    state = State()
+    put(state, "a", "b", request_id="r")
+    gc.collect()
+    gc.disable()
+    try:
+        state.freeze()()
+        assert gc.collect() == 0
+    finally:
+        gc.enable()
