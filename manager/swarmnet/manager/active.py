@@ -49,7 +49,6 @@ from swarmnet.manager.doors.server import (
     make_nodes_server,
     most_of_an_address,
 )
-from swarmnet.manager.garbage import pass_over_states
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.loops.derivations import NEWEST
 from swarmnet.manager.loops.leader import Leader
@@ -234,7 +233,6 @@ class ActiveManager:
         self._run(self._notices.run())
         self._run(self._acquaintances.run())
         self._run(self._lag.run())
-        self._run(self._pass_over_states())
         self._run(self._keep_certificate())
         self._run(self._streams.run(self.store))
         self._run(self._crowds.run())
@@ -350,10 +348,6 @@ class ActiveManager:
             if asyncio.get_running_loop().time() > deadline:
                 raise NoLeader
             await asyncio.sleep(0.01)
-
-    async def _pass_over_states(self) -> None:
-        with self.store.subscribe(types.Cluster) as changes:
-            await pass_over_states(changes)
 
     async def _keep_certificate(self) -> None:
         """Renews the certificate once the state has this node as a manager: the leader does not talk to it

@@ -6,22 +6,21 @@ only there when tens of thousands are young. And what ends after a long life, su
 that led until now, is old by then and may hold a connection. So all that is old is looked at when something
 of that kind has ended, and else seldom.
 
-Most of what is old is the state, and no cycle holds that. So the collector passes over all that is there when
-a manager has been given the state as a whole, until something of that has ended.
+Most of what is old needs no look: modules and classes never end, and the messages of the state are in no
+cycle. With 30,000 tasks each of the two would hold up the loop for some 50 ms, so both are passed over.
 """
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
-import math
 import sys
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from swarmnet.manager.store import Subscription
+from google.protobuf.message import Message
 
 _EVERY_S: Final = 0.1
 _GROWN: Final = 1.5
@@ -33,84 +32,74 @@ _REST: Final = 500.0
 By the clock it would wait for minutes on a busy host, and former leaders would keep their connections."""
 _ENDING_S: Final = 1.0
 """What has ended is let go of within this time."""
+_CALM: Final = 0.25
+"""Streams end when the leader changes, and then the loop has most to do. So the look waits until the loop
+works for less than this share of the time, but no longer than _ALL_EVERY_S."""
 _AT_LEAST_EVERY_S: Final = 900.0
+_INDEX_ROWS: Final = 500 if sys.version_info < (3, 14) else 0
+"""Python tracks a dict again when something is put into it, and each time all its rows are checked here.
+From 3.14 on it does not, and a cycle through it would never be found."""
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
 
 @dataclass
 class Ends:
-    """How many connections and streams have ended that lived long enough to be old. `eldest`: when the first
-    of them began, by the monotonic clock, since the last look at what is old."""
+    """How many connections and streams have ended that lived long enough to be old."""
 
     count: int = 0
-    eldest: float = math.inf
 
     def note(self, lived_s: float, least_s: float = _ALL_EVERY_S) -> None:
         """Called when one has ended; it counts if it lived for `least_s`."""
         if lived_s >= least_s:
             self.count += 1
-            self.eldest = min(self.eldest, time.monotonic() - lived_s)
 
 
 ENDS: Final = Ends()
 
 
-@dataclass
-class _PassedOver:
-    """`at`: when the collector was last told to pass over all that there was, by the monotonic clock."""
-
-    at: float = -math.inf
-
-
-_PASSED_OVER: Final = _PassedOver()
+def pass_over_program() -> None:
+    """Called when the modules are loaded and nothing is connected yet: what is there now is never freed."""
+    gc.freeze()
 
 
 async def collect_in_portions() -> None:
-    """Never returns. Objects that exist at the start are passed over. All later ones are looked at after
-    something old has ended, and when there are very many more of them than the last time."""
+    """Never returns. All objects are looked at after something old has ended, and when there are very many
+    more of them than the last time."""
     gc.disable()
-    gc.freeze()
     clock = asyncio.get_running_loop().time
     left, due, latest = sys.getallocatedblocks(), clock() + _ALL_EVERY_S, clock() + _AT_LEAST_EVERY_S
-    seen, wanted = ENDS.count, False
+    seen, wanted, calm_at = ENDS.count, False, 0.0
     while True:
+        worked_s = time.thread_time()
         await asyncio.sleep(_EVERY_S)
+        _untrack_messages()
         gc.collect(1)
         began = clock()
+        if time.thread_time() - worked_s > _CALM * _EVERY_S:
+            calm_at = began + _ENDING_S
         if not wanted and ENDS.count != seen:
             seen, wanted, due = ENDS.count, True, max(due, began + _ENDING_S)
         if (
-            (wanted and began >= due)
+            (wanted and began >= min(max(due, calm_at), due + _ALL_EVERY_S))
             or began >= latest
             or sys.getallocatedblocks() > max(_GROWN * left, left + _MANY)
         ):
             worked_s = time.thread_time()
-            _look_at_all()
+            gc.collect()
             left, wanted = sys.getallocatedblocks(), False
             due = began + max(_ALL_EVERY_S, _REST * (time.thread_time() - worked_s))
             latest = began + _AT_LEAST_EVERY_S
 
 
-async def pass_over_states(changes: Subscription) -> None:
-    """Never returns. `changes` of the state tell when it was replaced as a whole. To look at 30,000 tasks
-    takes longer than most that is done at once."""
-    while True:
-        if not gc.isenabled():  # else `collect_in_portions` is still to begin, and does the same
-            _pass_over_all()
-        while await changes.next() is not None:
-            pass
+def _untrack_messages() -> None:
+    """Takes new messages out of the collector's sight, and the small indexes that hold nothing else. They are
+    freed as ever, with their last reference."""
+    for young in gc.get_objects(0):
+        if isinstance(young, Message) or (type(young) is dict and _is_index(young)):
+            _untrack(young)
 
 
-def _pass_over_all() -> None:
-    gc.collect()
-    gc.freeze()
-    _PASSED_OVER.at = time.monotonic()
-
-
-def _look_at_all() -> None:
-    """What is passed over is looked at, too, if something of that has ended."""
-    eldest, ENDS.eldest = ENDS.eldest, math.inf
-    if eldest <= _PASSED_OVER.at:
-        gc.unfreeze()
-        _pass_over_all()
-    else:
-        gc.collect()
+def _is_index(table: dict[object, object]) -> bool:
+    return 0 < len(table) <= _INDEX_ROWS and all(
+        type(key) is str and isinstance(value, Message) for key, value in list(table.items())
+    )

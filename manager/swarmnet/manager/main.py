@@ -27,7 +27,7 @@ from swarmnet.host.options import add_common_options
 from swarmnet.host.supervisor import notify
 from swarmnet.host.switch_interval import set_switch_interval
 from swarmnet.host.tracing import TRACING
-from swarmnet.manager.garbage import collect_in_portions
+from swarmnet.manager.garbage import collect_in_portions, pass_over_program
 from swarmnet.manager.settings import ADVERTISE, Settings
 
 _NAME: Final = "swarmnet-manager"
@@ -121,6 +121,7 @@ async def _serve(settings: Settings) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
+    pass_over_program()
     daemon = Daemon(settings)
     stopping = asyncio.create_task(stopped.wait())
     try:

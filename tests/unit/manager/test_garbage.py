@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import time
+import sys
 import weakref
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
+from google.protobuf.timestamp_pb2 import Timestamp
 from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
+from swarmnet.core.state import State, Transaction
 from swarmnet.manager import garbage
-from swarmnet.manager.store import Store
 
 
 class Cycle:
@@ -32,7 +32,6 @@ async def blocks(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
     for name, value in getattr(request, "param", {}).items():
         monkeypatch.setattr(garbage, name, value)
     monkeypatch.setattr(garbage, "ENDS", garbage.Ends())
-    monkeypatch.setattr(garbage, "_PASSED_OVER", garbage._PassedOver())
     monkeypatch.setattr(garbage, "sys", SimpleNamespace(getallocatedblocks=lambda: told[0]))
     collecting = asyncio.create_task(garbage.collect_in_portions())
     await asyncio.sleep(0)
@@ -93,37 +92,69 @@ async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks:
 
 
 @pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 0.0, "_ENDING_S": 0.0}], indirect=True)
-async def test_it_passes_over_a_whole_state_until_something_has_ended_that_was_there_before(
-    blocks: list[int],
-) -> None:
-    store, following = Store(), ExitStack()
-    changes = following.enter_context(store.subscribe(types.Cluster))
-    task = asyncio.create_task(garbage.pass_over_states(changes))
-    following.callback(task.cancel)
-    await asyncio.sleep(0)
-    kept, at_first = Cycle(), gc.get_freeze_count()
+async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
+    """To look at that, too, held up a new leader for twice as long."""
+    kept = Cycle()
     passed_over = weakref.ref(kept)
-    store.restore(State().freeze()())
-    await until(lambda: gc.get_freeze_count() > at_first)
+    garbage.pass_over_program()
     del kept
     later = dropped_when_old()
-    garbage.ENDS.note(0.0, least_s=0.0)
+    garbage.ENDS.note(1000.0)
     await until(lambda: later() is None)
     assert passed_over() is not None
-    garbage.ENDS.note(1000.0)
-    await until(lambda: passed_over() is None)
-    following.close()
 
 
 @pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 1e9, "_ENDING_S": 0.0}], indirect=True)
 async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_look(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(garbage, "time", SimpleNamespace(monotonic=time.monotonic, thread_time=lambda: 0.0))
+    monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=lambda: 0.0))
     for _ in range(2):
         old = dropped_when_old()
         garbage.ENDS.note(100.0)
         await until(lambda old=old: old() is None)
+
+
+async def test_it_never_looks_at_the_objects_of_the_state(blocks: list[int]) -> None:
+    state = State()
+    transaction = Transaction(state)
+    for number in range(20):
+        transaction.put(types.Task(meta=types.Meta(id=f"t{number}"), service_id="s", node_id="n"))
+    state.apply(1, transaction.command(Timestamp(seconds=1)).SerializeToString())
+    await until(lambda: not any(map(gc.is_tracked, state.all(types.Task))))
+    assert len(list(state.all(types.Task))) == 20
+
+
+@pytest.mark.parametrize("blocks", [{"_AT_LEAST_EVERY_S": 0.2}], indirect=True)
+async def test_an_index_that_becomes_part_of_a_cycle_is_freed_all_the_same(blocks: list[int]) -> None:
+    holder = Cycle()
+    holder.itself = index = {"t": types.Task()}
+    await until(lambda: not gc.is_tracked(holder.itself["t"]))
+    assert gc.is_tracked(index) == (sys.version_info >= (3, 14))
+    index["holder"], dropped = holder, weakref.ref(holder)
+    holder = index = None
+    await until(lambda: dropped() is None)
+
+
+@pytest.mark.parametrize("blocks", [{"_ALL_EVERY_S": 0.0, "_REST": 0.0, "_ENDING_S": 0.01}], indirect=True)
+@pytest.mark.parametrize("what_comes", ["calm", "the end of its patience"])
+async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
+    blocks: list[int], monkeypatch: pytest.MonkeyPatch, what_comes: str
+) -> None:
+    """As when a leader begins, which is just when old streams end."""
+    monkeypatch.setattr(garbage, "_ALL_EVERY_S", 1e9)
+    monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=count(1e9).__next__))
+    old = dropped_when_old()
+    garbage.ENDS.note(100.0)
+    for _ in range(3):
+        young = weakref.ref(Cycle())
+        await until(lambda young=young: young() is None)
+    assert old() is not None
+    if what_comes == "calm":
+        monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=lambda: 0.0))
+    else:
+        monkeypatch.setattr(garbage, "_ALL_EVERY_S", 0.0)
+    await until(lambda: old() is None)
 
 
 @pytest.mark.parametrize("blocks", [{"_AT_LEAST_EVERY_S": 0.2}], indirect=True)
