@@ -84,6 +84,7 @@ class Pusher:
                     await self._rest(self._changes)
                 else:
                     await asyncio.sleep(0)
+                    await self._store.turns.take()  # a large assignment takes as long as a pass
                 assignments = await self._caught_up(assignments, self._changes)
                 if over:
                     self._waiting |= self._first | self._next
