@@ -99,6 +99,7 @@ def _zookeeper(tls: Path | None, folder: Path, host: str, port: int) -> list[str
     assert _ZOOKEEPER_JAR.exists(), "`make setup` installs Debian's zookeeper"
     settings = {
         "tickTime": 500,
+        "maxSessionTimeout": int(1000 * PATIENCE_S),
         "dataDir": folder / "data",
         "secureClientPort" if tls else "clientPort": port,
         "secureClientPortAddress" if tls else "clientPortAddress": host,

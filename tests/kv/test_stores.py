@@ -34,7 +34,8 @@ from swarmnet.worker.cluster_store.stores.address import parse
 from swarmnet.worker.cluster_store.stores.open import check_client, open_store
 from swarmnet.worker.cluster_store.stores.store import ABSENT, MAX_VALUE_BYTES, Entry, KeyValueStore
 
-TTL_S = 2.0
+SHORT_TTL_S = 2.0
+"""Of a lease whose end a test waits for. All others outlast any pause of a busy machine."""
 _TURNED_AWAY = "(?i:certificate|alert|disconnected|closed|reset)"
 """After a handshake that is complete for the client, servers say it in different ways."""
 
@@ -47,7 +48,7 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 def client(url: str) -> KeyValueStore:
     address = parse(url, ())
-    return open_store(type(address)(address.kind, address.servers, address.prefix, ttl_s=TTL_S))
+    return open_store(type(address)(address.kind, address.servers, address.prefix, ttl_s=PATIENCE_S))
 
 
 @pytest.fixture
@@ -113,11 +114,11 @@ async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStor
 async def test_what_is_under_a_lease_goes_with_it_and_can_be_taken_over(url: str) -> None:
     before, after, observer = (client(url) for _ in range(3))
     try:
-        old = await before.grant(TTL_S)
+        old = await before.grant(PATIENCE_S)
         version = await before.put("present/1", b"old", expect=ABSENT, lease=old)
         assert version is not None
         assert await before.keep(old)
-        new = await after.grant(TTL_S)
+        new = await after.grant(SHORT_TTL_S)
         assert await after.put("present/1", b"new", expect=version, lease=new) is not None
         await before.close()
         async with asyncio.timeout(PATIENCE_S), aclosing(observer.watch("present/")) as seen:
@@ -159,7 +160,7 @@ async def test_what_a_store_would_not_take_is_refused_and_the_longest_value_fits
     with pytest.raises(ResourceExhausted, match=f"at most {limit}"):
         await store.put("large", bytes(limit + 1), expect=ABSENT)
     longest = (bytes(range(1, 251)) * 2000)[:limit]
-    version = await store.put("large", longest, expect=ABSENT, lease=await store.grant(TTL_S))
+    version = await store.put("large", longest, expect=ABSENT, lease=await store.grant(PATIENCE_S))
     assert version is not None
     assert await store.get("large") == Entry(longest, version)
 
