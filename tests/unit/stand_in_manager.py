@@ -146,7 +146,10 @@ class StandIn(
         return dispatcher.DetachTaskResponse()
 
     async def Session(self, requests: AsyncIterator[dispatcher.WorkerMessage], context: Any) -> Any:
+        """Hears the hello first, as a manager does: a client that still writes forgets a refusal."""
         stream = Stream(self)
+        if (hello := await anext(requests, None)) is not None:
+            stream.said.put_nowait(hello)
         self.streams.put_nowait(stream)
         reader = asyncio.create_task(_read(requests, stream))
         try:
