@@ -203,7 +203,8 @@ def test_a_node_that_was_given_up_says_what_to_do_when_it_comes_back(swarm: Swar
     lab.start_daemon(lab.host("w3"))
     eventually(lambda: any(each in what_it_says(lab) for each in REMEDIES), "it says what to do")
     if REMEDIES[0] in what_it_says(lab):
-        assert typed_on(lab, "w3", "swarm leave").status == 0
+        left = typed_on(lab, "w3", "swarm leave")
+        assert left.status == 0 or "nothing to leave" in left.err  # a manager has told it meanwhile
     swarm.join("w3")
 
 
