@@ -103,7 +103,7 @@ class Friend:
             self.node_id,
             self.rumor.boot,
             pair_key=managers.pair_key(self.node_id),
-            verifier=trusting(managers),
+            vouched=trusting(managers).vouched,
         )
         for scope in (GOSSIP_SCOPE, NETWORK):
             self.sealer.set_epochs(current(managers, scope))
