@@ -34,7 +34,7 @@ AGAIN: Final = -math.inf
 BATCH: Final = 200
 BATCH_BYTES: Final = MAX_COMMAND_BYTES // 4
 """What one pass changes at most, so that no command comes near MAX_COMMAND_BYTES."""
-SERVICES_AT_ONCE: Final = 1_000
+SERVICES_AT_ONCE: Final = 400
 """Services that one pass looks at where that is little work: it holds up everything else on the leader."""
 _SHORTEST_WAIT_S: Final = 0.01
 _LONGEST_WAIT_S: Final = 60.0

@@ -38,7 +38,7 @@ from swarmnet.manager.loops.workqueue import WorkQueue
 
 KINDS = (types.Service, types.Task, types.Node)
 _TIMES: Final = ("state_at", "started_at")
-_TASKS_AT_ONCE: Final = 2_000
+_TASKS_AT_ONCE: Final = 700
 """Tasks that one pass looks at: it holds up everything else on the leader."""
 
 
