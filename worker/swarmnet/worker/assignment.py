@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from ipaddress import ip_address, ip_interface
+from ipaddress import ip_address
 from types import MappingProxyType
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.cidr import ip_of
 from swarmnet.core.datapath.balancing import HostPort, Published, Virtual
 from swarmnet.core.datapath.desired import (
     Desired,
@@ -191,7 +192,7 @@ def own_endpoints(
     for task in (each.task for each in assignment.tasks if each.task.meta.id in connected):
         for attachment in task.attachments:
             if attachment.network_id == network_id and attachment.signature:
-                ip, id_ = ip_interface(attachment.address).ip, task.meta.id
+                ip, id_ = ip_of(attachment.address), task.meta.id
                 node_id, number = assignment.node_id, number_of(attachment.signature)
                 endpoint = Endpoint(network_id, id_, ip, attachment.mac, node_id, id_ in serving, number)
                 endpoints.append((endpoint, attachment.signature))

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from ipaddress import ip_interface
 from typing import Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.cidr import ip_of
 from swarmnet.core.cluster_store.claims import claimant
 from swarmnet.core.cluster_store.sealing import is_earlier
 from swarmnet.core.endpoints import Endpoint
@@ -173,7 +173,7 @@ class Picture:
             ends.pop(address, None)
             return
         (place,) = endpoint.task.attachments
-        ip = ip_interface(place.address).ip
+        ip = ip_of(place.address)
         if str(ip) != address or place.network_id != network_id:
             raise ValueError(address)
         endpoints[address] = endpoint

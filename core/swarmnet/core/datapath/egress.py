@@ -18,9 +18,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import TYPE_CHECKING, Final
 
+from swarmnet.core.cidr import subnet_of
 from swarmnet.core.endpoints import ipv6_beside, mac_of
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 
@@ -229,7 +230,7 @@ def barred(interfaces: Iterable[Interface]) -> tuple[str, ...]:
     subnets = {
         subnet
         for interface in interfaces
-        for subnet in (*(str(ip_interface(a).network) for a in interface.addresses), *interface.routes)
+        for subnet in (*(subnet_of(a) for a in interface.addresses), *interface.routes)
         if interface.network != EGRESS
     }
     return tuple(sorted({LOOPBACK, *subnets}))

@@ -18,9 +18,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final, NamedTuple
 
+from swarmnet.core.cidr import subnet_of
 from swarmnet.core.datapath.balancing import Balancer, balancer
 from swarmnet.core.datapath.desired import (
     Desired,
@@ -272,7 +273,7 @@ def interfaces(
     joined = []
     for attachment in task.attachments:
         name = network_name(attachment.network_id)
-        own = {str(ip_interface(address).network) for address in attachment.addresses}
+        own = {subnet_of(address) for address in attachment.addresses}
         routes = tuple(sorted(set(subnets.get(attachment.network_id, ())) - own))
         mtu = links[name].mtu if name in links else 0
         joined.append(Interface(name, attachment.addresses, attachment.mac, mtu, routes))

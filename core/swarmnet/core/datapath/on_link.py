@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import lru_cache
-from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
+
+from swarmnet.core.cidr import subnet_of
 
 _BEFORE_IPV4: Final = 96
 """The bits of an IPv6 address before the IPv4 address that it ends in."""
@@ -31,10 +33,8 @@ def members_of(address: str, others: tuple[str, ...], routes: tuple[str, ...]) -
     """
     if ":" not in address:
         return ()
-    beside = [str(ip_interface(each).network) for each in others if ":" not in each]
-    return _beside(
-        str(ip_interface(address).network), (*beside, *(each for each in routes if ":" not in each))
-    )
+    beside = [subnet_of(each) for each in others if ":" not in each]
+    return _beside(subnet_of(address), (*beside, *(each for each in routes if ":" not in each)))
 
 
 def on_link(addresses: tuple[str, ...], routes: tuple[str, ...], *, narrow: bool) -> Iterator[str]:

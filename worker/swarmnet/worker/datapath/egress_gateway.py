@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from ipaddress import ip_interface
 from pathlib import Path
 from typing import NamedTuple
 
 import structlog
 
+from swarmnet.core.cidr import subnet_of
 from swarmnet.core.datapath.desired import Desired
 from swarmnet.core.datapath.egress import EGRESS, choose, shadowed
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
@@ -148,4 +148,4 @@ def read_host(underlay: Netlink, memory: Path) -> Host:
 
 
 def _subnets(addresses: Iterable[str]) -> tuple[str, ...]:
-    return tuple(str(ip_interface(each).network) for each in addresses)
+    return tuple(subnet_of(each) for each in addresses)

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from ipaddress import ip_interface
 from typing import Final
 
 import structlog
 
+from swarmnet.core.cidr import subnet_of
 from swarmnet.worker.datapath import neighbours, nftables
 from swarmnet.worker.datapath.namespaces import Namespaces
 
@@ -66,7 +66,7 @@ table inet swarmnet-neighbours {{
 
 
 def _part(version: int, subnets: Sequence[str], most: int) -> str:
-    networks = {str(ip_interface(each).network) for each in subnets}
+    networks = {subnet_of(each) for each in subnets}
     to = "ip daddr" if version == 4 else "ip6 daddr"
     return f"""\
   set asked{version} {{

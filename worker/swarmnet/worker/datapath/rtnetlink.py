@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.util import find_spec
 from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
 from typing import Any, Final
@@ -296,11 +296,11 @@ def list_links(netlink: Netlink) -> dict[str, Link]:
 
 def find_link(netlink: Netlink, name: str) -> Link | None:
     """Asks for this link alone: a host may have thousands."""
-    return _find(netlink, _described(IFNAME=name, EXT_MASK=_NO_STATISTICS))
+    return _find(netlink, _named(name))
 
 
 def link_at(netlink: Netlink, index: int) -> Link | None:
-    return _find(netlink, _described(index, EXT_MASK=_NO_STATISTICS))
+    return _find(netlink, _numbered(index))
 
 
 def index_of(netlink: Netlink, name: str) -> int:
@@ -309,14 +309,19 @@ def index_of(netlink: Netlink, name: str) -> int:
     return int.from_bytes(answer[_INDEX], sys.byteorder)
 
 
-def _find(netlink: Netlink, described: Any) -> Link | None:
-    answer = _ask(netlink, _message(GET_LINK, described))
+def _find(netlink: Netlink, question: Message) -> Link | None:
+    answer = _ask(netlink, question)
     return _link(answer) if answer else None
 
 
 @lru_cache(_LINKS_KNOWN)
 def _named(name: str) -> Message:
     return _message(GET_LINK, _described(IFNAME=name, EXT_MASK=_NO_STATISTICS))
+
+
+@lru_cache(_LINKS_KNOWN)
+def _numbered(index: int) -> Message:
+    return _message(GET_LINK, _described(index, EXT_MASK=_NO_STATISTICS))
 
 
 def _ask(netlink: Netlink, question: Message) -> bytes:
@@ -368,9 +373,14 @@ def _vxlan(data: Any) -> dict[str, Any]:
 
 def list_addresses(netlink: Netlink) -> list[Address]:
     """IPv4 and IPv6 addresses, as CIDRs, but for those of a link alone."""
-    asked = _message(GET_ADDRESS, ifaddrmsg())
+    asked = _all_addresses()
     found = (_listed(bytes(body)) for body in netlink.dump(asked.type, asked.body))
     return [each for each in found if each is not None]
+
+
+@cache
+def _all_addresses() -> Message:
+    return _message(GET_ADDRESS, ifaddrmsg())
 
 
 @lru_cache(_LINKS_KNOWN)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from ipaddress import ip_address, ip_interface
+from ipaddress import ip_address
 from typing import TypeAlias
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.cidr import ip_of
 from swarmnet.core.dns_names import Address, Service, View, Zone, make_zone, rotation
 from swarmnet.core.endpoints import Endpoint, with_ipv6
 from swarmnet.core.result_cache import ResultCache
@@ -99,4 +100,4 @@ def _given(hosts: Iterable[str]) -> Iterable[Zone]:
 
 def _own(task: types.Task) -> Iterable[Address]:
     for each in task.attachments:
-        yield from (ip_interface(address).ip for address in (each.address, each.address_v6) if address)
+        yield from (ip_of(address) for address in (each.address, each.address_v6) if address)
