@@ -86,3 +86,18 @@ def test_the_kernel_agrees_about_frames_with_true_addresses(
     body = (rest[:at].ljust(at, b"\0") + address + rest[at:]).ljust(_LEAST[type_], b"\0")
     frame = ethernet(type_, body, "02:42:" + address.hex(":"))
     assert verdict(descriptor, frame) == (frames.PASS if passes(frame, barred) else frames.DROP)
+
+
+@pytest.mark.parametrize("size", [20, 200], ids=["slow", "fast"])
+def test_each_task_has_a_program_of_its_own_though_they_are_assembled_once(size: int) -> None:
+    addresses = (bytes([172, 18, 0, 2]), bytes([172, 18, 0, 3]), bytes(4))
+    macs = ["02:42:" + address.hex(":") for address in addresses]
+    sent = {
+        mac: ethernet(0x0800, (bytes(12) + address).ljust(size, b"\0"), mac)
+        for address, mac in zip(addresses, macs, strict=True)
+    }
+    for owner in macs[:2]:
+        descriptor = bpf.load(ebpf.program(BARRED, owner))
+        passed = [mac for mac, frame in sent.items() if verdict(descriptor, frame) == frames.PASS]
+        os.close(descriptor)
+        assert passed == [owner]

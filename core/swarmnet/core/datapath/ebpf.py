@@ -17,6 +17,11 @@ from typing import Final, NamedTuple, TypeAlias
 from swarmnet.core.datapath import frames
 
 INSTRUCTION: Final = struct.Struct("<BBhI")
+_VALUE: Final = struct.Struct("<I")
+"""The end of an instruction."""
+_HOST: Final = "host"
+"""The label of the step that names the link to which a frame is handed."""
+_NOBODY: Final = "02:42:00:00:00:00"
 
 WORD, HALF, BYTE, PUT_HALF = 0x61, 0x69, 0x71, 0x6A
 _POINTER, _PUT_WORD, _EQUAL_64 = 0x79, 0x63, 0x15
@@ -101,37 +106,50 @@ def assembled(lines: Iterable[Line]) -> bytes:
     )
 
 
-@lru_cache(maxsize=256)
 def program(barred: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
     """The program that `frames.program` describes, as eBPF.
 
     What passes is handed to the link with the index `host`, if there is one, as if it had come in there,
     with a mark that tells of a raw or packet socket.
     """
-    lines = frames.lines(barred, owner)
-    return assembled(
-        (
-            Step(COPY, _KEPT, CONTEXT),
-            *(_NOTE_SOCKET if host else ()),
-            *BEGIN,
-            *reach(_COMMON_BYTES, "slow"),
-            *_translated(lines, "fast", host, known=_COMMON_BYTES, lacking="slow"),
-            "slow",
-            Step(WORD, FRAME, _KEPT, _LENGTH),
-            Step(_AT_MOST, FRAME, at="put together", value=_MOST_BYTES),
-            Step(SET, FRAME, value=_MOST_BYTES),
-            "put together",
-            Step(COPY, CONTEXT, _KEPT),
-            Step(CALL, value=_PULL_DATA),
-            Step(EQUAL, ANSWER, 0, "read", 0),
-            Step(SET, ANSWER, value=frames.DROP),
-            Step(EXIT),
-            "read",
-            Step(COPY, CONTEXT, _KEPT),
-            *BEGIN,
-            *_translated(lines, "slow", host),
-        )
+    template, places = _template(barred, owned=bool(owner), handed_on=bool(host))
+    values = {frames.OWNER: _turned(frames.address_in(owner), 4)} if owner else {}
+    if host:
+        values[_HOST] = host
+    code = bytearray(template)
+    for label, value in values.items():
+        for way in ("fast", "slow"):
+            _VALUE.pack_into(code, INSTRUCTION.size * (places[f"{way} {label}"] + 1) - _VALUE.size, value)
+    return bytes(code)
+
+
+@lru_cache(maxsize=256)
+def _template(barred: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple[bytes, dict[str, int]]:
+    """The program without its owner and host, and the places of its labels. Each task has a program of its
+    own, and to assemble one would be a twentieth of its start."""
+    lines = frames.lines(barred, _NOBODY if owned else "")
+    steps = (
+        Step(COPY, _KEPT, CONTEXT),
+        *(_NOTE_SOCKET if handed_on else ()),
+        *BEGIN,
+        *reach(_COMMON_BYTES, "slow"),
+        *_translated(lines, "fast", handed_on=handed_on, known=_COMMON_BYTES, lacking="slow"),
+        "slow",
+        Step(WORD, FRAME, _KEPT, _LENGTH),
+        Step(_AT_MOST, FRAME, at="put together", value=_MOST_BYTES),
+        Step(SET, FRAME, value=_MOST_BYTES),
+        "put together",
+        Step(COPY, CONTEXT, _KEPT),
+        Step(CALL, value=_PULL_DATA),
+        Step(EQUAL, ANSWER, 0, "read", 0),
+        Step(SET, ANSWER, value=frames.DROP),
+        Step(EXIT),
+        "read",
+        Step(COPY, CONTEXT, _KEPT),
+        *BEGIN,
+        *_translated(lines, "slow", handed_on=handed_on),
     )
+    return assembled(steps), frames.placed(steps)[1]
 
 
 @cache
@@ -151,7 +169,7 @@ _TESTS: Final = {
 
 
 def _translated(
-    lines: Sequence[frames.Line], name: str, host: int = 0, *, known: int = 0, lacking: str = ""
+    lines: Sequence[frames.Line], name: str, *, handed_on: bool = False, known: int = 0, lacking: str = ""
 ) -> Iterator[Line]:
     """Numbers stay as they are in the frame; what they are compared with is turned round instead.
 
@@ -180,17 +198,18 @@ def _translated(
         elif operation == frames.AND:
             yield Step(AND, ANSWER, value=_turned(operand, size))
         elif operation == frames.RETURN:
-            yield from _end(operand, host)
+            yield from _end(operand, name, handed_on=handed_on)
         elif operation == frames.GO_TO:
             yield Step(GO_TO, at=yes)
         else:
             yield from _test(operation, _turned(operand, size), yes, no)
 
 
-def _end(verdict: int, host: int) -> Iterator[Step]:
-    if host and verdict == frames.PASS:
+def _end(verdict: int, name: str, *, handed_on: bool) -> Iterator[Line]:
+    if handed_on and verdict == frames.PASS:
         yield from (
-            Step(SET, CONTEXT, value=host),
+            f"{name} {_HOST}",
+            Step(SET, CONTEXT),
             Step(SET, FRAME, value=_COMES_IN),
             Step(CALL, value=_REDIRECT),
         )

@@ -66,6 +66,10 @@ def _is_the_macs(at: int) -> tuple[Step, ...]:
     return Step(WORD, at), Step(TO_X), Step(WORD, _MAC_ADDRESS), Step(EQUAL_X, no="drop")
 
 
+OWNER: Final = "owner"
+"""The label of the step that compares with the owner's MAC."""
+
+
 def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> tuple[Line, ...]:
     """The program; nothing may go to the subnets that are `barred`, or come from another MAC than the `owner`
     if there is one. `former`: the first release's."""
@@ -100,7 +104,12 @@ def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> 
 
 def _only(owner: str) -> Iterator[Step]:
     if owner:
-        yield from (Step(WORD, _MAC_ADDRESS), Step(EQUAL, int(owner.replace(":", "")[4:], 16), no="drop"))
+        yield from (Step(WORD, _MAC_ADDRESS), OWNER, Step(EQUAL, address_in(owner), no="drop"))
+
+
+def address_in(mac: str) -> int:
+    """The last four bytes of a MAC, as a number."""
+    return int(mac.replace(":", "")[4:], 16)
 
 
 _DISCOVERY: Final[tuple[Line, ...]] = (
