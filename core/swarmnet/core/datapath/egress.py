@@ -18,10 +18,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from functools import cache
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import TYPE_CHECKING, Final
 
-from swarmnet.core.cidr import subnet_of
+from swarmnet.core.cidr import ip_of, subnet_of
 from swarmnet.core.endpoints import ipv6_beside, mac_of
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 
@@ -135,9 +136,8 @@ def shadowed(subnets: Iterable[str], taken: Iterable[str]) -> dict[str, str]:
 
 def gateway(subnets: Sequence[str], mtu: int, *, ipv6: bool) -> Gateway:
     """The first address of each subnet; an IPv6 one only if a task needs it."""
-    first = ((ip_network(each), each) for each in subnets)
-    addresses = tuple(f"{net[1]}/{net.prefixlen}" for net, _ in first if net.version == 4 or ipv6)
-    return Gateway(addresses, mtu)
+    needed = (each for each in map(_parsed, subnets) if each.version == 4 or ipv6)
+    return Gateway(tuple(f"{subnet[1]}/{subnet.prefixlen}" for subnet in needed), mtu)
 
 
 def open_parts(subnets: Sequence[str]) -> tuple[str, ...]:
@@ -153,6 +153,13 @@ def open_parts(subnets: Sequence[str]) -> tuple[str, ...]:
     return (str(part), *(f"{each}/{part.prefixlen + 96}" for each in ipv6))
 
 
+@cache
+def _parsed(subnet: str) -> IPv4Network | IPv6Network:
+    """A host has its two egress subnets for as long as it runs, and each pass asks about them."""
+    return ip_network(subnet)
+
+
+@cache
 def _open_part(subnet: IPv4Network) -> IPv4Network:
     *_, last = subnet.subnets(prefixlen_diff=_OPEN_BITS)
     return last
@@ -163,7 +170,7 @@ def ways_out(
 ) -> dict[str, tuple[str, ...]]:
     """Addresses for each task, by name: its IPv4 one, with an IPv6 one if it has IPv6 on a network. Those
     `opened` have theirs in the open part. ResourceExhausted."""
-    ipv6 = next((each for each in map(ip_network, exits.subnets) if isinstance(each, IPv6Network)), None)
+    ipv6 = next((each for each in map(_parsed, exits.subnets) if isinstance(each, IPv6Network)), None)
     given = _addresses(tasks, exits, opened)
     addresses: dict[str, tuple[str, ...]] = {}
     for name, interfaces in tasks.items():
@@ -185,7 +192,7 @@ def without_address(tasks: Collection[str], exits: Exits, opened: Collection[str
 
 
 def _ipv4(exits: Exits) -> IPv4Network:
-    (found,) = (each for each in map(ip_network, exits.subnets) if isinstance(each, IPv4Network))
+    (found,) = (each for each in map(_parsed, exits.subnets) if isinstance(each, IPv4Network))
     return found
 
 
@@ -194,7 +201,7 @@ def _addresses(tasks: Iterable[str], exits: Exits, opened: Collection[str]) -> d
     ipv4 = _ipv4(exits)
     part = _open_part(ipv4)
     names = list(tasks)
-    has = {name: ip_address(exits.given.get(name, "::")) for name in names}
+    has = {name: ip_of(exits.given.get(name, "::")) for name in names}
     kept = {
         name: str(each) for name, each in has.items() if each in ipv4 and (each in part) is (name in opened)
     }
