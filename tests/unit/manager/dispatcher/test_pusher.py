@@ -101,3 +101,17 @@ async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
     for task in running:
         task.cancel()
     assert max(after - before for before, after in pairwise([*turns, len(NODES)])) <= 8
+
+
+async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
+    """Together they held up a new leader for longer than any of them does."""
+    bench, over = Bench(), asyncio.Event()
+    bench.when = {len(NODES): over.set}
+    async with asyncio.timeout(PATIENCE_S):
+        async with bench.store.turns._free:
+            running = asyncio.create_task(bench.pusher.run())
+            for _ in NODES:
+                await asyncio.sleep(0)
+            assert 0 < len(bench.pushed) < len(NODES)
+        await over.wait()
+    running.cancel()
