@@ -21,8 +21,8 @@ from swarmnet.manager.dispatcher.session import WorkerSession, farewell
 from swarmnet.manager.loops.slices import SLICE_S, in_slices
 from swarmnet.manager.store import Store, Subscription
 
-COALESCE_S: Final = 0.005
-"""Changes that are so close together go as one."""
+COALESCE_S: Final = 0.001
+"""Changes that are so close together go as one. The start of every task waits for as long."""
 _REST: Final = 2.0
 _LONGEST_REST_S: Final = 0.1
 """After a round it rests for twice the time that the round took, as a control loop does, but no longer than
