@@ -102,7 +102,7 @@ def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> 
     )
 
 
-def _only(owner: str) -> Iterator[Step]:
+def _only(owner: str) -> Iterator[Line]:
     if owner:
         yield from (Step(WORD, _MAC_ADDRESS), OWNER, Step(EQUAL, address_in(owner), no="drop"))
 
