@@ -16,7 +16,7 @@ _ROWS_AT_ONCE: Final = 100
 """Rows in one part of a snapshot: whoever encodes it holds up the event loop for as long as a part takes."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)  # it has keys
 class FrozenState:
     """Shallow copies of what a State has. It is no closure: compiled, a nested function is part of a cycle,
     and would keep all these objects until the garbage collector comes."""

@@ -258,3 +258,10 @@ def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -
         assert gc.collect() == 0
     finally:
         gc.enable()
+
+
+def test_what_encodes_a_snapshot_shows_nothing_of_the_state() -> None:
+    """Errors of callbacks name their arguments, and the state has keys."""
+    state = State()
+    put(state, "not-to-be-shown")
+    assert "not-to-be-shown" not in repr(state.freeze())
