@@ -145,7 +145,7 @@ class State:
                 return Rejected(condition.kind, condition.id)
         audit, at = Audit(self, written), command.at
         changes = [event for each in written if (event := self._change(each, index, at)) is not None]
-        self.history.add(changes)
+        self.history.add(changes, len(raw))
         events = self._tell(audit.facts(changes), command.events[:], index, at)
         if request_id:
             self._requests.add(request_id, index)
