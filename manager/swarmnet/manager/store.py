@@ -37,6 +37,8 @@ __all__ = ["WATCHABLE", "Proposer", "Store", "Subscription"]
 T = TypeVar("T")
 _ATTEMPTS: Final = 20
 _BACKLOG_EVENTS: Final = 100_000
+_BACKLOG_BYTES: Final = 64 * 1024 * 1024
+"""Of the commands that brought the events, whose memory these hold."""
 
 
 class Proposer(Protocol):
@@ -53,12 +55,15 @@ class Subscription:
         self.indices = indices
         """Whether a cluster that only gives out an index is told of."""
         self._events: list[Event] = []
+        self._bytes = 0
         self._wake = asyncio.Event()
         self._lost = False
 
-    def add(self, event: Event) -> None:
-        if len(self._events) == _BACKLOG_EVENTS:
-            self._lost = True
+    def add(self, event: Event, size: int) -> None:
+        """`size` is the event's share of the bytes of its command."""
+        self._bytes += size
+        if len(self._events) == _BACKLOG_EVENTS or self._bytes > _BACKLOG_BYTES:
+            self._lost, self._bytes = True, 0
             self._events.clear()
         else:
             self._events.append(event)
@@ -85,7 +90,7 @@ class Subscription:
     def take(self) -> list[Event] | None:
         """What there is now, maybe nothing; None when some were lost."""
         self._wake.clear()
-        events, self._events = self._events, []
+        events, self._events, self._bytes = self._events, [], 0
         if self._lost:
             self._lost = False
             return None
@@ -125,14 +130,15 @@ class Store:
     def apply(self, index: int, command: bytes) -> Applied | Rejected:
         outcome = self.state.apply(index, command)
         if isinstance(outcome, Applied):
+            share = len(command) // (len(outcome.events) or 1)
             for event in outcome.events:
                 is_index = _only_gives_index(event)
                 for subscription in self._subscriptions[event.kind]:
                     if subscription.indices or not is_index:
-                        subscription.add(event)
+                        subscription.add(event, share)
             for subscription in self._subscriptions[types.Event]:
                 for logged in outcome.logged:
-                    subscription.add(told_change(logged))
+                    subscription.add(told_change(logged), logged.size)
         return outcome
 
     def since(self, index: int, kinds: Collection[type[Object]]) -> list[Event] | None:

@@ -164,3 +164,15 @@ async def test_who_follows_the_clusters_settings_hears_nothing_of_indices(raft: 
         assert (settings.take(), len(all_.take() or ())) == ([], 1)
         await store.transact(lock)
         assert len(settings.take() or ()) == len(all_.take() or ()) == 1
+
+
+async def test_a_slow_reader_of_large_objects_is_cut_off_and_a_quick_one_is_not(raft: LateRaft) -> None:
+    def rewrite(transaction: Transaction) -> None:
+        stored = transaction.get(types.Config, "large") or types.Config(meta=types.Meta(id="large"))
+        transaction.put(types.Config(meta=stored.meta, data=bytes(500_000)))
+
+    with raft.here.subscribe(types.Config) as slow, raft.here.subscribe(types.Config) as quick:
+        for _ in range(150):
+            await raft.here.transact(rewrite)
+            assert len(quick.take() or ()) == 1
+        assert slow.take() is None
