@@ -119,7 +119,7 @@ def test_what_is_kept_up_is_what_a_new_one_would_be(
 
         def apply_and_tell(*command: Any) -> None:
             for event in apply(*command).events:
-                changes.add(event)
+                changes.add(event, 0)
 
         monkeypatch.setattr(local, "apply", apply_and_tell)
         for _ in range(60):
