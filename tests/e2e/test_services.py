@@ -113,7 +113,7 @@ def test_a_command_in_a_task_has_a_terminal_through_any_manager(swarm: Swarm) ->
         terminal.expect("here /usr\r\n/dev/pts/0\r\n30 100\r\n")
         terminal.resize(41, 120)
         terminal.type("until stty size | grep 41; do :; done\n")
-        terminal.expect("41 120\r\n")
+        terminal.expect("41 120\r\n$ ")  # what is typed before the prompt has it in front of its answer
         terminal.type("sh -c 'echo begun; exec sleep 1000'\n")
         terminal.expect("\nbegun\r\n")
         terminal.type("\x03")
