@@ -50,6 +50,7 @@ def _talk_with(where: str, task: str) -> None:
         terminal.expect("# ")
         terminal.type("until stty size | grep 30; do :; done; pwd\n")
         terminal.expect("30 100\r\n/proc\r\n")
+        terminal.expect("# ")  # what is typed before the prompt has it in front of its answer
         terminal.type("sh -c 'echo begun; exec sleep 1000'\n")
         terminal.expect("\nbegun\r\n")
         terminal.type("\x03")
