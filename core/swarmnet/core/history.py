@@ -2,7 +2,7 @@
 out.
 
 An object holds the memory of the whole command that brought it, some kilobytes. So only the newest changes,
-which control loops are about to read, are kept as objects. The others are kept encoded, in a fifth of that.
+which control loops are about to read, are kept as objects. The others are kept encoded.
 """
 
 from __future__ import annotations
