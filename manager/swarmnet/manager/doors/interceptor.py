@@ -21,6 +21,7 @@ from swarmnet.host.tracing import TRACING
 from swarmnet.manager.doors.admission import Admit, PeerContext, service_of
 from swarmnet.manager.doors.forward import is_leaders
 from swarmnet.manager.doors.identity import Caller, set_caller
+from swarmnet.manager.doors.stream_context import StreamContext
 from swarmnet.manager.garbage import ENDS
 
 log = structlog.get_logger()
@@ -117,23 +118,27 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
     def _streaming(self, path: str, behaviour: Any, *, client_streams: bool = False) -> Any:
         async def call(request: Any, context: Context) -> None:
-            began = time.monotonic()
+            began, stream = time.monotonic(), StreamContext(context)
             try:
                 await self._let_stream_in(path, context, client_streams=client_streams)
-                responses = behaviour(request, context)
-                if inspect.isawaitable(responses):  # it writes to the context itself
-                    await responses
-                    return
-                with self._serving(service_of(path)):  # also while the caller takes no more
-                    async with aclosing(responses):
-                        async for response in responses:
-                            await context.write(response)
+                await self._answer(path, behaviour(request, stream), stream)
+                await stream.may_end()
             except Exception as error:
+                await stream.may_end()
                 await self._end(path, context, error)
             finally:
                 ENDS.note(time.monotonic() - began)
 
         return call
+
+    async def _answer(self, path: str, responses: Any, stream: StreamContext) -> None:
+        if inspect.isawaitable(responses):  # it writes to the context itself
+            await responses
+            return
+        with self._serving(service_of(path)):  # also while the caller takes no more
+            async with aclosing(responses):
+                async for response in responses:
+                    await stream.write(response)
 
     def _let_in(self, path: str, context: Context) -> None:
         caller = self._admit(path, context)
