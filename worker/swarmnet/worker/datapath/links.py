@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
@@ -28,6 +28,7 @@ from swarmnet.core.datapath.layout import Forward, Interface, NetworkLinks
 from swarmnet.core.datapath.on_link import members_of, on_link
 from swarmnet.worker.datapath import egress, entries
 from swarmnet.worker.datapath import rtnetlink as rt
+from swarmnet.worker.datapath.carrier import wait_for_carriers
 from swarmnet.worker.datapath.classifiers import Direction, Guard, guard_port, port_is_guarded
 from swarmnet.worker.datapath.namespaces import Namespaces
 from swarmnet.worker.datapath.neighbour_share import limit_neighbours
@@ -204,7 +205,7 @@ class Links:
     # Tasks
 
     def build_task(self, name: str, interfaces: Sequence[Interface]) -> None:
-        """Make the namespace with all interfaces; the task is connected once the last one is up."""
+        """Make the namespace with all interfaces; they pass packets when this returns."""
         is_new = self._namespaces.create(name)
         netlink = self._namespaces.netlink(name)
         if not is_new or self._namespaces.is_lent(name):
@@ -222,6 +223,7 @@ class Links:
             subnets = (on_link(each.addresses, each.routes, narrow=narrow) for each in interfaces)
             limit_neighbours(self._namespaces, name, chain.from_iterable(subnets))
             self._address(netlink, named, narrow=narrow)
+            wait_for_carriers(name, self._links_of(name, named, ipv6))
         finally:
             os.close(descriptor)
             self._namespaces.release(name)
@@ -280,6 +282,17 @@ class Links:
             messages += [rt.new_route(index, subnet) for subnet in interface.routes]
             messages += [rt.new_default_route(index, each) for each in interface.gateways]
         netlink.execute(*messages)
+
+    def _links_of(
+        self, task: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
+    ) -> Iterator[tuple[Netlink, str]]:
+        """Those that must be running for the task's packets to pass. Its own ends pass IPv4 before that."""
+        for interface in interfaces.values():
+            yield self._at(interface.network), task
+            if interface.network == EGRESS:
+                yield self._underlay, EGRESS  # it has its carrier from its ports
+        for link in ipv6:
+            yield self._namespaces.netlink(task), link
 
     def resize_task(self, name: str, interfaces: Sequence[Interface]) -> None:
         """Both ends of each interface, the task's own last."""

@@ -47,8 +47,10 @@ GET_ROUTE: Final = 26
 _HEADER_BYTES: Final = 16
 _INDEX: Final = slice(4, 8)
 """The place of a link's index in struct ifinfomsg."""
+_FLAGS: Final = slice(8, 12)
 _AF_BRIDGE: Final = 7
 _UP: Final = 1
+_RUNNING: Final = 0x40
 _NESTED: Final = 0x8000
 """Without it the kernel takes options of a bridge's port for those of an earlier interface."""
 _LOCKED: Final = "IFLA_BRPORT_LOCKED"
@@ -307,6 +309,12 @@ def index_of(netlink: Netlink, name: str) -> int:
     """0 if there is no such link. What else the kernel says of it takes longer to read."""
     answer = _ask(netlink, _named(name))
     return int.from_bytes(answer[_INDEX], sys.byteorder)
+
+
+def is_running(netlink: Netlink, name: str) -> bool:
+    """Whether the kernel has acted on the link's carrier. Recent kernels do so when they are asked."""
+    answer = _ask(netlink, _named(name))
+    return bool(int.from_bytes(answer[_FLAGS], sys.byteorder) & _RUNNING)
 
 
 def _find(netlink: Netlink, question: Message) -> Link | None:

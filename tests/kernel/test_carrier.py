@@ -1,0 +1,95 @@
+"""When a task is said to be connected, its links pass packets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import IPv6Network
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+from tests.kernel.hosts import Host, Lab, task_id, task_ip
+from tests.kernel.test_egress import with_way_out
+from tests.patience import PATIENCE_S
+
+from swarmnet.core.datapath.desired import Desired, task_namespace_name
+from swarmnet.core.datapath.egress import EGRESS
+from swarmnet.core.endpoints import ipv6_beside
+from swarmnet.worker.datapath import carrier
+from swarmnet.worker.datapath import rtnetlink as rt
+from swarmnet.worker.datapath.links import Links
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    made = Lab(tmp_path)
+    try:
+        yield made
+    finally:
+        made.close()
+
+
+def with_ipv6(host: Host, slots: int) -> Desired:
+    """Tasks with both IP versions, on their network and on their way out."""
+    wanted = with_way_out(host, slots=slots)
+    network = replace(wanted.networks[0], subnets=(*wanted.networks[0].subnets, "fd00:1::/64"))
+    tasks = []
+    for slot, task in enumerate(wanted.tasks, 1):
+        (place,) = task.attachments
+        ipv6 = ipv6_beside(task_ip(host, slot), IPv6Network("fd00:1::/64"))
+        tasks.append(replace(task, attachments=(replace(place, addresses=(*place.addresses, f"{ipv6}/64")),)))
+    return replace(wanted, networks=(network,), tasks=tuple(tasks))
+
+
+def not_running(netlink) -> set[str]:
+    """By a list of all links: to ask for one would hurry the kernel."""
+    described = rt._dump(netlink, rt.GET_LINK, rt._described())
+    return {each.get_attr("IFLA_IFNAME") for each in described if not each["flags"] & rt._RUNNING}
+
+
+def test_also_those_that_the_kernel_would_see_to_later(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It does so once a second for a veth that has the index of its other end. Links of no use come before
+    each task's, so that its way out has the index of its port."""
+    build, seen = Links.build_task, []
+
+    def build_and_look(links: Links, name: str, interfaces) -> None:
+        links._namespaces.create(name)
+        for index in range(2, max(each.index for each in rt.list_links(links._underlay).values())):
+            links._namespaces.netlink(name).execute(rt.new_bridge(f"unused{index}", 1500))
+        build(links, name, interfaces)
+        own = links._namespaces.netlink(name)
+        waiting = {link for each in interfaces for link in not_running(links._at(each.network))}
+        waiting |= not_running(own)
+        way_out = rt.find_link(own, "eth1")
+        seen.append((way_out.index == way_out.peer, waiting & {name, EGRESS, "eth0", "eth1"}))
+
+    monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
+    monkeypatch.setattr(Links, "build_task", build_and_look)
+    host = lab.host("w1")
+    assert host.apply(with_ipv6(host, slots=3)).tasks == {}
+    assert seen == [(True, set())] * 3
+
+
+def test_a_kernel_that_is_not_hurried_is_asked_again(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked: list[str] = []
+
+    def at_the_third_time(netlink, name: str) -> bool:
+        asked.append(name)
+        return asked[-3:] == [name] * 3
+
+    monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
+    monkeypatch.setattr(rt, "is_running", at_the_third_time)
+    host = lab.host("w1")
+    assert host.apply(with_ipv6(host, slots=1)).tasks == {}
+    port = task_namespace_name(task_id(host))
+    assert asked[::3] == [port, port, EGRESS, "eth0", "eth1"]
+
+
+def test_a_link_that_does_not_come_up_is_named(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(carrier, "_LONGEST_S", 0.0)
+    monkeypatch.setattr(rt, "is_running", lambda netlink, name: name != "eth1")
+    host = lab.host("w1")
+    with capture_logs() as logs:
+        assert host.apply(with_ipv6(host, slots=1)).tasks == {}
+    assert [each["link"] for each in logs if "slow to come up" in each["event"]] == ["eth1"]
