@@ -27,8 +27,8 @@ def free_port() -> int:
             continue
         with socket.socket() as probe:
             try:
-                probe.bind(("127.0.0.1", port))
                 fcntl.lockf(_TAKEN, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+                probe.bind(("127.0.0.1", port))  # only now: it would be in the way of another's server
             except OSError:
                 continue
         _given.add(port)

@@ -16,7 +16,7 @@ from tests.unit.manager_doors import AS_CLIENT, Doors, MadeUpSwarm, open_doors
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.client import managers, nearest, tries
+from swarmnet.client import managers, nearest, pipe, tries
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.client import Client, Identity
 from swarmnet.client.control import Control, Rpc
@@ -237,8 +237,13 @@ async def test_an_open_try_stays_open_whatever_the_next_one_says(
     ("method", "error"), [("GetConfig", DeadlineExceeded), ("UpdateConfig", OutcomeUnknown)]
 )
 async def test_time_that_is_over(
-    method: str, error: type[SwarmnetError], client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    method: str,
+    error: type[SwarmnetError],
+    client: Client,
+    swarms: list[tuple[MadeUpSwarm, Doors]],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(pipe, "_LATE_S", PATIENCE_S)  # the manager says so, however late it comes to it
     await client.GetConfig(READ)  # connected from here on
     swarms[0][0].answers.gate.clear()
     call: Any = client.GetConfig if method == "GetConfig" else client.UpdateConfig
