@@ -110,6 +110,10 @@ class State:
             return cast("Iterable[M]", (each.message() for each in self._event_log.all()))
         return cast("Iterable[M]", self._tables[TABLES[kind]].values())
 
+    def ids(self, kind: type[Object]) -> list[str]:
+        """The ids of `all`, without reading any object. Not for events."""
+        return list(self._tables[TABLES[kind]])
+
     def events_since(self, index: int) -> list[Event] | None:
         """The events after this index, as changes; None if some of them are forgotten."""
         if index < self._event_log.begins:

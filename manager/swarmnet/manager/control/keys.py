@@ -25,7 +25,7 @@ class KeyNoun(Noun):
             scope = self._store.state.get(types.KeyScope, id_)
             return None if scope is None else control.ListKeysResponse(keys=[self._key_view(scope)])
 
-        ids = [each.meta.id for each in self._store.state.all(types.KeyScope)]
+        ids = self._store.state.ids(types.KeyScope)
         return await listed(request, control.ListKeysResponse, ids, get)
 
     def _key_view(self, scope: types.KeyScope) -> control.KeyView:

@@ -36,7 +36,7 @@ class Lists(NodeNoun, NetworkNoun, ConfigNoun, SecretNoun, ServiceNoun):
         return await listed(
             request,
             control.ListNodesResponse,
-            ids or [each.meta.id for each in state.all(types.Node)],
+            ids or state.ids(types.Node),
             get,
         )
 
@@ -77,7 +77,7 @@ class Lists(NodeNoun, NetworkNoun, ConfigNoun, SecretNoun, ServiceNoun):
             except NotFound:  # it was removed since
                 return None
 
-        return await listed(request, answer, ids or [each.meta.id for each in state.all(kind)], get)
+        return await listed(request, answer, ids or state.ids(kind), get)
 
     async def ListTasks(
         self, request: control.ListTasksRequest, context: object
@@ -94,5 +94,5 @@ class Lists(NodeNoun, NetworkNoun, ConfigNoun, SecretNoun, ServiceNoun):
             hint = self._context.hint(task)
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
-        ids = task_ids if services else [each.meta.id for each in state.all(types.Task)]
+        ids = task_ids if services else state.ids(types.Task)
         return await listed(request, control.ListTasksResponse, ids, get)

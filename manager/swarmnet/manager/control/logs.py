@@ -72,7 +72,7 @@ class LogNoun(Noun):
             return lookup.service(state, ref).meta.id
         if lookup.named_tasks(state, ref):
             return ref
-        matches = [each.meta.id for each in state.all(types.Task) if ref and each.meta.id.startswith(ref)]
+        matches = [each for each in state.ids(types.Task) if ref and each.startswith(ref)]
         if len(matches) != 1:
             raise NotFound(f"no such task or service: {ref}", hint="`swarmnet service ls` lists services.")
         return matches[0]
