@@ -10,9 +10,12 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.limits import QUESTION_TIMEOUT_S
 from swarmnet.manager.dispatcher.session import WorkerSession
+from swarmnet.manager.loops.slices import Turns
 
 _NOT_CONNECTED: Final = "it has no session with the managers"
 _SILENT: Final = f"no answer within {QUESTION_TIMEOUT_S:g} s"
+_AT_ONCE: Final = 16
+"""Questions in one turn of the event loop: to write to hundreds of streams would hold it up."""
 
 
 class Inquiries:
@@ -21,6 +24,7 @@ class Inquiries:
     def __init__(self, sessions: Mapping[str, WorkerSession]) -> None:
         self._sessions = sessions
         self._ids = count(1)
+        self._turns = Turns(_AT_ONCE)
         self._waiting: dict[tuple[str, int], asyncio.Future[dispatcher.Answer]] = {}
 
     async def ask(
@@ -36,6 +40,7 @@ class Inquiries:
             waiting.set_result(answer)
 
     async def _ask(self, node_id: str, question: dispatcher.Question) -> dispatcher.Answer:
+        await self._turns.take()
         session = self._sessions.get(node_id)
         if session is None:
             return dispatcher.Answer(error=_NOT_CONNECTED)

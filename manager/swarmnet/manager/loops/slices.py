@@ -16,11 +16,11 @@ class Turns:
     """Keeps work that cannot be cut into slices apart: begun at the same moment, as by all control loops of a
     new leader, it would hold up the event loop for as long as it takes together."""
 
-    def __init__(self) -> None:
-        self._free = asyncio.Lock()
+    def __init__(self, at_once: int = 1) -> None:
+        self._free = asyncio.Semaphore(at_once)
 
     async def take(self) -> None:
-        """Returns in a turn of the event loop that nobody else has taken."""
+        """Returns in a turn of the event loop that at most `at_once` have taken."""
         await self._free.acquire()
         asyncio.get_running_loop().call_soon(self._free.release)
 
