@@ -28,8 +28,9 @@ Encode = Callable[[], bytes]
 Freeze = Callable[[Callable[[Encode], None]], None]
 """Has the machine frozen when it has applied all that it was given so far, and passes the result on."""
 
-LOG_BYTES: Final = 32 * 1024 * 1024
-"""The log is cut at this size, whatever the number of its entries."""
+LOG_BYTES: Final = 16 * 1024 * 1024
+"""The log is cut at this size, whatever the number of its entries. A manager that starts applies all of it
+before it answers anybody."""
 _RETRY_S: Final = 10.0
 _NOT_NOW: Final = Chunk(b"", first=True, last=True)
 
