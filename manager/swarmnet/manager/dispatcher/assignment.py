@@ -7,7 +7,7 @@ causes no new assignment.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
@@ -82,6 +82,8 @@ class Assignments:
         self._cached: dict[str, _Cached] = {}
         self._bases: dict[str, dispatcher.Assignment] = {}
         """Both by node, until they change: a rotation changes neither, and news of a network no base."""
+        self._unprepared: dict[str, list[str]] = {}
+        """By node, the scopes that `prepare` has not come to."""
         self._names = ServiceNames(state.references)
         self._workers = Workers(state.all(types.Node), state.placement)
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
@@ -190,6 +192,19 @@ class Assignments:
 
     def node(self, node_id: str) -> types.Node | None:
         return self._workers.get(node_id)
+
+    def prepare(self, node_id: str, has_time: Callable[[], bool]) -> bool:
+        """Puts the node's networks together while there is time, at least one; False if it is to go on later.
+        It comes to each network once, so it ends however often they change."""
+        scopes = self._unprepared.pop(node_id, None)
+        if node_id in self._cached:
+            return True
+        scopes = scopes or [each for each in self._workers.held_by(node_id) if each not in self._networks]
+        while scopes:
+            if self._network(scopes.pop()) is not None and scopes and not has_time():
+                self._unprepared[node_id] = scopes
+                return False
+        return True
 
     def of(self, node: types.Node) -> NodeAssignment:
         """All that the node is to have; its `sequence` is left to the session."""

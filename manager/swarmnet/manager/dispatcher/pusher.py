@@ -31,6 +31,8 @@ _NOTED_AT_ONCE: Final = 50
 _PUSHED_AT_ONCE: Final = 8
 """Sessions that get something in one turn: to seal and send it takes longer than to put it together, and all
 of them do that in the next turn."""
+_PREPARING_S: Final = 0.008
+"""So long it works in one turn on the networks of one node, which may be on hundreds."""
 _FEW: Final = 64
 """So many changes at once are few: they do not wait for the next round."""
 
@@ -39,6 +41,11 @@ def _with_other_tasks(changes: Iterable[Event]) -> set[str]:
     """Ids of the nodes that something of their own happened to; to others it means peers that come or go."""
     tasks = (each for event in changes if event.kind is types.Task for each in (event.old, event.new))
     return {task.node_id for task in tasks if isinstance(task, types.Task)}
+
+
+def _prepared(assignments: Assignments, node_id: str, now: Callable[[], float]) -> bool:
+    ends_at = now() + _PREPARING_S
+    return assignments.prepare(node_id, lambda: now() < ends_at)
 
 
 class Pusher:
@@ -123,12 +130,14 @@ class Pusher:
                 (self._first if node_id in with_other_tasks else self._next)[node_id] = None
 
     def _push_some(self, assignments: Assignments) -> None:
-        """Pushes to the next few nodes, at least one of them not urgent: nobody waits for ever. No other
+        """Goes on with the next few nodes, at least one of them not urgent: nobody waits for ever. No other
         change comes in between."""
         now = asyncio.get_running_loop().time
         began = now()
         for waiting in self._urgent, self._waiting:
             for node_id in tuple(islice(waiting, _PUSHED_AT_ONCE)):
+                if not _prepared(assignments, node_id, now):
+                    break
                 self._urgent.pop(node_id, None)
                 self._waiting.pop(node_id, None)
                 self._push(node_id, assignments)

@@ -12,14 +12,20 @@ from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import Transaction
+from swarmnet.core.state import Event, Transaction
 from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
-from swarmnet.manager.dispatcher.assignment import NodeAssignment
+from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
 from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.store import Store
 
 NODES = [f"node-w{n}" for n in range(1, 101)]
+
+
+@pytest.fixture(autouse=True)
+def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node takes one turn also on a machine that keeps the test waiting."""
+    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", PATIENCE_S)
 
 
 class _Session(WorkerSession):
@@ -115,3 +121,40 @@ async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
             assert 0 < len(bench.pushed) < len(NODES)
         await over.wait()
     running.cancel()
+
+
+def _on_twenty_networks() -> Store:
+    store = Store(lambda: local.NOW)
+    networks = [local.network(f"n{n}", f"10.0.{n}.0/24", n) for n in range(1, 21)]
+    tasks = (assigned(f"t-{each.name}", NODES[0], each.meta.id) for each in networks)
+    local.fill(store.state, local.node("w1", 1), *networks, *tasks)
+    return store
+
+
+async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", 0.0)  # one network in a turn
+    session, given, turns = WorkerSession(NODES[0]), [], 0
+    monkeypatch.setattr(session, "offer", given.append)
+    pusher = Pusher(_on_twenty_networks(), lambda: (), {NODES[0]: session}, lambda _: None)
+    running = asyncio.create_task(pusher.run())
+    while not given and turns < 1000:
+        turns += 1
+        await asyncio.sleep(0)
+    running.cancel()
+    assert turns >= 20
+    assert len(given[0].networks) == 20
+
+
+def test_its_turns_end_though_all_its_networks_change_in_each() -> None:
+    state = _on_twenty_networks().state
+    assignments, turns = Assignments(state, ()), 1
+    while not assignments.prepare(NODES[0], lambda: False) and turns < 1000:
+        turns += 1
+        for network in list(state.all(types.Network)):
+            local.edit(
+                state, types.Network, network.meta.id, lambda each, n=turns: each.labels.update(n=str(n))
+            )
+            assignments.note([Event(types.Network, network, state.get(types.Network, network.meta.id))])
+    assert 20 <= turns <= 21  # gossip has a scope too
+    told = assignments.of(assignments.node(NODES[0])).networks.values()
+    assert [each.network.labels["n"] for each in told] == [str(turns)] * 20
