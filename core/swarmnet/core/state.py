@@ -358,6 +358,10 @@ class Transaction:
         """Every object of the kind, without a precondition."""
         return self._as_changed(kind, self._state.all(kind))
 
+    def ids(self, kind: type[Object]) -> list[str]:
+        """The ids of `scan`. Before the first change no object is read for them."""
+        return [each.meta.id for each in self.scan(kind)] if self._changes else self._state.ids(kind)
+
     def peek(self, kind: type[M], id_: str) -> M | None:
         """An object without a precondition."""
         return self.get(kind, id_) if (TABLES[kind], id_) in self._changes else self._state.get(kind, id_)

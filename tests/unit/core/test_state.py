@@ -67,6 +67,17 @@ def test_what_a_decision_read_must_still_be_so() -> None:
     assert list(state.all(types.Network)) == []
 
 
+def test_ids_are_those_of_all_objects_in_their_order() -> None:
+    state = State()
+    for id_ in "bca":
+        put(state, id_)
+    transaction = Transaction(state)
+    assert state.ids(types.Network) == transaction.ids(types.Network) == ["b", "c", "a"]
+    transaction.remove(state.get(types.Network, "c"))
+    transaction.put(network("d"))
+    assert transaction.ids(types.Network) == ["b", "a", "d"]
+
+
 def test_absence_is_a_precondition_too() -> None:
     state = State()
     first, second = Transaction(state), Transaction(state)

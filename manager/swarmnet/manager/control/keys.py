@@ -51,5 +51,5 @@ class KeyNoun(Noun):
 
 def _meant(transaction: Transaction, ref: str) -> list[str]:
     if not ref:
-        return [scope.meta.id for scope in transaction.scan(types.KeyScope)]
+        return transaction.ids(types.KeyScope)
     return [ref] if ref == GOSSIP_SCOPE else [lookup.network(transaction, ref).meta.id]

@@ -120,7 +120,7 @@ class Liveness:
         events = self._changes()
         if events is None or not self._has_read:
             self._has_read = True
-            changed = {node.meta.id for node in transaction.scan(types.Node)}
+            changed = set(transaction.ids(types.Node))
             changed |= self._heard.keys() | self._missed.keys() | self._stranded.keys()
         else:
             found = (event.new if event.new is not None else event.old for event in events)

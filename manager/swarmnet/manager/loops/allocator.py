@@ -93,7 +93,7 @@ class Allocator:
 
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
-    ids = (each.meta.id for each in transaction.scan(types.Service))
+    ids = transaction.ids(types.Service)
     return chain(ids, transaction.placement.services_unplaced())
 
 

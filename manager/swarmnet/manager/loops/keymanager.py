@@ -257,7 +257,7 @@ def _rights(node: types.Node | None) -> tuple[bool, ...]:
 
 
 def _all_scopes(transaction: Transaction) -> Iterable[str]:
-    return (each.meta.id for each in transaction.scan(types.KeyScope))
+    return transaction.ids(types.KeyScope)
 
 
 def _waited_on(transaction: Transaction, scope_id: str) -> frozenset[str]:

@@ -88,7 +88,7 @@ class Orchestrator:
 
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
-    return chain((each.meta.id for each in transaction.scan(types.Service)), transaction.placement.services())
+    return chain(transaction.ids(types.Service), transaction.placement.services())
 
 
 def _meaning(node: types.Node | None) -> tuple[object, ...]:

@@ -68,7 +68,7 @@ def _left_credentials(change: Event, _: Transaction) -> Iterable[str]:
 
 
 def _all_data(transaction: Transaction) -> Iterable[str]:
-    return (each.meta.id for each in transaction.scan(store.SecretData))
+    return transaction.ids(store.SecretData)
 
 
 def _credentials_of(service: types.Service) -> Iterable[str]:
