@@ -46,6 +46,13 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
         yield url
 
 
+@pytest.fixture(autouse=True)
+def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine a store may take seconds for a call, as etcd does to check a password."""
+    for name in ("etcd", "consul", "zookeeper"):
+        monkeypatch.setattr(f"swarmnet.worker.cluster_store.stores.{name}.CALL_S", PATIENCE_S)
+
+
 def client(url: str) -> KeyValueStore:
     address = parse(url, ())
     return open_store(type(address)(address.kind, address.servers, address.prefix, ttl_s=PATIENCE_S))
