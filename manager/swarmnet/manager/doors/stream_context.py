@@ -18,7 +18,9 @@ class StreamContext:
 
     def __init__(self, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         self._context = context
-        self._first: asyncio.Future[None] | None = None
+        self._has_begun = False
+        self._first: list[asyncio.Future[None]] = []
+        """The first sending, until its sender has heard how it ended."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._context, name)
@@ -31,17 +33,18 @@ class StreamContext:
 
     async def may_end(self) -> None:
         """Returns when gRPC knows whether the header is sent: only then can the status follow."""
-        if self._first is not None and not self._first.done():
-            await asyncio.wait((self._first,))
+        if self._first:
+            await asyncio.wait(self._first)
 
     async def _send(self, sending: Awaitable[None]) -> None:
-        if self._first is not None:
+        if self._has_begun:
             await sending
             return
-        self._first = asyncio.ensure_future(sending)
-        self._first.add_done_callback(_take_error)
+        self._has_begun = True
+        self._first.append(asyncio.ensure_future(sending))
+        self._first[0].add_done_callback(_take_error)
         await self.may_end()
-        self._first.result()
+        self._first.pop().result()  # kept, it would be in a cycle with its error, and hold the connection
 
 
 def _take_error(first: asyncio.Future[None]) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +19,7 @@ from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.core.errors import Unauthenticated
 from swarmnet.host.cancellation import Cancellable
 from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.doors.stream_context import StreamContext
 
 EVENT = control_pb2.WatchEvent(index=1)
 
@@ -74,3 +77,23 @@ async def test_a_stream_that_gives_up_its_first_answer_ends_well(
     monkeypatch.setattr(swarm.answers, "Watch", watch)
     await watch_to_its_end(swarm, tmp_path)
     assert gave_up
+
+
+async def test_a_first_write_that_fails_keeps_nothing_alive() -> None:
+    """What it went through may hold a connection, and the collector looks at old objects seldom."""
+
+    class Gone:
+        async def write(self, message: object) -> None:
+            raise grpc.aio.InternalError
+
+    context = Gone()
+    held = weakref.ref(context)
+    gc.disable()
+    try:
+        with suppress(grpc.aio.InternalError):
+            await StreamContext(context).write(EVENT)
+        del context
+        await asyncio.sleep(0)
+        assert held() is None
+    finally:
+        gc.enable()
