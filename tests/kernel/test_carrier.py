@@ -2,44 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
-from ipaddress import IPv6Network
-from pathlib import Path
-
 import pytest
 from structlog.testing import capture_logs
-from tests.kernel.hosts import Host, Lab, task_id, task_ip
+from tests.kernel.hosts import Lab, task_id
 from tests.kernel.test_egress import with_way_out
+from tests.kernel.test_strangers import with_ipv6
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.desired import Desired, task_namespace_name
+from swarmnet.core.datapath.desired import task_namespace_name
 from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.core.endpoints import ipv6_beside
 from swarmnet.worker.datapath import carrier
 from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.links import Links
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    try:
-        yield made
-    finally:
-        made.close()
-
-
-def with_ipv6(host: Host, slots: int) -> Desired:
-    """Tasks with both IP versions, on their network and on their way out."""
-    wanted = with_way_out(host, slots=slots)
-    network = replace(wanted.networks[0], subnets=(*wanted.networks[0].subnets, "fd00:1::/64"))
-    tasks = []
-    for slot, task in enumerate(wanted.tasks, 1):
-        (place,) = task.attachments
-        ipv6 = ipv6_beside(task_ip(host, slot), IPv6Network("fd00:1::/64"))
-        tasks.append(replace(task, attachments=(replace(place, addresses=(*place.addresses, f"{ipv6}/64")),)))
-    return replace(wanted, networks=(network,), tasks=tuple(tasks))
 
 
 def not_running(netlink) -> set[str]:
@@ -67,7 +41,7 @@ def test_also_those_that_the_kernel_would_see_to_later(lab: Lab, monkeypatch: py
     monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
     monkeypatch.setattr(Links, "build_task", build_and_look)
     host = lab.host("w1")
-    assert host.apply(with_ipv6(host, slots=3)).tasks == {}
+    assert host.apply(with_ipv6(with_way_out(host, slots=3))).tasks == {}
     assert seen == [(True, set())] * 3
 
 
@@ -81,7 +55,7 @@ def test_a_kernel_that_is_not_hurried_is_asked_again(lab: Lab, monkeypatch: pyte
     monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
     monkeypatch.setattr(rt, "is_running", at_the_third_time)
     host = lab.host("w1")
-    assert host.apply(with_ipv6(host, slots=1)).tasks == {}
+    assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}
     port = task_namespace_name(task_id(host))
     assert asked[::3] == [port, port, EGRESS, "eth0", "eth1"]
 
@@ -91,5 +65,5 @@ def test_a_link_that_does_not_come_up_is_named(lab: Lab, monkeypatch: pytest.Mon
     monkeypatch.setattr(rt, "is_running", lambda netlink, name: name != "eth1")
     host = lab.host("w1")
     with capture_logs() as logs:
-        assert host.apply(with_ipv6(host, slots=1)).tasks == {}
+        assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}
     assert [each["link"] for each in logs if "slow to come up" in each["event"]] == ["eth1"]

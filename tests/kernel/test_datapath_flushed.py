@@ -5,8 +5,6 @@ from __future__ import annotations
 import socket
 import subprocess
 import threading
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, task_id, task_ip
@@ -18,13 +16,6 @@ from swarmnet.worker.datapath.netlink import NETLINK_XFRM
 pytestmark = pytest.mark.kernel
 _ACQUIRES = 1
 """XFRMNLGRP_ACQUIRE of linux/xfrm.h, as a mask."""
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    yield made
-    made.close()
 
 
 def listener(host: Host) -> socket.socket:

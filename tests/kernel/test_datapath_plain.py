@@ -49,15 +49,6 @@ _DELETE_QDISC: Final = 37
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    try:
-        yield made
-    finally:
-        made.close()
-
-
-@pytest.fixture
 def pair(lab: Lab) -> tuple[Host, Host]:
     """Two hosts with one task each on a plain network."""
     hosts = lab.host("w1"), lab.host("w2")

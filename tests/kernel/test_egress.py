@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -33,15 +32,6 @@ from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.datapath import Datapath
 from swarmnet.worker.datapath.namespaces import Namespaces
 from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    try:
-        yield made
-    finally:
-        made.close()
 
 
 def with_way_out(host: Host, *peers: Host, slots: int = 2) -> Desired:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -10,13 +9,6 @@ from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab
 
 from swarmnet.worker.datapath import datapath, neighbours
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    yield made
-    made.close()
 
 
 def settings(sysctl: Path, version: str, *values: int) -> list[Path]:

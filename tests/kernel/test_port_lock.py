@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
@@ -33,13 +32,6 @@ def forget_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 """An attribute of bridge ports that no kernel has: it says nothing and does nothing, as one before Linux 5.18
 with the lock."""
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    yield made
-    made.close()
 
 
 @pytest.fixture

@@ -6,11 +6,9 @@ import socket
 import struct
 import subprocess
 import time
-from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
-from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
@@ -29,13 +27,6 @@ _STRANGERS = 1000
 _SEND_BUFFER = 32
 """SO_SNDBUFFORCE of asm-generic/socket.h."""
 IPV6 = ip_network("fd00:1::/64")
-
-
-@pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    made = Lab(tmp_path)
-    yield made
-    made.close()
 
 
 def with_ipv6(wanted: Desired) -> Desired:
