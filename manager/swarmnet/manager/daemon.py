@@ -375,9 +375,8 @@ class Daemon:
             self._go_on(change, identity)
 
     def _go_on(self, change: RoleChange, credentials: Identity) -> None:
-        promoted = change.to is CallerRole.MANAGER
-        self._credentials, self._state, self._error = credentials, "pending" if promoted else "demoted", ""
-        work = self._become_manager if promoted else self._hand_over
+        self._credentials, self._state, self._error = credentials, "pending", ""
+        work = self._become_manager if change.to is CallerRole.MANAGER else self._hand_over
         self._run(work(credentials, change.managers))
 
     async def _become_manager(self, credentials: Identity, managers: Sequence[str]) -> None:
@@ -399,13 +398,14 @@ class Daemon:
             if self._active is not active:
                 return
             log.info("demoted", node=active.node_id)
-            self._credentials, self._active, self._state = active.credentials, None, "demoted"
+            self._credentials, self._active, self._state = active.credentials, None, "pending"
             self._change.save(RoleChange(CallerRole.WORKER, managers))
             await active.stop()
         await self._hand_over(self._credentials, managers)
 
     async def _hand_over(self, credentials: Identity, managers: Sequence[str]) -> None:
         await asyncio.to_thread(self._files.forget_swarm)
+        self._state = "demoted"  # only now: killed before this, it would come back locked
         try:
             await hand_over(self._settings.worker_socket, credentials, managers, self._say)
         except Unauthenticated as error:

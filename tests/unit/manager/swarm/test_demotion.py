@@ -1,0 +1,43 @@
+"""What a manager says of its demotion is so on its disk: it may be killed the moment after."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+from tests.ports import free_port
+
+from swarmnet.api.v1 import local_pb2 as local
+from swarmnet.manager import daemon as daemon_module
+from swarmnet.manager.ca.files import ManagerFiles
+from swarmnet.manager.daemon import Daemon
+from swarmnet.manager.settings import Settings
+
+
+async def test_a_manager_that_says_demoted_needs_no_unlock_key_and_has_no_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, killed, told = tmp_path / "state", tmp_path / "killed", asyncio.Event()
+
+    async def demoted(*_: object) -> tuple[str, ...]:
+        await told.wait()
+        return ()
+
+    monkeypatch.setattr(daemon_module, "demoted", demoted)
+    state.mkdir()
+    listeners = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    daemon = Daemon(Settings(state, tmp_path, *listeners, "127.0.0.1"))
+    await daemon.start()
+    try:
+        await daemon.init(local.InitRequest(autolock=True))
+        assert ManagerFiles(state).lock.needs_unlock_key
+        told.set()
+        while daemon.info().state != "demoted":  # noqa: ASYNC110  in the very turn in which it is said
+            await asyncio.sleep(0)
+        shutil.copytree(state, killed)
+    finally:
+        await daemon.stop()
+    assert not ManagerFiles(killed).lock.needs_unlock_key
+    assert not (killed / "raft").exists()
