@@ -77,10 +77,10 @@ class LocalInfo(_message.Message):
     role: _types_pb2.Role.ValueType
     """what this daemon is"""
     state: _builtins.str
-    """"inactive", "pending" (joining), "active", "error"; of a manager"""
+    """"inactive", "pending" (it joins, or its role changes), "active","""
     node_id: _builtins.str
-    """also "locked": see Unlock; "demoted": it waits for its host's
-    worker to take over
+    """"error"; of a manager also "locked": see Unlock; "demoted": it
+    waits for its host's worker to take over
     """
     cluster_id: _builtins.str
     error: _builtins.str
