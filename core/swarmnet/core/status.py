@@ -6,7 +6,7 @@ https://google.aip.dev/193: domain "swarmnet", a stable reason, and the next ste
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 from google.rpc.code_pb2 import Code
@@ -26,7 +26,25 @@ _SHORTENED_BYTES: Final = 1200
 _PRINTABLE: Final = frozenset(range(0x20, 0x7F)) - {ord("%")}
 
 
-def fitting(error: SwarmnetError) -> SwarmnetError:
+class Refusal(NamedTuple):
+    """What a call ends with for an error, and nothing else of it.
+
+    gRPC keeps a server's last call until the next one comes, with any error that was being handled when it
+    was aborted, and so with all that the error went through: connections, secrets. A server therefore takes
+    this out of its `except`, and aborts after it.
+    """
+
+    status: str
+    message: str
+    trailers: tuple[tuple[str, bytes], ...]
+
+
+def refusal_of(error: SwarmnetError) -> Refusal:
+    said = _fitting(error)
+    return Refusal(error.status, said.message, ((TRAILER, encode(said)),))
+
+
+def _fitting(error: SwarmnetError) -> SwarmnetError:
     """The error, without the middle of its texts if these are too long to arrive."""
     escaped = sum(1 if byte in _PRINTABLE else 3 for byte in error.message.encode())  # as `grpc-message`
     if escaped + len(encode(error)) * 4 // 3 <= _TRAILERS_BYTES:  # in base64

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import platform
 import random
 import shutil
 import stat
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,6 +18,7 @@ import grpc
 import grpc.aio
 import pytest
 from tests.patience import PATIENCE_S
+from tests.unit.raft_cluster import until
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, assignment, running
 from tests.unit.worker.test_worker_agent import Gossip, Kernel
 
@@ -179,6 +182,20 @@ async def join(stub: local_pb2_grpc.LocalAsyncStub, manager: StandIn) -> local_p
     call = asyncio.ensure_future(stub.Join(request))
     (await manager.stream()).assign(assignment(manager))
     return await call
+
+
+async def test_a_join_that_failed_keeps_nothing_alive(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as its token. gRPC keeps a server's last call until the next one comes."""
+    held = weakref.WeakSet()
+
+    async def fail(*_: object) -> None:
+        held.add(token := asyncio.Event())
+        raise BadToken(f"{token} is wrong")
+
+    monkeypatch.setattr(Worker, "join", fail)
+    async with host.up() as stub:
+        assert "is wrong" in await stub.Join(local_pb2.JoinRequest()).details()
+        await until(lambda: gc.collect() >= 0 and not held)
 
 
 async def test_what_managers_refuse_a_node_with_for_good_is_the_joins_answer(

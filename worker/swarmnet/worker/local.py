@@ -22,7 +22,7 @@ from swarmnet.core.errors import (
     NotAManager,
     SwarmnetError,
 )
-from swarmnet.core.status import TRAILER, encode, fitting
+from swarmnet.core.status import refusal_of
 from swarmnet.host.monitor import log_lines
 from swarmnet.worker.cluster_store.rpcs import network_rpcs
 from swarmnet.worker.cluster_store.worker import SharedWorker
@@ -159,12 +159,15 @@ class _Errors(grpc.aio.ServerInterceptor):
                     async for each in answers:
                         await context.write(each)
             except SwarmnetError as error:
-                await _refuse(context, error)
+                refusal = refusal_of(error)
             except grpc.aio.AbortError:
                 raise
             except Exception:
                 log.exception("call failed", rpc=str(handler_call_details.method))
-                await _refuse(context, Internal("the worker failed on this call; its log says why"))
+                refusal = refusal_of(Internal("the worker failed on this call; its log says why"))
+            else:
+                return None
+            return await context.abort(grpc.StatusCode[refusal.status], refusal.message, refusal.trailers)
 
         make: Any = getattr(grpc, f"{kind}_rpc_method_handler")
         return cast(
@@ -175,11 +178,6 @@ class _Errors(grpc.aio.ServerInterceptor):
                 response_serializer=handler.response_serializer,
             ),
         )
-
-
-async def _refuse(context: Context, error: SwarmnetError) -> None:
-    error = fitting(error)
-    await context.abort(grpc.StatusCode[error.status], error.message, ((TRAILER, encode(error)),))
 
 
 def make_server(path: Path, worker: Worker | SharedWorker) -> grpc.aio.Server:

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import grpc
 import grpc.aio
@@ -16,7 +16,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmnet.core.errors import Internal, SwarmnetError
-from swarmnet.core.status import RENEW, TRAILER, encode, fitting
+from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.tracing import TRACING
 from swarmnet.manager.doors.admission import Admit, PeerContext, service_of
 from swarmnet.manager.doors.forward import is_leaders
@@ -112,22 +112,24 @@ class Interceptor(grpc.aio.ServerInterceptor):
                     self._let_in(path, context)
                     return await behaviour(request, context)
             except Exception as error:
-                await self._end(path, context, error)
+                refusal = self._refusal(path, context, error)
+            return await refuse(context, refusal)
 
         return call
 
     def _streaming(self, path: str, behaviour: Any, *, client_streams: bool = False) -> Any:
         async def call(request: Any, context: Context) -> None:
-            began, stream = time.monotonic(), StreamContext(context)
+            began, stream, refusal = time.monotonic(), StreamContext(context), None
             try:
                 await self._let_stream_in(path, context, client_streams=client_streams)
                 await self._answer(path, behaviour(request, stream), stream)
-                await stream.may_end()
             except Exception as error:
-                await stream.may_end()
-                await self._end(path, context, error)
+                refusal = self._refusal(path, context, error)
             finally:
                 ENDS.note(time.monotonic() - began)
+            await stream.may_end()
+            if refusal is not None:
+                await refuse(context, refusal)
 
         return call
 
@@ -154,11 +156,10 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 await _hear_first(context)
             raise
 
-    async def _end(self, path: str, context: Context, error: Exception) -> NoReturn:
+    def _refusal(self, path: str, context: Context, error: Exception) -> Refusal:
         if isinstance(error, grpc.aio.AbortError):
             raise error
-        await refuse(context, self.say(path, error, context))
-        raise error
+        return refusal_of(self.say(path, error, context))
 
 
 async def _hear_first(context: Context) -> None:
@@ -170,10 +171,9 @@ async def _hear_first(context: Context) -> None:
             await context.read()
 
 
-async def refuse(context: Context, error: SwarmnetError) -> None:
-    """End the call with the error's status, and its reason and hint in the trailer."""
-    code, error = grpc.StatusCode[error.status], fitting(error)
+async def refuse(context: Context, refusal: Refusal) -> None:
+    """Ends the call."""
     try:
-        await context.abort(code, error.message, ((TRAILER, encode(error)),))
+        await context.abort(grpc.StatusCode[refusal.status], refusal.message, refusal.trailers)
     except grpc.aio.InternalError:  # the call is over: its caller has gone, or its time is
         raise asyncio.CancelledError from None

@@ -42,6 +42,7 @@ from swarmnet.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+from swarmnet.core.status import refusal_of
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.doors import forward
@@ -226,7 +227,7 @@ async def test_an_error_after_the_callers_time_is_nobodys() -> None:
 
     over: Any = Over()
     with pytest.raises(asyncio.CancelledError):
-        await refuse(over, Unavailable("too late"))
+        await refuse(over, refusal_of(Unavailable("too late")))
 
 
 async def test_without_a_leader_it_says_so(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:

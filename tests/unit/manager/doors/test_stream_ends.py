@@ -14,11 +14,13 @@ import grpc.aio
 import pytest
 from tests.patience import PATIENCE_S
 from tests.unit.manager_doors import AS_CLIENT, MadeUpSwarm, open_doors, said
+from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
-from swarmnet.core.errors import Unauthenticated
+from swarmnet.core.errors import Unauthenticated, Unavailable
 from swarmnet.host.cancellation import Cancellable
 from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.doors.server import CONTROL
 from swarmnet.manager.doors.stream_context import StreamContext
 
 EVENT = control_pb2.WatchEvent(index=1)
@@ -97,3 +99,23 @@ async def test_a_first_write_that_fails_keeps_nothing_alive() -> None:
         assert held() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("rpc", ["Watch", "GetCluster"])
+async def test_a_call_that_failed_keeps_nothing_alive(
+    rpc: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """gRPC keeps a server's last call until the next one comes, which at a follower may be in days."""
+    swarm, held = MadeUpSwarm(), weakref.WeakSet()
+
+    async def fail(request: Any, context: Any) -> None:
+        held.add(to_the_leader := asyncio.Event())
+        raise Unavailable(f"{to_the_leader} broke")
+
+    async def watch(request: Any, context: Any) -> AsyncIterator[None]:
+        yield await fail(request, context)
+
+    monkeypatch.setattr(swarm.answers, rpc, watch if rpc == "Watch" else fail)
+    async with open_doors(swarm, tmp_path) as doors, node_channel(AS_CLIENT, doors.nodes) as channel:
+        assert "broke" in await channel.unary_stream(f"/{CONTROL}/{rpc}")(b"").details()
+        await until(lambda: gc.collect() >= 0 and not held)
