@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +26,8 @@ POOL: Final = 8
 """Threads that a daemon starts when it has use for them, and keeps: as many as its pool has."""
 PROCESSES: Final = "processes"
 DESCRIPTORS: Final = "descriptors"
+SURPLUS: Final = "connections too many to a manager"
+"""A worker needs one for its session, a follower one to the leader."""
 MEMORY: Final = "memory, MiB"
 STATE: Final = "state on disk, MiB"
 
@@ -50,8 +51,8 @@ def _of_host(lab: Lab, host: Host) -> Iterator[tuple[str, int]]:
     daemon = _daemon(lab, host)
     calls = _calls(lab, host)
     yield DESCRIPTORS, len(os.listdir(daemon / "fd")) - len(calls)
-    surplus = Counter(peer for peer in calls if peer.endswith(f":{MANAGER_PORT}"))
-    yield "connections too many to a manager", surplus.total() - len(surplus)
+    made = sum(peer.endswith(f":{MANAGER_PORT}") for peer in calls)
+    yield SURPLUS, max(0, made - 1)
     yield THREADS, len(os.listdir(daemon / "task"))
     yield "firewall rules", _lines(lab, host, _RULES)
     yield "links, routes and neighbours", _lines(lab, host, _LINKS)

@@ -20,7 +20,7 @@ from bench.report import line
 from tests.soak import footprint, history
 from tests.soak.clock import Clocks
 from tests.soak.faults import Faults
-from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, Footprint
+from tests.soak.footprint import DESCRIPTORS, MEMORY, PROCESSES, STATE, SURPLUS, Footprint
 from tests.soak.hands import Hand, Stage, Stuck
 from tests.soak.journal import Check, Journal
 from tests.soak.judge import FAILS, Silences
@@ -160,7 +160,7 @@ class Story:
             text = f"{host}: {what}: {before.get((host, what), 0)}, now {now}"
             if (host, what) in left:
                 self._journal.fault(Check.LEFT, text, host)
-                if what == DESCRIPTORS:
+                if what in (DESCRIPTORS, SURPLUS):
                     self._journal.note(footprint.connections(self._stage.lab, host))
                 if what == PROCESSES:
                     self._journal.note(footprint.running())

@@ -259,13 +259,18 @@ class ActiveManager:
             dial=self.peers.dial,
             bootstrap=bootstrap,
             join=join,
-            on_leadership=self._leadership.tell,
+            on_leadership=self._on_leadership,
             on_notice=self._notices.note,
             servicer=service,
         )
         raft.failed.add_done_callback(self._ended)
         self.store.attach(raft)
         self.peers.attach(raft)
+
+    def _on_leadership(self, leads: bool) -> None:
+        self._leadership.tell(leads)
+        if leads:
+            self.peers.took_the_lead()
 
     def _run(self, work: object) -> None:
         task: asyncio.Task[None] = asyncio.create_task(work)  # type: ignore[arg-type]

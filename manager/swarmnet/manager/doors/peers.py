@@ -101,6 +101,10 @@ class Peers:
             self._pipe = Pipe(channel)
         return self._pipe
 
+    def took_the_lead(self) -> None:
+        """Nothing goes to the former leader any more."""
+        self._drop_channel(_GRACE_S)
+
     def _drop_channel(self, grace_s: float) -> None:
         """The channel takes no new calls; those under way go on until they end, or for `grace_s`. This cannot
         be shortened later: gRPC never closes a channel whose `close` was cancelled."""
