@@ -100,13 +100,14 @@ class ManagerFiles:
     def forget_swarm(self) -> None:
         """Erase the state of the swarm, its keys first. The identity stays, and needs no unlock key any more:
         it is to be a worker's."""
-        (self._state_dir / "raft" / "data.keys").unlink(missing_ok=True)
-        shutil.rmtree(self._state_dir / "raft", ignore_errors=True)
-        sync_folder(self._state_dir)
-        if self.lock.locks:
-            self.lock.add_key(0, None)
-        self.reseal()
-        self.lock.forget_old()
+        with self._changing:
+            (self._state_dir / "raft" / "data.keys").unlink(missing_ok=True)
+            shutil.rmtree(self._state_dir / "raft", ignore_errors=True)
+            sync_folder(self._state_dir)
+            if self.lock.locks:
+                self.lock.add_key(0, None)
+            self.reseal()
+            self.lock.forget_old()
 
     def erase(self) -> None:
         """Take all that is of the swarm out of the state directory; the rest stays.
@@ -114,20 +115,21 @@ class ManagerFiles:
         A note says so until it is done, so that what a crash leaves is not taken for a damaged state. The
         certificate goes first, then the key.
         """
-        if not self._parts():
-            return
-        replace_file(self._state_dir / _ERASING, b"")
-        self._identity.certificate.unlink(missing_ok=True)
-        self.lock.path.unlink(missing_ok=True)
-        self.lock.close()
-        for entry in self._parts():
-            if entry.is_dir() and not entry.is_symlink():
-                shutil.rmtree(entry)
-            elif entry.name != _ERASING:
-                entry.unlink()
-        sync_folder(self._state_dir)
-        (self._state_dir / _ERASING).unlink()
-        sync_folder(self._state_dir)
+        with self._changing:
+            if not self._parts():
+                return
+            replace_file(self._state_dir / _ERASING, b"")
+            self._identity.certificate.unlink(missing_ok=True)
+            self.lock.path.unlink(missing_ok=True)
+            self.lock.close()
+            for entry in self._parts():
+                if entry.is_dir() and not entry.is_symlink():
+                    shutil.rmtree(entry)
+                elif entry.name != _ERASING:
+                    entry.unlink()
+            sync_folder(self._state_dir)
+            (self._state_dir / _ERASING).unlink()
+            sync_folder(self._state_dir)
 
     def _parts(self) -> list[Path]:
         """Also files that a crash left half written."""

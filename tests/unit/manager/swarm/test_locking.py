@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -222,6 +223,24 @@ def test_what_becomes_a_worker_needs_no_unlock_key_and_has_no_state(tmp_path: Pa
     files.forget_swarm()
     assert not (tmp_path / "raft").exists()
     assert ManagerFiles(tmp_path).load() == identity
+
+
+def test_leaving_in_the_middle_of_a_demotion_leaves_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, stored = manager(tmp_path, OLD)
+    stored.close()
+    leaving, save = threading.Thread(target=files.erase), files.save
+
+    def save_late(identity: Identity) -> None:
+        leaving.start()
+        leaving.join(0.2)  # it has to wait for its turn
+        save(identity)
+
+    monkeypatch.setattr(files, "save", save_late)
+    files.forget_swarm()
+    leaving.join()
+    assert not list(tmp_path.iterdir())
 
 
 def test_attempts_are_held_up_after_one_that_failed() -> None:
