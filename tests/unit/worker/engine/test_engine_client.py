@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.patience import PATIENCE_S
+from tests.unit import raft_cluster
 from tests.unit.engine_stand_in import StandIn
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -107,6 +108,7 @@ async def test_a_task_says_that_it_waits_for_its_engine(
 ) -> None:
     monkeypatch.setattr(long_waits, "LONG_S", 0.01)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    health = engine.container["State"]["Health"] = {"Status": "starting"}
     changed = asyncio.Event()
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
 
@@ -122,6 +124,9 @@ async def test_a_task_says_that_it_waits_for_its_engine(
         await until("new", "getting image nginx")
         client.stop("t")
         await until("t", "waiting for the container engine to stop it")
+        health["Status"] = "healthy"
+        await raft_cluster.until(lambda: client.statuses()["t"].state == types.TASK_STATE_RUNNING)
+        assert client.statuses()["t"].message == "waiting for the container engine to stop it"
         engine.container["State"]["Running"] = False
         await until("t", "")
         assert client.statuses()["t"].state == types.TASK_STATE_SHUTDOWN

@@ -61,6 +61,7 @@ _ENGINE_POLL_S: Final = 1.0
 _HEALTH_POLL_S: Final = 0.5
 _RUNNING: Final = types.TASK_STATE_RUNNING
 _WAITS: Final = "waiting for the container engine"
+_STOPPING: Final = "waiting for the container engine to stop it"
 _LOST: Final = "its container was removed by somebody else"
 _REFUSALS: Final = 60
 """So often in a row an engine that is there may refuse to tell a task's state, one poll after the other."""
@@ -408,7 +409,7 @@ class EngineContainers:
         if run.image is not None:
             run.image.cancel()
         await run.begun.wait()
-        with self._naming(run, "waiting for the container engine to stop it"):
+        with self._naming(run, _STOPPING):
             while not run.ended.is_set():
                 try:
                     await run.container.stop()
@@ -448,6 +449,8 @@ class EngineContainers:
 
     def _set(self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0) -> None:
         task_id = run.status.task_id
+        if run.status.message == _STOPPING and not run.ended.is_set():  # also if it gets healthy meanwhile
+            message = _STOPPING
         run.status = TaskStatus(task_id=task_id, state=state, message=message, exit_code=code)
         log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)
         self._changed()
