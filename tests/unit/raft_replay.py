@@ -1,8 +1,10 @@
-"""Engines stepped by hand over a wire in memory: messages can be delayed, dropped and delivered late."""
+"""Engines stepped by hand over a wire in memory: messages can be delayed, dropped and delivered late.
+
+Their clock stands still and the library's period never ends, so a pause of this machine changes no play.
+"""
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -23,7 +25,11 @@ from swarmnet.manager.raft.segments import Layout
 KEK = SecretBytes(b"k" * 32)
 NEVER_S = 1e6
 PATIENT = Tuning(
-    election_min_s=NEVER_S, election_max_s=2 * NEVER_S, fallback_s=NEVER_S, heartbeat_s=0.1, spared_s=0.0
+    election_min_s=NEVER_S,
+    election_max_s=2 * NEVER_S,
+    fallback_s=NEVER_S,
+    heartbeat_s=NEVER_S / 10,
+    spared_s=0.0,
 )
 
 
@@ -72,7 +78,9 @@ class Replica:
         self.refused: list[SwarmnetError] = []
         self.leading: list[bool] = []
         me = Member(node_id, node_id, node_id)
-        self.engine = Engine(me, self.stored, self, PATIENT, run_aside=at_once, run_on_loop=at_once)
+        self.engine = Engine(
+            me, self.stored, self, PATIENT, clock=lambda: net.now, run_aside=at_once, run_on_loop=at_once
+        )
         self.raft = self.engine._raft
 
     def transmit(self, messages: list[tuple[str, raft.RaftMessage]]) -> None:
@@ -113,12 +121,12 @@ class Replica:
 
     def forget_leader(self) -> None:
         """As if its connection to the leader had broken."""
-        self.engine._election.lost(time.monotonic(), 1_000_000)
+        self.engine._election.lost(self.net.now, 1_000_000)
 
     def miss_leader(self) -> None:
         """As if it had not heard of a leader for too long."""
         self.forget_leader()
-        self.engine._election.hurry(time.monotonic())
+        self.engine._election.hurry(self.net.now)
         self.engine._step()
 
     def put(self, command: bytes) -> None:
@@ -228,6 +236,7 @@ class Net(Played[Replica]):
         disks: Mapping[str, Disk] | None = None,
         layout: Layout = LAYOUT,
     ) -> None:
+        self.now = 1000.0
         self.joined_at: dict[str, LogEnd] = {}
         self._folder = folder
         self._disks = disks or {}

@@ -91,12 +91,8 @@ class Led:
     """Three managers on one clock: A leads and needs B, but not C."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        silent = replace(raft_replay.PATIENT, spared_s=0.005, heartbeat_s=raft_replay.NEVER_S / 2)
-        monkeypatch.setattr(raft_replay, "PATIENT", silent)
-        self.now = 100.0
+        monkeypatch.setattr(raft_replay, "PATIENT", replace(raft_replay.PATIENT, spared_s=0.005))
         self.net = Net("ABC", folder)
-        for name in "ABC":
-            self.net[name].engine._clock = lambda: self.now
         self.net["A"].campaign()
         self.net.settle()
         self.later(1.0)
@@ -104,7 +100,7 @@ class Led:
         self.net.drop_all()
 
     def later(self, seconds: float) -> None:
-        self.now += seconds
+        self.net.now += seconds
         self.net["A"].engine._step_or_fail()
 
 
