@@ -18,8 +18,11 @@ from swarmnet.core.gossip import protocol
 
 _ON_SOURCES = pytest.StashKey[OnSources]()
 
-settings.register_profile("swarmnet", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("swarmnet")  # how fast a machine is at the moment is no property of the code
+# The same examples in every run; how fast a machine is at the moment is no property of the code.
+settings.register_profile(
+    "swarmnet", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("swarmnet")
 
 
 def pytest_configure(config: pytest.Config) -> None:
