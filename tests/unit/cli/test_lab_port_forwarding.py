@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
+import threading
 import tty
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -15,36 +18,40 @@ from urllib.request import urlopen
 import pytest
 from tests.patience import PATIENCE_S
 
-from swarmnet.cli.lab.port_forwarding import Machine, publish
+from swarmnet.cli.lab.port_forwarding import Machine, _Connections, publish
 from swarmnet.core.errors import FailedPrecondition
 
 
 @pytest.fixture
 def console() -> Iterator[Path]:
-    """The lab's end of a console whose other end the machine has."""
+    """The lab's end of a console whose other end the machine has. With it all threads end."""
+    before = set(threading.enumerate())
     ours, theirs = os.openpty()
     tty.setraw(theirs)
     near, far = socket.socketpair()
 
+    ended, end = os.pipe()
+
     def copy(source: int, target: int) -> None:
-        try:
-            while data := os.read(source, 4096):
+        with suppress(OSError):
+            while ended not in select.select([source, ended], (), ())[0] and (data := os.read(source, 4096)):
                 while data:
                     data = data[os.write(target, data) :]
-        except OSError:
-            return
 
-    machine = Thread(target=Machine(near).run)
-    copies = [Thread(target=copy, args=ends, daemon=True)
-              for ends in ((ours, far.fileno()), (far.fileno(), ours))]  # fmt: skip
-    for thread in (machine, *copies):
+    copies = [Thread(target=copy, args=ends) for ends in ((ours, far.fileno()), (far.fileno(), ours))]
+    for thread in (Thread(target=Machine(near).run), *copies):
         thread.start()
     yield Path(os.ttyname(theirs))
+    os.close(end)
     far.shutdown(socket.SHUT_RDWR)
-    machine.join()
-    near.close()
-    copies[1].join()
-    far.close()
+    for thread in copies:
+        thread.join()
+    os.close(ours)
+    while left := set(threading.enumerate()) - before:
+        with suppress(RuntimeError):  # one that is only starting
+            left.pop().join()
+    for descriptor in (theirs, ended, near.detach(), far.detach()):
+        os.close(descriptor)
 
 
 @pytest.fixture
@@ -78,6 +85,27 @@ def test_a_browser_gets_whole_answers_also_at_the_same_time(console: Path, serve
         thread.join()
     assert large == [bytes(range(256)) * 1200] * 3
     waiting.close()
+
+
+def test_a_server_that_is_not_there_ends_each_connection_and_no_more(console: Path) -> None:
+    with socket.socket() as nobody:
+        nobody.bind(("127.0.0.1", 0))
+        port = publish(nobody.getsockname()[1], 0, console)
+        for _ in range(2):
+            with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as browser:
+                assert browser.recv(1) == b""
+
+
+def test_a_connection_is_closed_that_ends_after_the_other_side() -> None:
+    def gone(_line: bytes) -> None:
+        raise BrokenPipeError
+
+    connections = _Connections(gone)
+    ours, browser = socket.socketpair()
+    browser.close()
+    connections._sockets[1] = ours
+    connections._carry(1, ours)
+    assert ours.fileno() == -1
 
 
 def test_a_port_that_is_taken_is_refused_and_whoever_comes_later_takes_over(

@@ -17,7 +17,7 @@ import select
 import socket
 import tty
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -59,9 +59,9 @@ class _Connections:
                     if not (data := connection.recv(_PIECE_BYTES)):
                         break
                     self.say(number, b64encode(data).decode())
-        if self._sockets.pop(number, None):
-            self.say(number)
-        connection.close()
+        with connection, suppress(OSError):  # the other side may have ended first
+            if self._sockets.pop(number, None):
+                self.say(number)
 
     def take(self, number: int, data: bytes) -> None:
         """What the other side has of a connection. One that is not known has ended here."""
@@ -127,7 +127,8 @@ class Machine:
             while True:
                 connection, _ = listener.accept()
                 self._last += 1
-                self._connections.say("new", self._last)
+                with suppress(OSError):  # the lab has ended: `run` sees that
+                    self._connections.say("new", self._last)
                 self._connections.add(self._last, connection)
 
 
@@ -168,12 +169,25 @@ def _write(descriptor: int, line: bytes) -> None:
         line = line[os.write(descriptor, line) :]
 
 
-def _hand_on(lines: Iterable[bytes], connections: _Connections, port: int) -> None:
-    for line in lines:
-        match line.decode().split():
-            case ["new", number]:
-                with outside():
-                    connection = socket.create_connection((_LOOPBACK, port))
-                connections.add(int(number), connection)
-            case [number, *data]:
-                connections.take(int(number), b64decode("".join(data)))
+def _hand_on(lines: BinaryIO, connections: _Connections, port: int) -> None:
+    """Until the machine has ended."""
+    with lines:
+        with suppress(OSError):
+            for line in lines:
+                match line.decode().split():
+                    case ["new", number]:
+                        _connect(connections, int(number), port)
+                    case [number, *data]:
+                        connections.take(int(number), b64decode("".join(data)))
+        connections.end_all()
+
+
+def _connect(connections: _Connections, number: int, port: int) -> None:
+    """What the server does not take ends for that browser alone."""
+    try:
+        with outside():
+            connection = socket.create_connection((_LOOPBACK, port))
+    except OSError:
+        connections.say(number)
+    else:
+        connections.add(number, connection)
