@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import AsyncGenerator, Iterable
+from enum import StrEnum
 from typing import Final
 
 from swarmnet.core import hostport
@@ -20,44 +21,55 @@ SILENT_S: Final = 3.0
 _NOBODY: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
 
 
-async def in_reach(addresses: Iterable[str]) -> AsyncGenerator[tuple[str, bool]]:
-    """Each address (host:port) once, and whether its host answers there, be it with a refusal.
+class Port(StrEnum):
+    """What came of connecting to it, in words for an operator."""
+
+    SILENT = "its host does not answer"
+    CLOSED = "connection refused"
+    WORTH_TRYING = ""
+    """It is open, or who connects there is told what else is wrong."""
+
+
+async def in_reach(addresses: Iterable[str]) -> AsyncGenerator[tuple[str, Port]]:
+    """Each address (host:port) once, and what its host says there.
 
     One after the other while they answer; once one is silent, all others at once. What is under way goes on
     while the caller deals with one of them. Use it in `aclosing`.
     """
     waiting = list(dict.fromkeys(addresses))
     silent: list[str] = []
-    asked: dict[str, asyncio.Task[bool]] = {}
+    asked: dict[str, asyncio.Task[Port]] = {}
     try:
         while waiting or asked:
             many = len(waiting) if asked or silent else 1
-            asked |= {each: asyncio.create_task(_answers(each)) for each in waiting[:many]}
+            asked |= {each: asyncio.create_task(_probe(each)) for each in waiting[:many]}
             del waiting[:many]
             limit_s = ALONE_S if waiting else None
             await asyncio.wait(asked.values(), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
             for address in [each for each, task in asked.items() if task.done()][:1]:
-                if asked.pop(address).result():
-                    yield address, True
-                else:
+                if (port := asked.pop(address).result()) is Port.SILENT:
                     silent.append(address)
+                else:
+                    yield address, port
         for address in silent:
-            yield address, False
+            yield address, Port.SILENT
     finally:
         for task in asked.values():
             task.cancel()
         await asyncio.gather(*asked.values(), return_exceptions=True)
 
 
-async def _answers(address: str) -> bool:
+async def _probe(address: str) -> Port:
     try:
         async with asyncio.timeout(SILENT_S):
             _, writer = await asyncio.open_connection(*hostport.split(address, 0))
-    except InvalidArgument:  # who connects there is told what is wrong with it
-        return True
+    except InvalidArgument:
+        return Port.WORTH_TRYING
     except TimeoutError:
-        return False
+        return Port.SILENT
+    except ConnectionRefusedError:
+        return Port.CLOSED
     except OSError as error:
-        return error.errno not in _NOBODY
+        return Port.SILENT if error.errno in _NOBODY else Port.WORTH_TRYING
     writer.close()
-    return True
+    return Port.WORTH_TRYING

@@ -12,6 +12,7 @@ from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
 
 from swarmnet.host import reach
+from swarmnet.host.reach import Port
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def open_() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-async def found(*addresses: str) -> list[tuple[str, bool]]:
+async def found(*addresses: str) -> list[tuple[str, Port]]:
     async with asyncio.timeout(PATIENCE_S), aclosing(reach.in_reach(addresses)) as round_:
         return [each async for each in round_]
 
@@ -36,7 +37,11 @@ async def test_a_round_has_everybody_once_and_the_silent_last(
 ) -> None:
     monkeypatch.setattr(reach, "SILENT_S", 0.5)
     refusing = f"127.0.0.1:{free_port()}"
-    assert await found(silent, refusing, open_, silent) == [(refusing, True), (open_, True), (silent, False)]
+    assert await found(silent, refusing, open_, silent) == [
+        (refusing, Port.CLOSED),
+        (open_, Port.WORTH_TRYING),
+        (silent, Port.SILENT),
+    ]
     assert await found() == []
 
 
@@ -45,13 +50,13 @@ async def test_nobody_waits_for_a_silent_one(
 ) -> None:
     monkeypatch.setattr(reach, "SILENT_S", 10 * PATIENCE_S)
     async with asyncio.timeout(PATIENCE_S), aclosing(reach.in_reach([silent, open_])) as round_:
-        assert await anext(round_) == (open_, True)
+        assert await anext(round_) == (open_, Port.WORTH_TRYING)
 
 
 async def test_while_they_answer_the_others_are_left_in_peace(open_: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         other.setblocking(False)
         async with aclosing(reach.in_reach([open_, f"127.0.0.1:{other.getsockname()[1]}"])) as round_:
-            assert await anext(round_) == (open_, True)
+            assert await anext(round_) == (open_, Port.WORTH_TRYING)
         with pytest.raises(BlockingIOError):
             other.accept()

@@ -14,7 +14,7 @@ from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.status import error_in
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.reach import in_reach
+from swarmnet.host.reach import Port, in_reach
 
 T = TypeVar("T")
 OF_EARLIER: Final = "is of an earlier release, which cannot do this"
@@ -69,9 +69,9 @@ async def ask_any(
     """The answer of the first manager that can be reached, over a new connection."""
     failure: SwarmnetError = Unavailable("no manager is known")
     async with aclosing(in_reach(addresses)) as round_:
-        async for address, answers in round_:
-            if not answers:
-                failure = unreachable(address, "its host does not answer")
+        async for address, port in round_:
+            if port is not Port.WORTH_TRYING:
+                failure = unreachable(address, port)
                 continue
             try:
                 async with connect(address) as channel:

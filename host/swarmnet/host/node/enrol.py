@@ -26,7 +26,7 @@ from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.tokens import JoinToken
 from swarmnet.host.node.channel import answer_of, bootstrap_channel, unreachable
 from swarmnet.host.node.identity import MANAGER, WORKER, Identity, SigningRequest, make_request
-from swarmnet.host.reach import in_reach
+from swarmnet.host.reach import Port, in_reach
 
 CONNECT_S: Final = 5.0
 CALL_S: Final = 10.0
@@ -85,10 +85,10 @@ async def enrol(
     places = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
     failures = []
     async with aclosing(in_reach(places)) as round_:
-        async for place, answers in round_:
+        async for place, port in round_:
             try:
-                if not answers:
-                    raise unreachable(place, "its host does not answer")
+                if port is Port.SILENT:
+                    raise unreachable(place, port)
                 return await _enrol_at(place, token, request, prepared)
             except Unavailable as error:
                 failures.append(error)

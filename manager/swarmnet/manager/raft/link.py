@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.host.reach import in_reach
+from swarmnet.host.reach import Port, in_reach
 from swarmnet.manager.raft.connection import Connection
 from swarmnet.manager.raft.member import Member, from_messages, host_and_port
 from swarmnet.manager.raft.snapshot import MAX_SNAPSHOT_BYTES
@@ -187,9 +187,9 @@ class Link:
             places.setdefault(each.raft_address, each)
         failures: dict[str, tuple[str, Absence, bool]] = {}
         async with aclosing(in_reach(places)) as round_:
-            async for address, answers in round_:
-                self.absence, why = Absence.SILENT, "its host does not answer"
-                if answers:
+            async for address, port in round_:
+                self.absence, why = Absence.SILENT, str(port)
+                if port is not Port.SILENT:
                     why = await self._once(places[address])
                 if self.connected:
                     return why

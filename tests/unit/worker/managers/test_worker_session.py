@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import grpc.aio
 import pytest
+from tests.e2e.manager_process import eventually
 from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
 from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
@@ -310,12 +312,31 @@ async def test_a_round_leaves_out_no_manager_and_asks_none_twice(
         raise Unavailable(f"nobody at {address}")
 
     worker = Worker(tmp_path, StandIn())
-    addresses = {f"127.0.0.1:{free_port()}" for _ in range(count)}
-    worker.managers.replace(dispatcher.ManagerAddress(node_id=each, address=each) for each in addresses)
     worker.session._connect = refuse
-    async with worker.running(), asyncio.timeout(PATIENCE_S):
-        await enough.wait()
+    with ExitStack() as stack:
+        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        addresses = {f"127.0.0.1:{each.getsockname()[1]}" for each in ports}
+        worker.managers.replace(dispatcher.ManagerAddress(node_id=each, address=each) for each in addresses)
+        async with worker.running(), asyncio.timeout(PATIENCE_S):
+            await enough.wait()
     assert [set(asked[n : n + count]) for n in range(0, rounds * count, count)] == rounds * [addresses]
+
+
+async def test_where_nobody_listens_no_channel_is_made(tmp_path: Path) -> None:
+    worker, address, channels = Worker(tmp_path, StandIn()), f"127.0.0.1:{free_port()}", []
+
+    def connect(to: str) -> grpc.aio.Channel:
+        channels.append(to)
+        raise Unavailable("a channel was made")
+
+    async def said() -> str:
+        return worker.session.last_error
+
+    worker.managers.replace([dispatcher.ManagerAddress(node_id="m", address=address)])
+    worker.session._connect = connect
+    async with worker.running():
+        assert (await eventually(said)).startswith(f"cannot reach a manager at {address}: connection refused")
+    assert not channels
 
 
 async def test_a_host_with_another_address_says_hello_again_at_once(manager: StandIn, tmp_path: Path) -> None:

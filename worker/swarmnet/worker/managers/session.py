@@ -30,7 +30,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.key_chain import Opener
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
 from swarmnet.host.node.channel import error_of, unreachable
-from swarmnet.host.reach import in_reach
+from swarmnet.host.reach import Port, in_reach
 from swarmnet.worker.managers.addresses import Managers
 
 log = structlog.get_logger()
@@ -172,9 +172,9 @@ class Session:
             places = {each.address: each for each in self._managers.order(last)}
             self._failures = {address: each for address, each in self._failures.items() if address in places}
             async with aclosing(in_reach(places)) as round_:
-                async for last, answers in round_:
+                async for last, port in round_:
                     began = asyncio.get_running_loop().time()
-                    removed = await self._try(places[last], answers=answers)
+                    removed = await self._try(places[last], port)
                     if removed is not None or self._news.leaving:
                         return removed
                     lasted_s = asyncio.get_running_loop().time() - began if self._connected else 0.0
@@ -187,15 +187,16 @@ class Session:
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         return None
 
-    async def _try(self, place: dispatcher.ManagerAddress, *, answers: bool) -> dispatcher.Removed | None:
-        """Opens one stream there, unless its host does not answer. None: it broke, or there was none."""
+    async def _try(self, place: dispatcher.ManagerAddress, port: Port) -> dispatcher.Removed | None:
+        """Opens one stream there, unless nobody listens. None: it broke, or there was none."""
+        if port is not Port.WORTH_TRYING:  # a channel and its TLS would only find the same, at a high price
+            self._log_failure(place.address, unreachable(place.address, port))
+            return None
         try:
-            if not answers:
-                raise unreachable(place.address, "its host does not answer")
             return await self._visit(place)
         except SwarmnetError as error:
             is_expected = bool(place.node_id)  # where one was before, another swarm's may be by now
-            if isinstance(error, Unavailable) and answers and is_expected and not self._connected:
+            if isinstance(error, Unavailable) and is_expected and not self._connected:
                 error = await self._explain(place.address, error)
             self._log_failure(place.address, error)
             return None
