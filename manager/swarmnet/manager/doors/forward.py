@@ -203,7 +203,8 @@ class Gateway(grpc.GenericRpcHandler):
         self, rpc: Rpc, channel: grpc.aio.Channel, request: Any, context: Context
     ) -> AsyncGenerator[object, None]:
         multi: Any = channel.stream_stream if rpc.client_streams else channel.unary_stream
-        call = multi(rpc.path)(request, metadata=_metadata())
+        call = multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata())
+        passing = asyncio.create_task(_pass_on(request, call)) if rpc.client_streams else None
         try:
             with _told_how_it_ends():
                 await call.initial_metadata()
@@ -212,6 +213,21 @@ class Gateway(grpc.GenericRpcHandler):
                     yield response
         finally:
             call.cancel()
+            if passing is not None:
+                passing.cancel()
+
+
+async def _pass_on(requests: AsyncIterator[bytes], call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
+    """gRPC would do this itself, but it formats a traceback for each stream that breaks, and when a leader
+    dies hundreds do."""
+    try:
+        async for each in requests:
+            await call.write(each)
+        await call.done_writing()
+    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):  # its answers say how the call has ended
+        pass
+    except (Exception, asyncio.CancelledError):  # the caller has gone
+        call.cancel()
 
 
 async def _connected(channel: grpc.aio.Channel) -> None:
