@@ -38,6 +38,8 @@ from swarmnet.manager.loops.workqueue import WorkQueue
 
 KINDS = (types.Service, types.Task, types.Node)
 _TIMES: Final = ("state_at", "started_at")
+_CHANGED_AT_ONCE: Final = 100
+"""Tasks that one pass makes or changes: to plan and to encode them holds up everything else on the leader."""
 _TASKS_AT_ONCE: Final = 700
 """Tasks that one pass looks at: it holds up everything else on the leader."""
 
@@ -114,7 +116,7 @@ class _Pass:
     def __init__(self, transaction: Transaction, now: float, service_ids: Sequence[str]) -> None:
         self._transaction = transaction
         self._now = now
-        self._batch = Batch()
+        self._batch = Batch(_CHANGED_AT_ONCE)
         self._all = service_ids
         self._changed: set[str] = set()
         self.due: dict[str, float] = {}

@@ -14,7 +14,7 @@ from swarmnet.core.state import State, Transaction
 from swarmnet.core.timestamps import duration, seconds
 from swarmnet.manager.loops import allocator, orchestrator, reaper, scheduler
 from swarmnet.manager.loops.loop import AGAIN, BATCH
-from swarmnet.manager.loops.orchestrator import Orchestrator
+from swarmnet.manager.loops.orchestrator import _CHANGED_AT_ONCE, Orchestrator
 
 ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
 
@@ -83,7 +83,7 @@ def test_a_large_service_is_made_in_batches() -> None:
     state = State()
     local.fill(state, local.service("web", 2 * BATCH + 50))
     local.commit(state, lambda t: Orchestrator().plan(t, local.NOW))
-    assert len(local.tasks(state)) == BATCH
+    assert len(local.tasks(state)) == _CHANGED_AT_ONCE
     local.settle(state, Orchestrator().plan)
     assert len(local.tasks(state)) == 2 * BATCH + 50
 
