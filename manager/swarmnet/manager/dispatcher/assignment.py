@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -16,14 +17,16 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import contents
 from swarmnet.core.entitlement import may_hold_networks
+from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
 from swarmnet.core.placement import is_on_node
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import Event, Object, State
 from swarmnet.core.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
+from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks
 from swarmnet.manager.dispatcher.service_names import ServiceNames
-from swarmnet.manager.dispatcher.template_expansion import fill_task, filled_blobs
+from swarmnet.manager.dispatcher.template_expansion import filled_blobs
 from swarmnet.manager.dispatcher.vouchers import Vouchers
 from swarmnet.manager.dispatcher.workers import Workers
 from swarmnet.manager.loops.roles import is_leaving_work
@@ -82,8 +85,9 @@ class Assignments:
         self._cached: dict[str, _Cached] = {}
         self._bases: dict[str, dispatcher.Assignment] = {}
         """Both by node, until they change: a rotation changes neither, and news of a network no base."""
-        self._unprepared: dict[str, list[str]] = {}
-        """By node, the scopes that `prepare` has not come to."""
+        self._unprepared: dict[str, list[Callable[[], object]]] = {}
+        """By node, what `prepare` has not come to."""
+        self._tasks = AssignedTasks(state)
         self._names = ServiceNames(state.references)
         self._workers = Workers(state.all(types.Node), state.placement)
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
@@ -151,6 +155,7 @@ class Assignments:
         node_ids = self._workers.put(new) if new is not None else self._workers.remove(node_id)
         if new is None:
             self._vouchers.forget(node_id)
+        self._tasks.forget_node(node_id)  # templates have its name and platform
         node_ids.add(node_id)
         for each in node_ids:
             self._seeds.pop(each, None)
@@ -167,15 +172,18 @@ class Assignments:
         for network_id in self._names.replace(old, new):
             node_ids |= self._renew_network(network_id)
         if node_ids and old is not None:  # its tasks have its name
-            self._renew_bases(each.node_id for each in self._state.placement.tasks_of(old.meta.id).values())
+            tasks = self._state.placement.tasks_of(old.meta.id).values()
+            self._tasks.forget(tasks)
+            self._renew_bases(each.node_id for each in tasks)
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
         """Returns the task's node, unless that node said itself what is new. Where the task comes or goes,
         the nodes on its networks are returned, too: its node may be a peer of theirs."""
         running = [each for each in (old, new) if each is not None and is_on_node(each)]
-        if len(running) == 2 and self._task(running[0]) == self._task(running[1]):
+        if len(running) == 2 and self._tasks.are_alike(*running):
             return ()
+        self._tasks.forget(running)
         holders: set[str] = set()
         places = {each.node_id for each in running}
         if (
@@ -194,17 +202,25 @@ class Assignments:
         return self._workers.get(node_id)
 
     def prepare(self, node_id: str, has_time: Callable[[], bool]) -> bool:
-        """Puts the node's networks together while there is time, at least one; False if it is to go on later.
-        It comes to each network once, so it ends however often they change."""
-        scopes = self._unprepared.pop(node_id, None)
+        """Makes the node's networks and tasks while there is time, at least one; False if it is to go on
+        later. It comes to each of them once, so it ends however often they change."""
+        steps = self._unprepared.pop(node_id, None)
         if node_id in self._cached:
             return True
-        scopes = scopes or [each for each in self._workers.held_by(node_id) if each not in self._networks]
-        while scopes:
-            if self._network(scopes.pop()) is not None and scopes and not has_time():
-                self._unprepared[node_id] = scopes
+        steps = steps or self._steps_for(node_id)
+        while steps:
+            steps.pop()()
+            if steps and not has_time():
+                self._unprepared[node_id] = steps
                 return False
         return True
+
+    def _steps_for(self, node_id: str) -> list[Callable[[], object]]:
+        networks = self._workers.held_by(node_id) - {GOSSIP_SCOPE}
+        return [
+            *(partial(self._network, each) for each in networks if each not in self._networks),
+            *(partial(self._tasks.make, node_id, each) for each in self._tasks.missing(node_id)),
+        ]
 
     def of(self, node: types.Node) -> NodeAssignment:
         """All that the node is to have; its `sequence` is left to the session."""
@@ -220,8 +236,8 @@ class Assignments:
 
     def _base(self, node: types.Node) -> dispatcher.Assignment:
         node_id = node.meta.id
-        tasks = sorted(self._state.placement.tasks_on(node_id).values(), key=lambda task: task.meta.id)
-        return dispatcher.Assignment(
+        tasks = self._state.placement.tasks_on(node_id)
+        base = dispatcher.Assignment(
             node_id=node_id,
             node_index=node.index,
             endpoint_public_key=self._common.endpoint_public_key,
@@ -229,18 +245,20 @@ class Assignments:
             gossip_peers=self._gossip_peers_of(node),
             voucher=self._vouchers.of(node),
             managers=self.managers,
-            tasks=[self._task(task) for task in tasks] if not is_lost(node) else [],
-            blobs=self._blobs(tasks) if not is_lost(node) else [],
             ended_tasks=self._state.placement.ended_on(node_id),
             heartbeat_period_ms=self._common.heartbeat_period_ms,
             become_manager=is_leaving_work(node) and not tasks,
             root_certificate_pem=self._common.root_certificates_pem,
         )
+        if not is_lost(node):
+            base.MergeFromString(self._tasks.encoded(node_id))
+            base.blobs.extend(self._blobs(tasks[each] for each in sorted(tasks)))
+        return base
 
     def _blobs(self, tasks: Iterable[types.Task]) -> list[dispatcher.AssignedBlob]:
         """What the secrets and configs of tasks that are not being stopped hold, and the credentials with
         which their images are pulled."""
-        tasks = list(filter(is_wanted, tasks))
+        tasks = [each for each in tasks if _has_blobs(each.spec) and is_wanted(each)]
         wanted = [task.spec for task in tasks]
         secrets = {each.id for spec in wanted for each in spec.secrets}
         secrets |= {spec.registry_auth for spec in wanted if spec.registry_auth}
@@ -268,19 +286,6 @@ class Assignments:
                 for seed in self._workers.seeds_for(node)
             ]
         return seeds
-
-    def _task(self, task: types.Task) -> dispatcher.AssignedTask:
-        service = self._state.get(types.Service, task.service_id)
-        assigned = dispatcher.AssignedTask(
-            task=task, service_name=service.spec.name if service is not None else task.spec.name
-        )
-        fill_task(self._state, assigned.task)
-        assigned.task.state = types.TASK_STATE_ASSIGNED
-        for reported in ("message", "exit_code", "state_at", "started_at", "kept"):
-            assigned.task.ClearField(reported)
-        for stamped in ("version", "updated_at"):
-            assigned.task.meta.ClearField(stamped)
-        return assigned
 
     def _network(self, network_id: str) -> dispatcher.AssignedNetwork | None:
         """The network with all nodes on it; None if there is no such network."""
@@ -323,6 +328,10 @@ def _changed(event: Event) -> Object:
     changed = event.new if event.new is not None else event.old
     assert changed is not None, "a change without an object"
     return changed
+
+
+def _has_blobs(spec: types.ServiceSpec) -> bool:
+    return bool(spec.secrets or spec.configs or spec.registry_auth)
 
 
 def _peer(node: types.Node) -> dispatcher.NetworkPeer:

@@ -31,8 +31,10 @@ _NOTED_AT_ONCE: Final = 50
 _PUSHED_AT_ONCE: Final = 8
 """Sessions that get something in one turn: to seal and send it takes longer than to put it together, and all
 of them do that in the next turn."""
-_PREPARING_S: Final = 0.008
-"""So long it works in one turn on the networks of one node, which may be on hundreds."""
+_PUSHED_PARTS: Final = 1000
+"""Fewer sessions get something, if their assignments have so many tasks and networks together."""
+_PREPARING_S: Final = 0.004
+"""So long it works in one turn on the networks and tasks of one node, which may have hundreds."""
 _FEW: Final = 64
 """So many changes at once are few: they do not wait for the next round."""
 
@@ -133,29 +135,33 @@ class Pusher:
         """Goes on with the next few nodes, at least one of them not urgent: nobody waits for ever. No other
         change comes in between."""
         now = asyncio.get_running_loop().time
-        began = now()
+        began, parts = now(), 0
         for waiting in self._urgent, self._waiting:
             for node_id in tuple(islice(waiting, _PUSHED_AT_ONCE)):
-                if not _prepared(assignments, node_id, now):
+                if node_id in self._sessions and not _prepared(assignments, node_id, now):
                     break
                 self._urgent.pop(node_id, None)
                 self._waiting.pop(node_id, None)
-                self._push(node_id, assignments)
-                if now() >= began + SLICE_S:
+                parts += self._push(node_id, assignments)
+                if now() >= began + SLICE_S or parts >= _PUSHED_PARTS:
                     break
         self._worked_s += now() - began
 
-    def _push(self, node_id: str, assignments: Assignments) -> None:
-        """Give the node's session its assignment, or the reason why it has none any more."""
+    def _push(self, node_id: str, assignments: Assignments) -> int:
+        """Give the node's session its assignment, or the reason why it has none any more. Returns how many
+        tasks and networks it was given."""
         node = assignments.node(node_id)
         if node is None:
             self._forget(node_id)
         if (session := self._sessions.get(node_id)) is None:
-            return
+            return 0
         if node is None:
             session.remove(farewell(self._store.state.get(types.Node, node_id)))
         elif node.fenced or node.state == types.NODE_STATE_DOWN:
             why = f"this node was marked down: {node.message}"
             session.close(Unavailable(why, hint="It registers again."))
         else:
-            session.offer(assignments.of(node))
+            assignment = assignments.of(node)
+            session.offer(assignment)
+            return len(assignment.base.tasks) + len(assignment.networks)
+        return 0

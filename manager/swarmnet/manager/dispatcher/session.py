@@ -150,7 +150,7 @@ def message_of(
     assignment = message.assignment
     assignment.CopyFrom(newest.base)
     for network_id, network in newest.networks.items():
-        if before.get(network_id) == network:
+        if (sent := before.get(network_id)) is network or sent == network:
             unchanged.append(_unchanged(network_id))
         else:
             assigned = assignment.networks.add()

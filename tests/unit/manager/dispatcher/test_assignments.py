@@ -13,6 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import rotation
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.state import Event, State
+from swarmnet.manager.dispatcher import assigned_tasks
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments, NodeAssignment
 from swarmnet.manager.loops.keymanager import request_rotation
 from swarmnet.manager.store import Store
@@ -43,7 +44,7 @@ def change(state: State, rng: random.Random, nodes: int) -> None:
     node, task = state.get(types.Node, node_id), state.get(types.Task, task_id)
     what = rng.randrange(10)
     if what == 0 and node is not None:
-        local.edit(state, types.Node, node_id, lambda n: setattr(n, "message", f"said {rng.random()}"))
+        local.edit(state, types.Node, node_id, lambda n: setattr(n, "hostname", f"h{rng.randrange(9)}"))
     elif what == 1 and node is not None:
         flag = rng.choice(["fenced", "drained_by_force"])
         local.edit(state, types.Node, node_id, lambda n: setattr(n, flag, not getattr(n, flag)))
@@ -64,12 +65,14 @@ def change(state: State, rng: random.Random, nodes: int) -> None:
                 service_id="svc-web",
                 node_id=node_id,
                 state=types.TASK_STATE_ASSIGNED,
-                spec=types.ServiceSpec(networks=networks),
+                spec=types.ServiceSpec(networks=networks, env=["HOST={{.Node.Hostname}}"]),
             ),
         )
     elif what == 5 and task is not None:
         after = rng.choice([types.TASK_STATE_RUNNING, types.TASK_STATE_FAILED])
         local.report(state, task_id, after)
+    elif what == 6 and task is not None and rng.random() < 0.5:
+        local.edit(state, types.Task, task_id, lambda t: setattr(t, "desired_state", types.TASK_STATE_REMOVE))
     elif what == 6 and task is not None:
         local.remove(state, types.Task, task_id)
     else:
@@ -194,6 +197,27 @@ def test_another_service_on_a_network_makes_only_the_network_anew() -> None:
     after = assignments.of(node)
     assert "db" in [each.name for each in after.networks["net-n1"].services]
     assert after.base is before.base
+
+
+def test_one_more_task_on_a_node_is_the_only_one_that_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+    state, made = world().state, []
+    tasks = [
+        types.Task(meta=types.Meta(id=id_), node_id="node-w2", state=types.TASK_STATE_ASSIGNED)
+        for id_ in "acb"
+    ]
+    local.put(state, *tasks[:2])
+    assignments, node = Assignments(state, ()), state.get(types.Node, "node-w2")
+    assignments.of(node)
+    monkeypatch.setattr(assigned_tasks, "fill_task", lambda _state, task: made.append(task.meta.id))
+    local.put(state, tasks[2])
+    assignments.note([Event(types.Task, None, state.get(types.Task, "b"))])
+    assert [each.task.meta.id for each in assignments.of(node).base.tasks] == ["a", "b", "c"]
+    assert made == ["b"]
+    for id_ in "abc":
+        old = state.get(types.Task, id_)
+        local.remove(state, types.Task, id_)
+        assignments.note([Event(types.Task, old, None)])
+    assert not assignments._tasks._made["node-w2"]
 
 
 def test_a_node_that_comes_or_goes_concerns_itself_and_those_who_would_begin_to_gossip_with_it() -> None:

@@ -88,9 +88,11 @@ async def test_a_task_does_not_wait_until_all_have_heard_of_new_peers(
     assert had_its_turn in bench.pushed[count + 10 : count + 40]
 
 
+@pytest.mark.parametrize(("parts", "sessions"), [(1000, 8), (6, 3)])  # each has a task and a network
 async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
-    monkeypatch: pytest.MonkeyPatch,
+    parts: int, sessions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(dispatcher_pusher, "_PUSHED_PARTS", parts)
     monkeypatch.setattr(dispatcher_pusher, "SLICE_S", PATIENCE_S)  # however quickly it is put together
     bench, over = Bench(), asyncio.Event()
     turns: list[int] = []
@@ -106,7 +108,7 @@ async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
         await over.wait()
     for task in running:
         task.cancel()
-    assert max(after - before for before, after in pairwise([*turns, len(NODES)])) <= 8
+    assert max(after - before for before, after in pairwise([*turns, len(NODES)])) == sessions
 
 
 async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
@@ -132,7 +134,7 @@ def _on_twenty_networks() -> Store:
 
 
 async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", 0.0)  # one network in a turn
+    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", 0.0)  # one network or task in a turn
     session, given, turns = WorkerSession(NODES[0]), [], 0
     monkeypatch.setattr(session, "offer", given.append)
     pusher = Pusher(_on_twenty_networks(), lambda: (), {NODES[0]: session}, lambda _: None)
@@ -141,7 +143,7 @@ async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.Monk
         turns += 1
         await asyncio.sleep(0)
     running.cancel()
-    assert turns >= 20
+    assert turns >= 40
     assert len(given[0].networks) == 20
 
 
@@ -155,6 +157,6 @@ def test_its_turns_end_though_all_its_networks_change_in_each() -> None:
                 state, types.Network, network.meta.id, lambda each, n=turns: each.labels.update(n=str(n))
             )
             assignments.note([Event(types.Network, network, state.get(types.Network, network.meta.id))])
-    assert 20 <= turns <= 21  # gossip has a scope too
+    assert turns == 40  # each network has a task
     told = assignments.of(assignments.node(NODES[0])).networks.values()
     assert [each.network.labels["n"] for each in told] == [str(turns)] * 20
