@@ -155,6 +155,7 @@ class Assignments:
         node_ids = self._workers.put(new) if new is not None else self._workers.remove(node_id)
         if new is None:
             self._vouchers.forget(node_id)
+            self._unprepared.pop(node_id, None)
         self._tasks.forget_node(node_id)  # templates have its name and platform
         node_ids.add(node_id)
         for each in node_ids:

@@ -160,3 +160,12 @@ def test_its_turns_end_though_all_its_networks_change_in_each() -> None:
     assert turns == 40  # each network has a task
     told = assignments.of(assignments.node(NODES[0])).networks.values()
     assert [each.network.labels["n"] for each in told] == [str(turns)] * 20
+
+
+def test_nothing_is_left_to_prepare_for_a_node_that_is_gone() -> None:
+    state = _on_twenty_networks().state
+    assignments, node = Assignments(state, ()), state.get(types.Node, NODES[0])
+    assert not assignments.prepare(NODES[0], lambda: False)
+    local.remove(state, types.Node, NODES[0])
+    assignments.note([Event(types.Node, node, None)])
+    assert not assignments._unprepared
