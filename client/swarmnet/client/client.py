@@ -24,6 +24,7 @@ from swarmnet.client.managers import Identity, Managers
 from swarmnet.client.pipe import Pipe
 from swarmnet.client.tries import PASSING, TIMEOUT_S, Pages, Place, Tries
 from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
+from swarmnet.host.streams import keeping_status
 
 __all__ = ["TIMEOUT_S", "Client", "Identity"]
 
@@ -114,7 +115,7 @@ class Client(Control):
             request_serializer=lambda each: each.SerializeToString(),
             response_deserializer=rpc.answer.FromString,
         )
-        answers = open_stream(requests)
+        answers = keeping_status(open_stream(requests))
         try:
             async for answer in answers:
                 yield answer

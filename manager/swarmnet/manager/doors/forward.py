@@ -33,6 +33,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.secrecy import redact
 from swarmnet.core.status import error_in
+from swarmnet.host.streams import keeping_status
 from swarmnet.host.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.doors.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller
@@ -203,7 +204,7 @@ class Gateway(grpc.GenericRpcHandler):
         self, rpc: Rpc, channel: grpc.aio.Channel, request: Any, context: Context
     ) -> AsyncGenerator[object, None]:
         multi: Any = channel.stream_stream if rpc.client_streams else channel.unary_stream
-        call = multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata())
+        call = keeping_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata()))
         passing = asyncio.create_task(_pass_on(request, call)) if rpc.client_streams else None
         try:
             with _told_how_it_ends():

@@ -19,6 +19,7 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_EXEC_SESSIONS, QUESTION_TIMEOUT_S
 from swarmnet.host.node.channel import error_of
+from swarmnet.host.streams import keeping_status
 from swarmnet.worker.jobs import Jobs
 
 _UNHEARD_PAUSE_S: Final = 0.05
@@ -87,7 +88,7 @@ class ExecSessions:
         try:
             address = self._place()
             async with self._connect(address) as channel:
-                call = dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec()
+                call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
                 await _join(call, question.session_id, address)
                 talk = _Talk(call, await self._start(question.spec))
                 if not begun.done():

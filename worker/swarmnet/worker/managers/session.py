@@ -31,6 +31,7 @@ from swarmnet.core.key_chain import Opener
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
 from swarmnet.host.node.channel import error_of, unreachable
 from swarmnet.host.reach import Port, in_reach
+from swarmnet.host.streams import keeping_status
 from swarmnet.worker.managers.addresses import Managers
 
 log = structlog.get_logger()
@@ -218,7 +219,7 @@ class Session:
             hello = self._hello()
             hello.key_offer = opener.public
             hello.life, hello.spoken = self._life, self._news.spoken
-            call = dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello))
+            call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello)))
             self._stream = stream
             try:
                 async with asyncio.timeout(ANSWER_TIMEOUT_S) as limit:

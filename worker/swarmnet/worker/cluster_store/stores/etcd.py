@@ -16,6 +16,7 @@ from swarmnet.api import etcd_pb2 as pb
 from swarmnet.api import etcd_pb2_grpc as rpc
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.grpc_channels import DIRECT
+from swarmnet.host.streams import keeping_status
 from swarmnet.worker.cluster_store.stores.address import StoreAddress
 from swarmnet.worker.cluster_store.stores.connect_errors import connect_error
 from swarmnet.worker.cluster_store.stores.store import (
@@ -89,9 +90,8 @@ class Etcd:
         create = pb.WatchCreateRequest(
             key=prefix.encode(), range_end=_end(prefix), start_revision=revision + 1, progress_notify=True
         )
-        call = rpc.WatchStub(self._open()).Watch(
-            _endless(pb.WatchRequest(create_request=create)), metadata=self._metadata()
-        )
+        requests = _endless(pb.WatchRequest(create_request=create))
+        call = keeping_status(rpc.WatchStub(self._open()).Watch(requests, metadata=self._metadata()))
         try:
             async for answer in call:
                 if answer.canceled:
@@ -120,7 +120,7 @@ class Etcd:
         request = pb.LeaseKeepAliveRequest(ID=int(lease))
 
         async def ask(channel: grpc.aio.Channel, options: Any) -> pb.LeaseKeepAliveResponse:
-            call = rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options)
+            call = keeping_status(rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options))
             try:
                 async for each in call:
                     return each
