@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from functools import partial
 from itertools import count
 from typing import Final
 
 from tests.soak.hands import Hand, Removal, Stage
+from tests.soak.journal import Check
 from tests.soak.services import SHARED
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -41,25 +43,47 @@ class Objects(Hand):
 
 
 class Keys(Hand):
-    """All keys are rotated, and have to come to rest."""
+    """All keys are rotated, and have to come to rest.
+
+    A node that is lost meanwhile adds a rotation of its networks. That is another wait, with its own minute.
+    """
 
     name = "keys"
     pause_s = (10.0, 40.0)
 
     def act(self) -> None:
         before = {id_: _epoch(scope) for id_, scope in list(self.picture.scopes.items())}
+        losses = self.picture.losses
         self.journal.did("rotations of all keys", "all keys are to rotate")
         self.ask(self.client.RotateKeys, control.RotateKeysRequest(), "all keys are rotated")
-        took_s = self.wait(lambda: self._have_rotated(before), "all keys have rotated")
-        self.journal.note(f"all keys have rotated after {took_s:.1f} s")
+        old, what = before, "all keys have rotated"
+        for ended in count(1):
+            took_s = self.wait(partial(have_retired, self.picture.scopes, old), what)
+            self.journal.note(f"{what} after {took_s:.1f} s")
+            old, what = in_rotation(self.picture.scopes, before), "the rotations that followed have ended"
+            if not old:
+                return
+            if ended > 1 + self.picture.losses - losses:  # 1: a rotation may have been under way
+                self.journal.fault(Check.WAIT, "keys go on rotating without a cause")
+                return
 
-    def _have_rotated(self, before: Mapping[str, int]) -> bool:
-        """Those that are still there."""
-        return all(
-            scope.phase == types.ROTATION_PHASE_STABLE and not scope.again and _epoch(scope) > before[id_]
-            for id_, scope in self.picture.scopes.items()
-            if id_ in before
-        )
+
+def have_retired(scopes: Mapping[str, types.KeyScope], old: Mapping[str, int]) -> bool:
+    """Whether each of those scopes is without its `old` epoch, or is gone."""
+    return all(_oldest(scope) > old[id_] for id_, scope in list(scopes.items()) if id_ in old)
+
+
+def in_rotation(scopes: Mapping[str, types.KeyScope], among: Container[str]) -> dict[str, int]:
+    """The epoch that each scope is to retire next, of those that rotate or are about to."""
+    return {
+        id_: _oldest(scope)
+        for id_, scope in list(scopes.items())
+        if id_ in among and (scope.again or scope.phase != types.ROTATION_PHASE_STABLE)
+    }
+
+
+def _oldest(scope: types.KeyScope) -> int:
+    return min(epoch.number for epoch in scope.epochs)
 
 
 def _epoch(scope: types.KeyScope) -> int:

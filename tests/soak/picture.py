@@ -43,6 +43,8 @@ class Picture:
         self._tables: dict[str, dict[str, Any]] = {name: {} for name in _KINDS}
         self._seen = 0
         self._lost_at: dict[str, float] = defaultdict(lambda: _NEVER)
+        self.losses = 0
+        """How often a node was marked down."""
         self.judges = True
         """False while the run takes everything away."""
 
@@ -145,6 +147,7 @@ class Picture:
         if node.state != types.NODE_STATE_DOWN:
             return
         self._lost_at[node.meta.id] = now_s
+        self.losses += 1
         if self.judges and not self._silences.explain(node.hostname, now_s):
             self._journal.fault(Check.DOWN, f"{node.hostname}: {node.message}", node.hostname)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.soak.judge import FAILS, Silences, cause, given_up
+from tests.soak.objects import have_retired, in_rotation
 
 from swarmnet.api.v1 import types_pb2 as types
 
@@ -62,3 +63,21 @@ def test_only_a_long_silence_explains_that_a_node_is_down() -> None:
     assert not silences.explain("w1", 121.0), "it was heard of since, and answers"
     silences.begin("w1", 200.0).end_s = 203.0
     assert not silences.explain("w1", 212.0), "it spoke again in time"
+
+
+@pytest.mark.parametrize(
+    ("epochs", "phase", "again", "retired", "next_"),
+    [
+        ((4,), types.ROTATION_PHASE_STABLE, True, False, {"net": 4}),
+        ((4, 5), types.ROTATION_PHASE_RETIRE, False, False, {"net": 4}),
+        ((5, 6), types.ROTATION_PHASE_PREPARE, False, True, {"net": 5}),
+        ((5,), types.ROTATION_PHASE_STABLE, False, True, {}),
+    ],
+)
+def test_each_rotation_is_a_wait_of_its_own_until_its_old_epoch_is_gone(
+    epochs: tuple[int, ...], phase: int, again: bool, retired: bool, next_: dict[str, int]
+) -> None:
+    scope = types.KeyScope(epochs=[types.Epoch(number=each) for each in epochs], phase=phase, again=again)
+    scopes, old = {"net": scope, "later": scope}, {"net": 4, "removed": 1}
+    assert have_retired(scopes, old) is retired
+    assert in_rotation(scopes, old) == next_
