@@ -2,6 +2,7 @@
 
 members   a young difference: what has changed of late, in one datagram; one that lasts: a sync
 tables    the vector, in one datagram, and the deltas in answer; where it does not fit, or at first: a sync
+returns   with a peer that was gone, the two rows that the two own: at once
 """
 
 from __future__ import annotations
@@ -103,6 +104,12 @@ class Differences:
         else:
             network.agreed_at = now
             self._ask(network.id, member.node_id)
+
+    def catch_up(self, network: Network, node_id: str) -> None:
+        """A peer is there again. What either told meanwhile was lost, and a task that ended would get
+        connections until a ping happens to show it."""
+        if node_id in network.peers and (member := self._swim.members.get(node_id)) is not None:
+            self._out.send(network.id, member, messages.vector_frame(network.vector_between(node_id)))
 
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
         """Tell what is lacking there; ask for what is lacking here, if it may be asked."""

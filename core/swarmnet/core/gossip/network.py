@@ -150,6 +150,11 @@ class Network:
         most = max(room // _VECTOR_BYTES, 1)
         return _vector(rows[:most], answer=True, whole=len(rows) <= most)
 
+    def vector_between(self, node_id: str) -> pb.Vector:
+        """What this node knows of that one and of itself: an answer to it does not grow with the network."""
+        rows = (self._table.row(each) for each in (node_id, self._me))
+        return _vector([row for row in rows if row is not None], answer=True, whole=False)
+
     def lacking(self, vector: pb.Vector) -> pb.Vector | None:
         """The vector of what the sender of this one has and this node has not."""
         mine = {row.handle: row for row in self._rows()}
@@ -209,6 +214,10 @@ class Network:
         if self._targets[0] is not there or self._targets[1] is not self.peers:
             self._targets = (there, self.peers, [each for each in there if each.node_id in self.peers])
         return self._targets[2]
+
+    def hides(self, node_id: str) -> bool:
+        """Whether it keeps what a node had that is gone."""
+        return (row := self._table.row(node_id)) is not None and row.hidden
 
     def came_or_went(self, node_id: str) -> bool:
         """Called when a node is there again, or gone. Returns whether its endpoints are, too."""

@@ -442,6 +442,8 @@ class Gossip:
         if not isinstance(event, MemberUp | MemberDown):
             return
         for network in self._networks.values():
+            if isinstance(event, MemberUp) and network.hides(event.node_id):
+                self._differences.catch_up(network, event.node_id)
             if network.came_or_went(event.node_id):
                 self._changed(network)
             if isinstance(event, MemberUp) and event.node_id in network.peers:
