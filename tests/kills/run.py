@@ -133,7 +133,7 @@ class Victim:
     def _hear(self) -> dict[str, Any]:
         said = _pipe(self._process.stdout).readline()
         assert said, "the victim's process ended"
-        message: dict[str, Any] = json.loads(said) if said.startswith(b"{") else self._hear()
+        message: dict[str, Any] = json.loads(said)
         return message
 
     def close(self) -> None:

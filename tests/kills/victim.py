@@ -23,28 +23,31 @@ from swarmnet.worker.datapath.datapath import Datapath
 
 def main() -> None:
     root = Path(sys.argv[1])
+    # The log goes elsewhere: a line of it that a kill cuts short would swallow the word of that death.
+    out = os.dup(1)
+    os.dup2(2, 1)
     for line in sys.stdin:
         child = os.fork()
         if child == 0:
-            asyncio.run(_live(root, Wish.of(json.loads(line))))
+            asyncio.run(_live(out, root, Wish.of(json.loads(line))))
             os._exit(1)
         _, status = os.waitpid(child, 0)
-        _say({"died": os.waitstatus_to_exitcode(status)})
+        _say(out, {"died": os.waitstatus_to_exitcode(status)})
 
 
-async def _live(root: Path, wish: Wish) -> None:
+async def _live(out: int, root: Path, wish: Wish) -> None:
     linux.die_with_parent()
-    _say({"pid": os.getpid()})
+    _say(out, {"pid": os.getpid()})
     datapath = Datapath(root / "run", root / "state")
     await datapath.start()
     told = await datapath.apply(wish.desired("w1"))
     problems = [each.error for each in told.networks.values() if each.error] + list(told.tasks.values())
-    _say({"done": problems})
+    _say(out, {"done": problems})
     signal.pause()
 
 
-def _say(what: dict[str, Any]) -> None:
-    os.write(1, json.dumps(what).encode() + b"\n")
+def _say(out: int, what: dict[str, Any]) -> None:
+    os.write(out, json.dumps(what).encode() + b"\n")
 
 
 if __name__ == "__main__":
