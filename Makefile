@@ -344,7 +344,8 @@ golden: setup
 	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_cli_golden.py
 	git diff --stat tests/golden
 
-proto: setup
+# Not after `compiled`: a core that uses a new field compiles only with the new stubs.
+proto: .venv/.synced
 	$(BIN)/python proto/generate.py
 
 # What browsers get is built by who changes it, and committed. Its sums are those of sources and page alike.
