@@ -144,7 +144,9 @@ def _tell_scope(events: CollectedEvents, state: State, change: Event, gained: se
             up = [n for n in entitled(state, scope_id) if _is_up(state, n)]
             events.add(_KEY, "acknowledge", (scope_id, name, current), up, reason)
         if new.again and not old.again:
-            events.add(_KEY, "rotate", (scope_id, name, current), (), reason or _UNNAMED)
+            events.add(_KEY, "rotate", (scope_id, name, current), (), new.again_reason or reason or _UNNAMED)
+    if old is not None and before & after:  # the change that ends a rotation may begin the next one
+        reason = old.reason or reason
     for number in sorted(before - after):
         events.add(_KEY, "retire", (scope_id, name, number), (), reason)
 

@@ -238,13 +238,13 @@ def _start(
     changed = _in_phase(scope, PREPARE, now)
     changed.epochs.add(number=coming, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
     changed.due_at.CopyFrom(stamp(now + terms.period_s))
-    changed.reason, changed.again = reason, False
+    changed.reason, changed.again, changed.again_reason = reason, False, ""
     return Step(now, changed, create=coming)
 
 
 def _reason_to_rotate(scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float) -> str:
     if scope.again:
-        return scope.reason or "requested"
+        return scope.reason or scope.again_reason or "requested"
     if now >= seconds(scope.due_at):
         return "scheduled"
     current = number_of(scope, types.EPOCH_ROLE_CURRENT)

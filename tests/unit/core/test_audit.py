@@ -16,7 +16,7 @@ from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import KEPT_EVENT_BYTES
 from swarmnet.core.state import State, Transaction
 from swarmnet.core.timestamps import stamp
-from swarmnet.manager.loops.keymanager import rekey_without, replace_keys
+from swarmnet.manager.loops.keymanager import rekey_without, replace_keys, request_rotation
 
 
 def told(state: State, after: int = 0) -> list[str]:
@@ -57,6 +57,29 @@ def test_a_rotation_tells_each_of_its_steps_with_epoch_nodes_and_reason() -> Non
         "acknowledge net-net:2 w1 (requested)",
         "retire net-net:1  (requested)",
     ]
+
+
+@pytest.mark.parametrize("steps_before", [0, 1, 2])
+def test_a_rotation_that_waits_for_another_is_told_with_its_own_reason(steps_before: int) -> None:
+    swarm = Swarm()
+    before = swarm.state.index
+    swarm.ask(NET)
+    for step in range(8):
+        swarm.settle(after_s=10)
+        if step == steps_before:
+            local.commit(swarm.state, lambda t: request_rotation(t, [NET], "node removed"))
+        swarm.acknowledge("node-w1")
+    assert [
+        each for each in told(swarm.state, before) if each.startswith(("rotate", "create", "retire"))
+    ] == [
+        "rotate net-net:1  (requested)",
+        "create net-net:2  (requested)",
+        f"rotate net-net:{2 if steps_before else 1}  (node removed)",
+        "create net-net:3  (node removed)",
+        "retire net-net:1  (requested)",
+        "retire net-net:2  (node removed)",
+    ]
+    assert not swarm.scope(NET).again_reason
 
 
 def test_what_changes_alike_in_one_change_is_one_event() -> None:

@@ -69,7 +69,7 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
             continue
         asked.append(scope_id)
         changed = transaction.edit(scope)
-        changed.again = True
+        changed.again, changed.again_reason = True, reason
         if changed.phase == rotation.STABLE:
             changed.reason = reason
         transaction.put(changed)

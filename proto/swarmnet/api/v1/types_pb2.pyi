@@ -2602,11 +2602,14 @@ class KeyScope(_message.Message):
     PHASE_STARTED_AT_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     AGAIN_FIELD_NUMBER: _builtins.int
+    AGAIN_REASON_FIELD_NUMBER: _builtins.int
     phase: Global___RotationPhase.ValueType
     reason: _builtins.str
     """of the rotation in progress: "scheduled", "requested", "node removed", ..."""
     again: _builtins.bool
     """asked for once more while one was in progress"""
+    again_reason: _builtins.str
+    """why; empty if a manager of an earlier release was asked"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2629,10 +2632,11 @@ class KeyScope(_message.Message):
         phase_started_at: _timestamp_pb2.Timestamp | None = ...,
         reason: _builtins.str = ...,
         again: _builtins.bool = ...,
+        again_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "meta", b"meta", "phase_started_at", b"phase_started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
