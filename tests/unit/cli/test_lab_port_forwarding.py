@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from queue import SimpleQueue
 from threading import Thread
 from urllib.request import urlopen
 
@@ -120,3 +121,29 @@ def test_a_port_that_is_taken_is_refused_and_whoever_comes_later_takes_over(
     assert (said, word) == (b"at", b"word")
     later = publish(server, int(first), console)
     assert (later, get(later, "small")) == (int(first), b"here")
+
+
+def test_the_lab_may_answer_before_the_machine_has_told_it_to_the_end() -> None:
+    class Console:
+        def sendall(self, line: bytes) -> None:
+            if line.startswith(b"new "):
+                machine._connections.take(int(line.split()[1]), b"")
+
+    machine = Machine(Console())
+    machine._listen(0, "word")
+    try:
+        with socket.create_connection(machine._listener.getsockname(), PATIENCE_S) as browser:
+            assert browser.recv(1) == b""
+    finally:
+        machine._stop()
+
+
+def test_the_other_side_hears_of_a_connection_that_takes_no_more() -> None:
+    said: SimpleQueue[bytes] = SimpleQueue()
+    connections = _Connections(said.put)
+    ours, browser = socket.socketpair()
+    with browser:
+        browser.shutdown(socket.SHUT_RD)
+        connections.add(1, ours)
+        connections.take(1, b"more")
+        assert said.get(timeout=PATIENCE_S) == b"1\n"

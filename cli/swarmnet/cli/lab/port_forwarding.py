@@ -47,9 +47,13 @@ class _Connections:
         with self._writing:
             self._write(" ".join(map(str, words)).encode() + b"\n")
 
-    def add(self, number: int, connection: socket.socket) -> None:
+    def add(self, number: int, connection: socket.socket, *, new: bool = False) -> None:
+        """`new`: the other side is told, once its answer finds the connection here."""
         connection.settimeout(_PATIENCE_S)
         self._sockets[number] = connection
+        if new:
+            with suppress(OSError):  # it has ended, which its reader sees
+                self.say("new", number)
         Thread(target=self._carry, args=(number, connection), daemon=True).start()
 
     def _carry(self, number: int, connection: socket.socket) -> None:
@@ -70,7 +74,8 @@ class _Connections:
         try:
             connection.sendall(data)
         except OSError:
-            data = b""
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)  # `_carry` tells the other side
         if not data:
             self.end(number)
 
@@ -127,9 +132,7 @@ class Machine:
             while True:
                 connection, _ = listener.accept()
                 self._last += 1
-                with suppress(OSError):  # the lab has ended: `run` sees that
-                    self._connections.say("new", self._last)
-                self._connections.add(self._last, connection)
+                self._connections.add(self._last, connection, new=True)
 
 
 def publish(port: int, wanted: int, console: Path = Path(f"/dev/tty{CONSOLE}")) -> int:
