@@ -89,6 +89,8 @@ class StandIn(
         self.reports: list[ca_pb2.ReportCertificateRequest] = []
         self.reported = asyncio.Semaphore(0)
         self.renewal_error: SwarmnetError | None = None
+        self.says_taken = False
+        """Whether it sends a stream's header at once, as a manager does that has a leader."""
         self.address = self.bootstrap = ""
         self._servers: list[grpc.aio.Server] = []
         self.mine = self.node(CallerRole.MANAGER, "m" * 25)
@@ -150,6 +152,8 @@ class StandIn(
         stream = Stream(self)
         if (hello := await anext(requests, None)) is not None:
             stream.said.put_nowait(hello)
+        if self.says_taken:
+            await context.send_initial_metadata(())
         self.streams.put_nowait(stream)
         reader = asyncio.create_task(_read(requests, stream))
         try:

@@ -30,7 +30,7 @@ from swarmnet.core.state import (
 )
 from swarmnet.host.switch_interval import joined
 from swarmnet.manager.barrier import SharedBarrier
-from swarmnet.manager.loops.slices import Turns
+from swarmnet.manager.loops.slices import CALLER_TURNS, Turns
 
 __all__ = ["WATCHABLE", "Proposer", "Store", "Subscription"]
 
@@ -114,7 +114,7 @@ class Store:
         """Subscriptions by the kind of objects that they are told of."""
         self._clock = clock
         self._contended = asyncio.Lock()
-        self.turns = Turns()
+        self.turns = Turns(apart=CALLER_TURNS)
         """Those in which control loops plan."""
 
     def attach(self, raft: Proposer) -> None:

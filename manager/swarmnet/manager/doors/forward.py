@@ -17,7 +17,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import control_pb2, dispatcher_pb2
 from swarmnet.client.failures import Lost, NotSent
 from swarmnet.client.pipe import Pipe
 from swarmnet.core.errors import (
@@ -41,11 +41,15 @@ from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller
 LEADER_WAIT_S: Final = 3.0
 _BY_LEADER: Final = "the leader says so"
 _PAUSE_S: Final = 0.02
+_LOOKS_PER_S: Final = 2000
+"""How often all calls that wait look for a leader together. The streams of a thousand workers would take the
+time that the manager needs to elect one, or to begin as one."""
 _CONNECT_S: Final = 0.1
 """After this time the gateway looks again who leads; connecting goes on meanwhile."""
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 CONTROL: Final = control_pb2.DESCRIPTOR.services_by_name["Control"].full_name
+_SESSION: Final = f"/{dispatcher_pb2.DESCRIPTOR.services_by_name['Dispatcher'].full_name}/Session"
 
 
 class CallContext(Protocol):
@@ -92,6 +96,7 @@ class Gateway(grpc.GenericRpcHandler):
         self._swarm = swarm
         self._services = services
         self._anywhere = anywhere
+        self._pausing = 0
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
@@ -115,7 +120,7 @@ class Gateway(grpc.GenericRpcHandler):
                 raise
         deadline = asyncio.get_running_loop().time() + LEADER_WAIT_S
         while True:
-            await asyncio.sleep(_PAUSE_S)
+            await self._pause()
             try:
                 return await self._attempt(rpc, raw, context)
             except (NotLeader, NoLeader):
@@ -174,6 +179,10 @@ class Gateway(grpc.GenericRpcHandler):
 
     async def _stream(self, rpc: Rpc, request: Any, context: Context) -> AsyncGenerator[object, None]:
         channel = await self._patient_leader(rpc, context)
+        if rpc.path == _SESSION and not is_forwarded(context):
+            await context.send_initial_metadata(
+                ()
+            )  # the worker waits for its turn then, and does not come anew
         source = (
             self._served(rpc, request, context)
             if channel is None
@@ -191,7 +200,14 @@ class Gateway(grpc.GenericRpcHandler):
             except (NotLeader, NoLeader):
                 if is_forwarded(context) or asyncio.get_running_loop().time() > deadline:
                     raise
-            await asyncio.sleep(_PAUSE_S)
+            await self._pause()
+
+    async def _pause(self) -> None:
+        self._pausing += 1
+        try:
+            await asyncio.sleep(min(max(_PAUSE_S, self._pausing / _LOOKS_PER_S), LEADER_WAIT_S))
+        finally:
+            self._pausing -= 1
 
     async def _served(self, rpc: Rpc, request: Any, context: Context) -> AsyncGenerator[object, None]:
         behaviour = getattr(self._swarm().servicer(rpc.service), rpc.name)

@@ -26,7 +26,9 @@ class StreamContext:
         return getattr(self._context, name)
 
     async def send_initial_metadata(self, metadata: Any) -> None:
-        await self._send(self._context.send_initial_metadata(metadata))
+        """Does nothing if the header is sent already."""
+        if not self._has_begun:
+            await self._send(self._context.send_initial_metadata(metadata))
 
     async def write(self, message: Any) -> None:
         await self._send(self._context.write(message))

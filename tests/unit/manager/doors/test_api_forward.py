@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -276,6 +277,35 @@ async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
             assert answer.removed.reason == name
         await call.done_writing()
     assert pair.leader.answers.callers == [Caller(WORKER, CallerRole.WORKER, via=MANAGER)]
+
+
+@pytest.mark.parametrize("at", ["leader_doors", "follower_doors"])
+async def test_a_worker_hears_that_its_stream_is_taken_before_the_leader_has_a_word(
+    pair: Pair, at: str
+) -> None:
+    async with node_channel(AS_WORKER, getattr(pair, at).nodes) as channel, asyncio.timeout(PATIENCE_S):
+        call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
+        await call.initial_metadata()
+        await call.write(dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello(hostname="one")))
+        assert (await call.read()).removed.reason == "one"
+
+
+async def test_a_crowd_that_waits_for_a_leader_looks_for_one_less_often(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pauses, all_wait = list[float](), asyncio.Event()
+
+    async def sleep(pause_s: float) -> None:
+        pauses.append(pause_s)
+        if len(pauses) == 1000:
+            all_wait.set()
+        await all_wait.wait()
+
+    monkeypatch.setattr(forward, "asyncio", SimpleNamespace(sleep=sleep))
+    gateway = forward.Gateway(MadeUpSwarm, frozenset())
+    await asyncio.gather(*(gateway._pause() for _ in range(1000)))
+    await gateway._pause()
+    assert (pauses[0], pauses[999], pauses[1000]) == (0.02, 0.5, 0.02)
 
 
 async def test_a_leader_lost_in_the_middle_ends_the_call_as_unavailable(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc.aio
 import pytest
@@ -197,6 +198,59 @@ async def test_however_long_no_manager_answers_the_worker_goes_on_trying(
         waiting = asyncio.create_task(enough.wait())
         done, _ = await asyncio.wait((job, waiting), timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
         assert done == {waiting}
+
+
+@pytest.fixture
+def limits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Queue[tuple[float, asyncio.Timeout]]:
+    """The time that each stream is given at first, and its limit, which only the test lets run out."""
+    made, timeout = asyncio.Queue[tuple[float, asyncio.Timeout]](), asyncio.timeout
+
+    def noted(wait_s: float) -> asyncio.Timeout:
+        if wait_s < session_module.ANSWER_TIMEOUT_S:  # a pause
+            return timeout(0)
+        made.put_nowait((wait_s, limit := timeout(None)))
+        return limit
+
+    monkeypatch.setattr(session_module, "asyncio", SimpleNamespace(**vars(asyncio) | {"timeout": noted}))
+    return made
+
+
+async def test_who_got_no_answer_waits_longer_until_there_is_one(
+    manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
+) -> None:
+    """Else a crowd would keep busy managers from answering any of it, for ever."""
+    worker, waits = Worker(tmp_path, manager), []
+    async with worker.running(), asyncio.timeout(PATIENCE_S):
+        for _ in range(6):
+            await manager.stream()
+            wait_s, limit = await limits.get()
+            waits.append(wait_s)
+            limit.reschedule(0)
+        stream = await manager.stream()
+        assert "gave no assignment in 160 s" in worker.session.last_error
+        await limits.get()
+        stream.assign(assignment(manager))
+        await worker.got.get()
+        stream.close()
+        waits.append((await limits.get())[0])
+    assert waits == [10, 20, 40, 80, 160, 160, 10]
+
+
+async def test_a_stream_that_a_manager_has_taken_waits_for_its_turn_and_not_for_ever(
+    manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
+) -> None:
+    manager.says_taken = True
+    worker, began = Worker(tmp_path, manager), asyncio.get_running_loop().time()
+    async with worker.running(), asyncio.timeout(PATIENCE_S):
+        stream, (_, limit) = await manager.stream(), await limits.get()
+
+        async def end() -> float | None:
+            return limit.when()
+
+        assert await eventually(end, PATIENCE_S / 2) >= began + session_module.LONGEST_ANSWER_S
+        stream.assign(assignment(manager))
+        await worker.got.get()
+        assert limit.when() is None
 
 
 async def test_more_questions_than_a_node_takes_are_refused(manager: StandIn, tmp_path: Path) -> None:

@@ -37,7 +37,10 @@ from swarmnet.worker.managers.addresses import Managers
 log = structlog.get_logger()
 
 ANSWER_TIMEOUT_S: Final = 10.0
-"""The limit for the time from Hello to the first assignment; an election may be going on."""
+"""The limit for the time from Hello to a manager's first word; an election may be going on. It doubles each
+time that it is over: if all of a crowd began anew so soon, busy managers would do nothing but let them in."""
+LONGEST_ANSWER_S: Final = 160.0
+"""What that limit grows to, and the one for the first assignment once a manager has taken the stream."""
 FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 2.0
 _SHORT_S: Final = 1.0
@@ -84,6 +87,7 @@ class Session:
         self._life = secrets.token_bytes(8)
         self._stream: Outgoing | None = None
         self._limit: asyncio.Timeout | None = None
+        self._patience_s = ANSWER_TIMEOUT_S
         self._hurry = asyncio.Event()
         """Neither a pause nor a stream is to be waited for."""
         self._done = asyncio.Event()
@@ -220,12 +224,13 @@ class Session:
             hello.key_offer = opener.public
             hello.life, hello.spoken = self._life, self._news.spoken
             call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello)))
-            self._stream = stream
+            self._stream, limit_s = stream, self._patience_s
             try:
-                async with asyncio.timeout(ANSWER_TIMEOUT_S) as limit:
-                    self._limit = limit
+                async with asyncio.timeout(limit_s) as self._limit:
+                    await call.initial_metadata()
+                    self._allow(limit_s := LONGEST_ANSWER_S)
                     async for message in call:
-                        limit.reschedule(None)
+                        self._allow(None)
                         if message.HasField("removed"):
                             return message.removed
                         if message.HasField("question"):
@@ -237,7 +242,8 @@ class Session:
             except TimeoutError:
                 if self._hurry.is_set():
                     return None
-                raise Unavailable(f"{place.address} gave no assignment in {ANSWER_TIMEOUT_S:g} s") from None
+                self._patience_s = min(2 * self._patience_s, LONGEST_ANSWER_S)
+                raise Unavailable(f"{place.address} gave no assignment in {limit_s:g} s") from None
             except grpc.aio.AioRpcError as error:
                 raise error_of(error, place.address) from None
             finally:
@@ -246,10 +252,15 @@ class Session:
                 call.cancel()
         return None
 
+    def _allow(self, wait_s: float | None) -> None:
+        """Gives the stream so much time from now on, unless it is to end at once."""
+        if self._limit is not None and not self._hurry.is_set():
+            self._limit.reschedule(None if wait_s is None else asyncio.get_running_loop().time() + wait_s)
+
     def _take(self, place: dispatcher.ManagerAddress, assignment: dispatcher.Assignment) -> None:
         if not self._connected:
             log.info("session established", manager=place.address)
-            self._connected = place.address
+            self._connected, self._patience_s = place.address, ANSWER_TIMEOUT_S
             self._failures.clear()
         if assignment.heartbeat_period_ms:
             self._news.heartbeat_s = assignment.heartbeat_period_ms / 1000
