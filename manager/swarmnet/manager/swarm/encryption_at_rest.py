@@ -34,6 +34,8 @@ _RETRY_S: Final = 1.0
 _LOOK_S: Final = 0.2
 _CALL_S: Final = 10.0
 
+SETTLING_S: Final = 20.0
+"""What was left to forget before a start waits so long: it takes a snapshot, and the workers come first."""
 PERIOD_S: Final = 60.0
 """A thousand scopes that retire an epoch each cost one new data key and one snapshot, not a thousand."""
 HOLDERS: Final = tuple(
@@ -151,6 +153,8 @@ async def keep_forgetting(
 ) -> None:
     """Renews the data key after secrets have left the state. Never returns. No subscription is open while
     there is something to forget: changes would pile up, with secrets."""
+    if store.state.erased_index > files.data_key.made_at:
+        await wait(SETTLING_S)
     while True:
         with store.subscribe(*HOLDERS) as changes:
             while store.state.erased_index <= files.data_key.made_at:

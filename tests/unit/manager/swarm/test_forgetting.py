@@ -19,7 +19,7 @@ from swarmnet.core.state import Object, State, Transaction
 from swarmnet.manager.loops.keymanager import create_scope, replace_keys
 from swarmnet.manager.raft.seal import DataKey
 from swarmnet.manager.store import Store
-from swarmnet.manager.swarm.encryption_at_rest import PERIOD_S, keep_forgetting
+from swarmnet.manager.swarm.encryption_at_rest import PERIOD_S, SETTLING_S, keep_forgetting
 
 
 def made() -> State:
@@ -86,6 +86,7 @@ async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn()
         go_on.clear()
 
     running = asyncio.create_task(keep_forgetting(shop, files, wait))
+    await asyncio.sleep(0)
     rekey(shop.state)
     wake(shop)
     assert await waits.get() == PERIOD_S
@@ -106,6 +107,22 @@ async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn()
     running.cancel()
     with suppress(asyncio.CancelledError):
         await running
+
+
+async def test_what_is_left_from_before_a_start_is_forgotten_when_the_workers_are_back() -> None:
+    shop = Store()
+    shop.state = made()
+    rekey(shop.state)
+    files, seen = Files(shop.state), list[tuple[float, int]]()
+
+    async def wait(seconds: float) -> None:
+        seen.append((seconds, files.renewed))
+        if files.renewed:
+            raise asyncio.CancelledError
+
+    with suppress(asyncio.CancelledError):
+        await keep_forgetting(shop, files, wait)
+    assert seen == [(SETTLING_S, 0), (PERIOD_S, 1)]
 
 
 async def renewals_after(shop: Store, files: Files, change: Callable[[], object]) -> int:
