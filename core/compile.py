@@ -22,7 +22,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
     *("gossip/*", "endpoints", "replay", "history", "placement", "requests", "state"),
-    *("audit", "entitlement", "events", "snapshot"),
+    *("audit", "entitlement", "events", "snapshot", "addresses", "references", "conflicts"),
 )
 RAFT: Final = (
     *("acceptance", "candidacy", "codec", "election", "engine", "entries", "guard", "node"),

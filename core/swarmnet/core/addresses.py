@@ -170,9 +170,10 @@ def _places(holder: Holder | None) -> list[tuple[str, str, bool]]:
     """The network, the address there, and whether it belongs to a task that has ended."""
     if holder is None:
         return []
-    places = holder.virtual_addresses if isinstance(holder, types.Service) else holder.attachments
+    # Slices: protobuf's own iterators end with an exception each, whose text is made for nobody.
+    places = holder.virtual_addresses[:] if isinstance(holder, types.Service) else holder.attachments[:]
     ended = not isinstance(holder, types.Service) and holder.state >= types.TASK_STATE_COMPLETE
-    return [(each.network_id, bare(each.address), ended) for each in places if each.address]
+    return [(each.network_id, bare(address), ended) for each in places if (address := each.address)]
 
 
 class Taken:
@@ -263,7 +264,7 @@ def _number(address: str) -> int:
 
 def bare(address: str) -> str:
     """The address without its prefix length."""
-    return address.split("/", maxsplit=1)[0]
+    return address.partition("/")[0]
 
 
 def _subnets_of(networks: Iterable[types.Network]) -> Iterator[tuple[IPNetwork, str]]:

@@ -39,10 +39,11 @@ class Load:
 
     def count(self, task: types.Task, step: int) -> None:
         """One more task is there (`step` 1), or one fewer (-1)."""
-        if task.spec.HasField("reservations"):
-            self.nano_cpus += step * task.spec.reservations.nano_cpus
-            self.memory_bytes += step * task.spec.reservations.memory_bytes
-        for port in host_ports(task) if task.spec.HasField("endpoint") else ():
+        spec = task.spec
+        if spec.HasField("reservations"):
+            self.nano_cpus += step * spec.reservations.nano_cpus
+            self.memory_bytes += step * spec.reservations.memory_bytes
+        for port in host_ports(task) if spec.HasField("endpoint") else ():
             self.host_ports[port] = self.host_ports.get(port, 0) + step
             if not self.host_ports[port]:
                 del self.host_ports[port]
@@ -81,10 +82,11 @@ class Placement:
 
     def _replace_of_service(self, old: types.Task | None, new: types.Task | None) -> None:
         if new is not None:
-            self._services[new.service_id][new.meta.id] = new
-            self._editions[new.service_id] = object()
+            service_id = new.service_id
+            self._services[service_id][new.meta.id] = new
+            self._editions[service_id] = object()
             if new.state < types.TASK_STATE_ASSIGNED:
-                self._unplaced.setdefault(new.service_id, {})[new.meta.id] = new
+                self._unplaced.setdefault(service_id, {})[new.meta.id] = new
                 return
         elif old is not None:
             del self._services[old.service_id][old.meta.id]
@@ -98,10 +100,11 @@ class Placement:
                 del self._unplaced[old.service_id]
 
     def _count(self, task: types.Task, step: int) -> None:
-        self._loads[task.node_id].count(task, step)
-        for network_id in task.spec.networks:
-            _add(self._nodes[network_id], task.node_id, step)
-            _add(self._networks[task.node_id], network_id, step)
+        node_id, spec = task.node_id, task.spec
+        self._loads[node_id].count(task, step)
+        for network_id in spec.networks[:]:
+            _add(self._nodes[network_id], node_id, step)
+            _add(self._networks[node_id], network_id, step)
 
     def unplaced(self) -> Iterable[types.Task]:
         """The tasks that have no node yet, service by service, the oldest of each service first."""

@@ -192,7 +192,8 @@ def fill_spec(spec: types.ServiceSpec, subject: Subject) -> None:
 
 def has_templates(spec: types.ServiceSpec) -> bool:
     """Whether the service has placeholders, its files not counted."""
-    return any(OPENING in text for text in _texts(spec))
+    # Most have none anywhere, which their bytes tell in a fifth of the time. A new leader asks for each task.
+    return OPENING.encode() in spec.SerializeToString() and any(OPENING in text for text in _texts(spec))
 
 
 def count_placeholders(spec: types.ServiceSpec) -> int:

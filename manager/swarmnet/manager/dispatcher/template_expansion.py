@@ -28,11 +28,13 @@ from swarmnet.core.templates import (
 
 def fill_task(state: State, task: types.Task) -> None:
     """Changes the task to what its worker is to have."""
-    if has_templates(task.spec) and (node := state.get(types.Node, task.node_id)) is not None:
+    spec = task.spec
+    if has_templates(spec) and (node := state.get(types.Node, task.node_id)) is not None:
         with suppress(SwarmnetError):  # a hostname that a former release took as it is
-            fill_spec(task.spec, subject_of(task, node))
-    task.spec.env.extend(variables(task.generic_resources))
-    for each, _ in contents.templates(state, task.spec):
+            fill_spec(spec, subject_of(task, node))
+    if resources := task.generic_resources:
+        spec.env.extend(variables(resources))
+    for each, _ in contents.templates(state, spec):
         each.id = _own_id(each.id, task)
 
 

@@ -83,7 +83,8 @@ def read(path: Path, raw: bytes, keys: DataKeys) -> Content:
     _check_torn(path, raw, end)
     if not bodies:
         raise damaged(path, f"is damaged at byte {end}: its first frame cannot be read")
-    return Content(header, key, bodies, start, end, max(end, len(raw.rstrip(b"\0"))))
+    is_clean = raw.endswith(bytes(len(raw) - end))  # as after most stops, and ten times as fast to tell
+    return Content(header, key, bodies, start, end, end if is_clean else len(raw.rstrip(b"\0")))
 
 
 def _body_at(raw: bytes, offset: int) -> bytes | None:
