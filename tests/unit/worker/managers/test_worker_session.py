@@ -236,6 +236,21 @@ async def test_who_got_no_answer_waits_longer_until_there_is_one(
     assert waits == [10, 20, 40, 80, 160, 160, 10]
 
 
+async def test_after_a_round_without_any_manager_the_next_one_has_time_to_start(
+    manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
+) -> None:
+    worker = Worker(tmp_path, manager)
+    worker.managers.replace_addresses([f"127.0.0.1:{free_port()}"])
+
+    async def failure() -> str:
+        return worker.session.last_error
+
+    async with worker.running(), asyncio.timeout(PATIENCE_S):
+        assert "connection refused" in await eventually(failure)
+        worker.managers.replace_addresses([manager.address])
+        assert (await limits.get())[0] == 20
+
+
 async def test_a_stream_that_a_manager_has_taken_waits_for_its_turn_and_not_for_ever(
     manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
 ) -> None:

@@ -176,8 +176,10 @@ class Session:
         while not self._news.leaving:
             places = {each.address: each for each in self._managers.order(last)}
             self._failures = {address: each for address, each in self._failures.items() if address in places}
+            ports: set[Port] = set()
             async with aclosing(in_reach(places)) as round_:
                 async for last, port in round_:
+                    ports.add(port)
                     began = asyncio.get_running_loop().time()
                     removed = await self._try(places[last], port)
                     if removed is not None or self._news.leaving:
@@ -188,6 +190,8 @@ class Session:
                         pause_s = FIRST_PAUSE_S
                         break
                 else:
+                    if Port.WORTH_TRYING not in ports:  # whoever listens next is still reading its state
+                        self._patience_s = max(self._patience_s, 2 * ANSWER_TIMEOUT_S)
                     await self._pause(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         return None
