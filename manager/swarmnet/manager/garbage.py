@@ -58,8 +58,10 @@ ENDS: Final = Ends()
 
 
 def pass_over_program() -> None:
-    """Called when the modules are loaded and nothing is connected yet: what is there now is never freed."""
+    """Called when the modules are loaded and nothing is connected yet: what is there now is never freed.
+    What comes stays young until `collect_in_portions` has seen it, also the state from the disk."""
     gc.freeze()
+    gc.disable()
 
 
 async def collect_in_portions() -> None:

@@ -167,3 +167,16 @@ async def test_it_frees_the_old_after_some_time_though_nothing_is_known_to_have_
     del kept
     await until(lambda: old() is None)
     assert blocks == [100]
+
+
+async def test_nor_at_those_that_were_read_before_it_began() -> None:
+    garbage.pass_over_program()
+    read = [types.Task() for _ in range(20 * gc.get_threshold()[0])]
+    collecting = asyncio.create_task(garbage.collect_in_portions())
+    try:
+        await until(lambda: not gc.is_tracked(read[-1]))
+        assert not any(map(gc.is_tracked, read))
+    finally:
+        collecting.cancel()
+        gc.unfreeze()
+        gc.enable()
