@@ -6,6 +6,8 @@ SHELL := /bin/bash
 BIN := .venv/bin
 # What a lab with encrypted networks needs; all that `make demo` installs.
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
+# On a processor with AMX the lab compiles a small library for user-mode-linux.
+AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
 TEST_PACKAGES := busybox-static chromium-headless-shell docker.io etcd-server fish gcc nftables python3-dev strongswan-charon tcpdump zookeeper zsh zstd
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
@@ -67,7 +69,7 @@ setup: compiled .venv/bin/promtool $(UML)
 COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 
 .venv/.lab-packages: Makefile
-	@$(INSTALL) $(LAB_PACKAGES)
+	@$(INSTALL) $(LAB_PACKAGES) $(AMX_PACKAGES)
 	[ -x $(BIN)/python ] || /usr/bin/python3 -m venv .venv   # the package from above: twice as fast as one built without its options
 	touch $@
 

@@ -79,7 +79,9 @@ def test_the_demo_installs_no_engine_store_or_browser() -> None:
     )  # fmt: skip
     packages = re.findall(r"install-missing (.*)", made.stdout)
     assert len(packages) == 1
+    has_amx = "amx_tile" in Path("/proc/cpuinfo").read_text()
     assert set(packages[0].split()) == {
+        *(("gcc", "libc6-dev") if has_amx else ()),
         *(
             "ca-certificates",
             "iproute2",
@@ -90,5 +92,5 @@ def test_the_demo_installs_no_engine_store_or_browser() -> None:
             "python3",
             "python3-venv",
             "user-mode-linux",
-        )
+        ),
     }

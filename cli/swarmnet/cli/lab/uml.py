@@ -22,7 +22,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Final
 
-from swarmnet.cli.lab import linux, port_forwarding, scratch
+from swarmnet.cli.lab import linux, port_forwarding, scratch, uml_registers
 from swarmnet.cli.lab.kernel import UML
 from swarmnet.core.errors import Internal
 
@@ -34,14 +34,14 @@ _NICENESS: Final = -20
 
 def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: str = MEMORY) -> int:
     """The exit status of `argv`, in a freshly booted kernel; 128 + the signal's number if one killed it."""
-    with scratch.folder("swarmnet-uml-") as folder:
+    with scratch.folder("swarmnet-uml-") as folder, uml_registers.preloaded(folder) as libraries:
         _describe(folder, argv, env or os.environ)
         status = folder / "status"
         ours, theirs = socket.socketpair()
         with (folder / "console").open("w") as console, ours, theirs:
             Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
             passed = (console.fileno(), theirs.fileno())
-            ended = _boot(_command(folder, memory, *passed), passed, status)
+            ended = _boot(_command(folder, memory, *passed), passed, status, libraries)
         if not status.exists():
             last_words = (folder / "console").read_text(errors="replace").strip()
             raise Internal(
@@ -51,15 +51,15 @@ def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: st
         return int(status.read_text())
 
 
-def _boot(command: Sequence[str], passed: Sequence[int], status: Path) -> int:
+def _boot(command: Sequence[str], passed: Sequence[int], status: Path, libraries: Sequence[int] = ()) -> int:
     """Runs the kernel until it ends by itself, or until its work is done and it has had time to switch off.
 
     It may loop for ever while it switches off (seen once in some hundred runs); all is on disk by then.
     """
     with subprocess.Popen(
         command,
-        env=_boot_environment(),
-        pass_fds=passed,
+        env=_boot_environment(libraries),
+        pass_fds=(*passed, *libraries),
         preexec_fn=_before_boot,  # noqa: PLW1509  prctl, sched_setaffinity
     ) as boot:
         try:
@@ -94,9 +94,12 @@ def _prefer(parent: int) -> None:
                 Path(f"/proc/{child}/autogroup").write_text(str(_NICENESS))
 
 
-def _boot_environment() -> dict[str, str]:
+def _boot_environment(libraries: Sequence[int]) -> dict[str, str]:
     """The environment without a temporary folder: the kernel then keeps its memory in /dev/shm."""
-    return {name: value for name, value in os.environ.items() if name not in {"TMPDIR", "TMP", "TEMP"}}
+    env = {name: value for name, value in os.environ.items() if name not in {"TMPDIR", "TMP", "TEMP"}}
+    if libraries:  # by descriptor: the kernel may have a root of its own, and the folder's name a space
+        env["LD_PRELOAD"] = " ".join(f"/proc/self/fd/{each}" for each in libraries)
+    return env
 
 
 def _describe(folder: Path, argv: Sequence[str], env: Mapping[str, str]) -> None:
