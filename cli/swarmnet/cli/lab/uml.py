@@ -17,7 +17,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from threading import Thread
 from typing import Final
@@ -41,7 +41,7 @@ def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: st
         with (folder / "console").open("w") as console, ours, theirs:
             Thread(target=port_forwarding.Machine(ours).run, daemon=True).start()
             passed = (console.fileno(), theirs.fileno())
-            ended = _boot(_command(folder, memory, *passed), passed, status, libraries)
+            ended = _boot(_command(folder, memory, *passed), passed, lambda: _is_over(folder), libraries)
         if not status.exists():
             last_words = (folder / "console").read_text(errors="replace").strip()
             raise Internal(
@@ -51,8 +51,15 @@ def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: st
         return int(status.read_text())
 
 
-def _boot(command: Sequence[str], passed: Sequence[int], status: Path, libraries: Sequence[int] = ()) -> int:
-    """Runs the kernel until it ends by itself, or until its work is done and it has had time to switch off.
+def _is_over(folder: Path) -> bool:
+    """A kernel that has panicked aborts itself for ever: the first process of a namespace ignores that."""
+    return (folder / "status").exists() or b"Kernel panic" in (folder / "console").read_bytes()
+
+
+def _boot(
+    command: Sequence[str], passed: Sequence[int], is_over: Callable[[], bool], libraries: Sequence[int] = ()
+) -> int:
+    """Runs the kernel until it ends by itself, or until its work is over and it has had time to switch off.
 
     It may loop for ever while it switches off (seen once in some hundred runs); all is on disk by then.
     """
@@ -63,7 +70,7 @@ def _boot(command: Sequence[str], passed: Sequence[int], status: Path, libraries
         preexec_fn=_before_boot,  # noqa: PLW1509  prctl, sched_setaffinity
     ) as boot:
         try:
-            while not status.exists():
+            while not is_over():
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     return boot.wait(_LOOK_S)
                 _prefer(boot.pid)
