@@ -16,8 +16,9 @@ def test_a_kernel_that_loops_while_it_switches_off_is_ended(
     monkeypatch.setattr(uml, "_LOOK_S", 0.01)
     monkeypatch.setattr(uml, "_SWITCH_OFF_S", 0.01)
     status = tmp_path / "status"
+    (tmp_path / "console").touch()
     looping = ["sh", "-c", f"echo $$ > {tmp_path}/pid; echo 3 > {status}; exec sleep infinity"]
-    assert uml._boot(looping, [], status.exists) == -9
+    assert uml._boot(looping, [], lambda: uml._is_over(tmp_path)) == -9
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
 
 
