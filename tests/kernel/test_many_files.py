@@ -40,3 +40,30 @@ def test_addresses_are_translated_however_many_files_are_open() -> None:
     assert "two" in second.split()
     assert "one" not in host
     assert "two" not in host
+
+
+_OUTRUN: Final = """
+import os, threading
+from concurrent.futures import Future
+from swarmnet.worker.datapath import nftables
+
+free, result = threading.Event(), Future.result
+
+def noting(future):
+    if threading.current_thread() is not threading.main_thread():
+        free.set()
+    return result(future)
+
+Future.result = noting
+nftables._apart().submit(nftables._closing().submit, free.wait).result()
+for _ in range(1100):
+    nftables.run("add table inet some")
+os._exit(0)
+"""
+
+
+def test_rules_are_written_however_slowly_their_sockets_close() -> None:
+    """No socket closes here before the writer waits for one."""
+    command = ["unshare", "--net", sys.executable, "-c", _OUTRUN]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

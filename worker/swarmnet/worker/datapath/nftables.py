@@ -14,8 +14,9 @@ import errno
 import os
 import struct
 import threading
+from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from socket import IPPROTO_TCP, IPPROTO_UDP
@@ -47,6 +48,9 @@ _MARKED: Final = "swarmnet-marked"
 _COUNTS: Final = "swarmnet-counts"
 _BEGUN: Final = "begun"
 _CLONE_FILES: Final = 0x400
+_MAX_UNCLOSED: Final = 512
+"""Sockets open faster than they close, and the library ends the process at descriptor 1024."""
+_unclosed: Final = deque[Future[None]]()
 _TO_RESOLVER: Final = "".join(
     f"    ip daddr {RESOLVER_ADDRESS} meta l4proto {each:d} dnat ip to {RESOLVER_ADDRESS}:{RESOLVER_PORT}\n"
     for each in (IPPROTO_TCP, IPPROTO_UDP)
@@ -113,7 +117,9 @@ def _run(rules: str, asker: int) -> None:
         library.nft_ctx_buffer_error(context)
         refused = library.nft_run_cmd_from_buffer(context, rules.encode())
         said = library.nft_ctx_get_error_buffer(context).decode(errors="replace")
-    _closing().submit(library.nft_ctx_free, context)
+    _unclosed.append(_closing().submit(library.nft_ctx_free, context))
+    while _unclosed and (_unclosed[0].done() or len(_unclosed) > _MAX_UNCLOSED):
+        _unclosed.popleft().result()
     if refused:
         raise OSError(errno.EOPNOTSUPP, said.partition("\n")[0])
 
