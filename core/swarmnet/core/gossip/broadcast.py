@@ -11,8 +11,8 @@ measure, without anybody's tuning.
 Who is told first follows from a graph that all draw alike, so that nobody is left out by chance. Node p of n,
 in the order of their ids, tells d*p, d*p + 1 ... d*p + d-1 (mod n): everybody has d tellers and is reached in
 ceil(log_d n) hops from anywhere. Random choice would leave out e^-d of all in a round. Where memberships do
-not agree it is as good as random; what is lost, or swallowed by a bad worker, the repeats bring, which go to
-anybody.
+not agree, or only some nodes are under load, it is as good as random; what is lost, or swallowed by a bad
+worker, the repeats bring, which go to anybody.
 
 Source: Imase, Itoh, "Design to Minimize Diameter on Building-Block Network" (IEEE Trans. Computers, 1981).
 """
