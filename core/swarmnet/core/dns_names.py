@@ -10,7 +10,7 @@ An alias on a network is another name of the service there; one that several ser
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final, TypeAlias
@@ -89,20 +89,24 @@ class View:
         return "" if any(zone.covers(address) for zone in self.zones) else None
 
 
-def rotation(endpoints: Iterable[Endpoint], doubtful: Iterable[Endpoint]) -> Rotation:
+def rotation(endpoints: Collection[Endpoint], doubtful: Iterable[Endpoint]) -> Rotation:
     """The tasks of each service that take new connections, in the order of their addresses.
 
     The doubtful endpoints are those of silent nodes: such a node may be gone, or only its worker may be. They
-    count for services that have no others.
+    count for services that have no others. Superseded ones come last: the news of a task's farewell can
+    overtake that of its successor, which another node tells.
     """
-    return _serving(doubtful) | _serving(endpoints)
+    return (
+        _by_service(each for each in endpoints if each.superseded)
+        | _by_service(each for each in doubtful if each.serving)
+        | _by_service(each for each in endpoints if each.serving)
+    )
 
 
-def _serving(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]:
+def _by_service(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]:
     addresses: dict[str, list[Address]] = defaultdict(list)
     for endpoint in endpoints:
-        if endpoint.serving:
-            addresses[service_mark(endpoint.task_id)].append(endpoint.ip)
+        addresses[service_mark(endpoint.task_id)].append(endpoint.ip)
     return {mark: tuple(sorted(ips, key=lambda ip: (ip.version, int(ip)))) for mark, ips in addresses.items()}
 
 

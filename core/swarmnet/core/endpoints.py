@@ -60,8 +60,9 @@ MAX_SIGNATURE_BYTES: Final = _ED25519_BYTES + 1 + _LONGEST_PATH * _HASH_BYTES
 class Endpoint:
     """A task's place on one network. `mac` is written 02:42:0a:00:01:03.
 
-    `serving`: whether it takes new connections. Only its node says so, and it is not signed. `number`: the
-    number of the assignment of its address, which the signature covers.
+    `serving`: whether it takes new connections. `superseded`: it still runs, and leaves them to a successor.
+    Only its node says these, and they are not signed. `number`: the number of the assignment of its address,
+    which the signature covers.
     """
 
     network_id: str
@@ -71,6 +72,7 @@ class Endpoint:
     node_id: str
     serving: bool = True
     number: int = 0
+    superseded: bool = False
 
     def signed_bytes(self) -> bytes:
         """What the signature covers: the label, then each field with its length (u16) before it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import ip_address
 
 from swarmnet.core.dns_names import Service, View, Zone, make_zone, rotation
@@ -57,6 +58,14 @@ def test_tasks_of_silent_nodes_are_asked_only_if_there_are_no_others() -> None:
     assert rotation([ONE], [TWO])[mark] == (ONE.ip,)
     assert rotation([IDLE], [TWO])[mark] == (TWO.ip,)
     assert rotation([IDLE], []) == {}
+
+
+def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> None:
+    mark, old = WEB[-9:], replace(IDLE, superseded=True)
+    assert rotation([old, OTHER], [])[mark] == (old.ip,)
+    assert rotation([old, ONE], [])[mark] == (ONE.ip,)
+    assert rotation([old], [TWO])[mark] == (TWO.ip,)
+    assert rotation([], [old]) == {}
 
 
 def test_a_task_sees_its_own_networks_the_first_one_first() -> None:

@@ -486,6 +486,20 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
     assert bench.tasks.stopped == [other]
 
 
+@pytest.mark.parametrize("superseded", [True, False])
+async def test_a_task_whose_successor_is_not_heard_of_yet_is_still_its_services_target(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, superseded: bool
+) -> None:
+    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * PATIENCE_S)
+    await bench.after(assigned(task(NET)))
+    leaving = assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN, superseded=superseded))
+    leaving.networks[0].services.add(id="s" * 16 + TASK[-9:], name="web")
+    await bench.after(leaving)
+    ((endpoint, _),) = bench.gossip.published[NET]
+    assert (endpoint.serving, endpoint.superseded) == (False, superseded)
+    assert bench.views[TASK].find("web") == ((endpoint.ip,) if superseded else ())
+
+
 async def test_a_doubt_that_ended_during_a_pass_ends_now(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,7 +40,7 @@ from swarmnet.worker.assignment import (
     obstacle,
     own_endpoints,
     peers_of,
-    serving_tasks,
+    running_tasks,
     status_of,
 )
 from swarmnet.worker.datapath.report import NetworkReport, Report
@@ -421,13 +421,13 @@ class Agent:
     def _tell_networks(self, assignment: dispatcher.Assignment, connected: frozenset[str]) -> None:
         """Who else is on each network, and our own endpoints there."""
         assigned = {each.network.meta.id: each for each in assignment.networks}
-        serving = serving_tasks(assignment, self._tasks.statuses())
+        running = running_tasks(self._tasks.statuses())
         for network_id in self._joined.keys() - assigned.keys():
             del self._joined[network_id]
             self._gossip.leave_network(network_id)
         for network_id, each in assigned.items():
             peers = peers_of(each)
-            endpoints = own_endpoints(assignment, network_id, connected, serving)
+            endpoints = own_endpoints(assignment, network_id, connected, running)
             if self._joined.get(network_id) != (peers, endpoints):
                 self._joined[network_id] = (peers, endpoints)
                 self._gossip.set_peers(network_id, peers)

@@ -167,14 +167,8 @@ def _addresses(attachment: types.Attachment) -> tuple[str, ...]:
     return tuple(each for each in (attachment.address, attachment.address_v6) if each)
 
 
-def serving_tasks(
-    assignment: dispatcher.Assignment, statuses: Mapping[str, dispatcher.TaskStatus]
-) -> frozenset[str]:
-    """Ids of the tasks that take new connections: they run, and are to run on."""
-    wanted = (each.task.meta.id for each in assignment.tasks if is_wanted(each.task))
-    return frozenset(
-        each for each in wanted if each in statuses and statuses[each].state == types.TASK_STATE_RUNNING
-    )
+def running_tasks(statuses: Mapping[str, dispatcher.TaskStatus]) -> frozenset[str]:
+    return frozenset(id_ for id_, each in statuses.items() if each.state == types.TASK_STATE_RUNNING)
 
 
 def peers_of(assigned: dispatcher.AssignedNetwork) -> frozenset[str]:
@@ -182,11 +176,11 @@ def peers_of(assigned: dispatcher.AssignedNetwork) -> frozenset[str]:
 
 
 def own_endpoints(
-    assignment: dispatcher.Assignment, network_id: str, connected: Collection[str], serving: Collection[str]
+    assignment: dispatcher.Assignment, network_id: str, connected: Collection[str], running: Collection[str]
 ) -> list[tuple[Endpoint, bytes]]:
     """This node's endpoints on a network, with the managers' signatures, to be told to its peers.
 
-    `serving` are the tasks that take new connections.
+    Of the `running` tasks, those that are to run on take new connections.
     """
     endpoints = []
     for task in (each.task for each in assignment.tasks if each.task.meta.id in connected):
@@ -194,7 +188,8 @@ def own_endpoints(
             if attachment.network_id == network_id and attachment.signature:
                 ip, id_ = ip_of(attachment.address), task.meta.id
                 node_id, number = assignment.node_id, number_of(attachment.signature)
-                endpoint = Endpoint(network_id, id_, ip, attachment.mac, node_id, id_ in serving, number)
+                serving, superseded = id_ in running and is_wanted(task), id_ in running and task.superseded
+                endpoint = Endpoint(network_id, id_, ip, attachment.mac, node_id, serving, number, superseded)
                 endpoints.append((endpoint, attachment.signature))
     return endpoints
 

@@ -284,7 +284,7 @@ def _entry(network_id: str, owner: str, until: int, since: int, message: pb.Tabl
     ip = ip_address(message.ip)
     mac = message.mac.hex(":") or mac_of_packed(message.ip)
     number = number_of(message.signature)
-    endpoint = Endpoint(network_id, task_id, ip, mac, owner, not message.idle, number)
+    endpoint = Endpoint(network_id, task_id, ip, mac, owner, not message.idle, number, message.superseded)
     return Entry(owner, task_id, time, endpoint, message.signature)
 
 
@@ -332,4 +332,5 @@ def _of_entry(entry: Entry, until: int) -> pb.TableEntry:
             message.mac = bytes.fromhex(entry.endpoint.mac.replace(":", ""))
         message.signature = entry.signature
         message.idle = not entry.endpoint.serving
+        message.superseded = entry.endpoint.superseded
     return message

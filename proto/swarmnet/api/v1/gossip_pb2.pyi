@@ -184,6 +184,7 @@ class TableEntry(_message.Message):
     MAC_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     IDLE_FIELD_NUMBER: _builtins.int
+    SUPERSEDED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.bytes
     before: _builtins.int
     deleted: _builtins.bool
@@ -196,6 +197,8 @@ class TableEntry(_message.Message):
     """of the managers, core/endpoints.py"""
     idle: _builtins.bool
     """the task takes no new connections: it is starting, or about to stop"""
+    superseded: _builtins.bool
+    """idle for a successor, but running: a target for who knows no other"""
     def __init__(
         self,
         *,
@@ -206,10 +209,11 @@ class TableEntry(_message.Message):
         mac: _builtins.bytes = ...,
         signature: _builtins.bytes = ...,
         idle: _builtins.bool = ...,
+        superseded: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "deleted", b"deleted", "idle", b"idle", "ip", b"ip", "mac", b"mac", "signature", b"signature", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "deleted", b"deleted", "idle", b"idle", "ip", b"ip", "mac", b"mac", "signature", b"signature", "superseded", b"superseded", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
