@@ -250,9 +250,11 @@ def delta(network_id: str, raw: bytes) -> Delta:
     message = parse(pb.TableDelta, raw)
     if not 0 < message.until < _MAX_COUNTER or not 0 < message.span <= message.until:
         raise Malformed("time")
+    if message.rest >= _MAX_COUNTER - message.until:
+        raise Malformed("time")
     owner, since = unpack_id(message.owner), message.until - message.span
     entries = [_entry(network_id, owner, message.until, since, each) for each in message.entries]
-    return Delta(owner, since, message.until, tuple(entries))
+    return Delta(owner, since, message.until, tuple(entries), message.rest)
 
 
 def split_signature(raw: bytes) -> tuple[bytes, bytes]:
@@ -308,7 +310,8 @@ def _pieces(change: Delta) -> list[tuple[Delta, bytes]]:
     for entry in sorted(change.entries, key=lambda each: each.time):
         room = len(entry.signature) + len(entry.task_id) + 48
         if taken and size + room > MAX_DELTA_BYTES - _AROUND_BYTES:
-            pieces.append(_framed(Delta(change.owner, since, taken[-1].time, tuple(taken))))
+            rest = 0 if since else change.until - taken[-1].time
+            pieces.append(_framed(Delta(change.owner, since, taken[-1].time, tuple(taken), rest)))
             since, taken, size = taken[-1].time, [], 0
         taken.append(entry)
         size += room
@@ -318,6 +321,7 @@ def _pieces(change: Delta) -> list[tuple[Delta, bytes]]:
 
 def _framed(change: Delta) -> tuple[Delta, bytes]:
     message = pb.TableDelta(owner=pack_id(change.owner), until=change.until, span=change.until - change.since)
+    message.rest = change.rest
     message.entries.extend(_of_entry(each, change.until) for each in change.entries)
     return change, frame(DELTA, message.SerializeToString())
 

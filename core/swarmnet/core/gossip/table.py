@@ -8,6 +8,7 @@ nodes find out who lacks what.
     delta goes on where the row ends      the row ends where the delta does
     delta begins later                    its entries hold already; the gap is remembered, and filled later
     delta begins at 0                     it is the whole: what the row had before, and it has not, is gone
+    the same, and more pieces follow      what the row had before is still shown until they are all there
 
 Whoever hears of a time of its own that it did not make (left from an earlier boot, or forged) tells all it
 has anew with higher times: the owner has the last word. A deleted entry stays as a tombstone for a while,
@@ -51,12 +52,14 @@ class Entry:
 
 
 class Delta(NamedTuple):
-    """All that `owner` changed after `since` and up to `until`, and that holds at `until`."""
+    """All that `owner` changed after `since` and up to `until`, and that holds at `until`. `rest`, in the
+    first piece of a whole: how much later the last one ends."""
 
     owner: str
     since: int
     until: int
     entries: tuple[Entry, ...]
+    rest: int = 0
 
 
 class Outcome(Enum):
@@ -88,9 +91,22 @@ class LamportClock:
 
 class Row:
     """One owner's entries by task. `known`: up to here without a gap; `reaped`: what was deleted up to
-    here is not known."""
+    here is not known. `awaited`: earlier entries that the pieces of a whole may yet renew, until `known`
+    reaches `whole_at`."""
 
-    __slots__ = ("buried_at", "changed_at", "entries", "gaps", "handle", "hidden", "known", "owner", "reaped")
+    __slots__ = (
+        "awaited",
+        "buried_at",
+        "changed_at",
+        "entries",
+        "gaps",
+        "handle",
+        "hidden",
+        "known",
+        "owner",
+        "reaped",
+        "whole_at",
+    )
 
     def __init__(self, owner: str) -> None:
         self.owner = owner
@@ -102,8 +118,13 @@ class Row:
         self.entries: dict[str, Entry] = {}
         self.buried_at: dict[str, float] = {}
         self.gaps: dict[int, int] = {}
+        self.awaited: dict[str, Entry] = {}
+        self.whole_at = 0
 
     def take(self, delta: Delta, now: float) -> None:
+        if not delta.since:
+            self.awaited = {id_: each for id_, each in self.entries.items() if each.time <= delta.until}
+            self.whole_at = delta.until + delta.rest
         if delta.since <= self.known:
             if delta.since < self.known or self.gaps:
                 self._take_whole(delta)
@@ -115,13 +136,19 @@ class Row:
         else:
             self.gaps[delta.since] = delta.until
         for entry in delta.entries:
+            self.awaited.pop(entry.task_id, None)
             held = self.entries.get(entry.task_id)
             if held is None or held.time < entry.time:
                 self.entries[entry.task_id] = entry
                 self.buried_at.pop(entry.task_id, None)
                 if entry.deleted:
                     self.buried_at[entry.task_id] = now
+        if self.known >= self.whole_at:
+            self.awaited.clear()
         self.changed_at = now
+
+    def live(self) -> list[Entry]:
+        return [each for held in (self.entries, self.awaited) for each in held.values() if not each.deleted]
 
     def since(self, time: int) -> Delta:
         """All that changed after that time, or the whole if that cannot be told any more."""
@@ -238,9 +265,7 @@ class Table:
 
     def visible(self) -> list[Entry]:
         """Entries that are not deleted, of owners that are not hidden."""
-        return [
-            e for row in self._rows.values() if not row.hidden for e in row.entries.values() if not e.deleted
-        ]
+        return [entry for row in self._rows.values() if not row.hidden for entry in row.live()]
 
     def hide(self, owner: str, *, hidden: bool) -> bool:
         """Hide the entries of an owner that is gone, or show them again. Returns whether it has any."""
@@ -250,7 +275,7 @@ class Table:
         self._count(row)
         row.hidden = hidden
         self._count(row)
-        return any(not entry.deleted for entry in row.entries.values())
+        return bool(row.live())
 
     def reap(self, before: float) -> None:
         """Forget the tombstones made before that time."""
@@ -270,8 +295,9 @@ class Table:
             ]
             for task_id in wrong:
                 del row.entries[task_id]
-            lost += len(wrong)
-        self._size -= lost
+            self._size -= len(wrong)
+            lost += len(wrong) + len(row.awaited)
+            row.awaited.clear()
         self.changes += bool(lost)
         return lost > 0
 
@@ -282,7 +308,7 @@ class Table:
             if (row := self._rows.pop(owner, None)) is not None:
                 self._count(row)
                 self._size -= len(row.entries)
-                seen = seen or (not row.hidden and any(not e.deleted for e in row.entries.values()))
+                seen = seen or (not row.hidden and bool(row.live()))
         return seen
 
     def _put(self, delta: Delta, now: float) -> Delta:

@@ -231,10 +231,13 @@ class TableDelta(_message.Message):
     UNTIL_FIELD_NUMBER: _builtins.int
     SPAN_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     owner: _builtins.bytes
     until: _builtins.int
     span: _builtins.int
+    rest: _builtins.int
+    """in the first piece of a whole: the last one ends so much after `until`"""
     signature: _builtins.bytes
     """the owner's, of all before it (core/gossip/signatures.py); last, so that it can be cut off"""
     @_builtins.property
@@ -246,11 +249,12 @@ class TableDelta(_message.Message):
         until: _builtins.int = ...,
         span: _builtins.int = ...,
         entries: _abc.Iterable[Global___TableEntry] | None = ...,
+        rest: _builtins.int = ...,
         signature: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "owner", b"owner", "signature", b"signature", "span", b"span", "until", b"until"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "owner", b"owner", "rest", b"rest", "signature", b"signature", "span", b"span", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+from itertools import permutations
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.sim.cluster import signed
@@ -255,3 +258,29 @@ def test_a_later_piece_of_a_whole_says_what_was_deleted() -> None:
         late.apply(piece, 0.0)
     assert late.known("me") == second.until
     assert tasks(late) == tasks(others)
+
+
+def renewed() -> tuple[Table, Table, list[Delta]]:
+    """An owner, somebody who has missed the end of one of its tasks, and the pieces of its whole."""
+    mine, other = table(), table("other")
+    ips = [f"10.0.1.{number}" for number in range(2, 22)]
+    other.apply(made(mine, *ips), 0.0)
+    made(mine, *ips[1:])
+    return mine, other, [piece for piece, _ in delta_frames(mine.anew(0.0))]
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_a_whole_in_pieces_takes_away_only_what_has_ended(order: tuple[int, ...]) -> None:
+    mine, other, pieces = renewed()
+    for index in order:
+        other.apply(pieces[index], 0.0)
+        assert tasks(other) >= tasks(mine)
+        assert len(other.visible()) == len(tasks(other))
+    assert tasks(other) == tasks(mine)
+
+
+def test_what_waits_for_a_piece_goes_with_the_key_that_signed_it() -> None:
+    _, other, pieces = renewed()
+    other.apply(pieces[0], 0.0)
+    assert other.drop_unless(lambda *_: False)
+    assert (tasks(other), len(other)) == (set(), 0)

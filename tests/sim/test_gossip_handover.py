@@ -1,0 +1,59 @@
+"""Whatever news a node has heard so far, a service that has a task has a target there."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tests.sim.cluster import NETWORK, Cluster, signed
+from tests.sim.gossip_wire import Wire
+
+from swarmnet.core.dns_names import rotation
+from swarmnet.core.gossip.limits import MAX_ORIGINALS
+from swarmnet.core.ids import make_id, make_task_id, service_mark
+
+WEB = make_id(b"w" * 16)
+
+
+def settled(size):
+    cluster = Cluster(1, size)
+    cluster.acquaint()
+    cluster.run(8.0)
+    return cluster
+
+
+def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
+    cluster = settled(3)
+    old, new, caller = cluster.nodes.values()
+
+    def targets_after(node, ip, **state):
+        endpoint, signature = signed(node.name, ip, task_id=make_task_id(ip.encode() * 2, WEB))
+        node.published = ((replace(endpoint, **state), signature),)
+        node.core.publish(NETWORK, node.published, cluster.now)
+        cluster.settle(node)
+        assert cluster.converges(5.0)
+        return [str(each) for each in rotation(caller.core.endpoints(NETWORK), ()).get(service_mark(WEB), ())]
+
+    assert targets_after(old, "10.1.0.1") == ["10.1.0.1"]
+    assert targets_after(new, "10.1.0.2", serving=False) == ["10.1.0.1"]
+    assert targets_after(old, "10.1.0.1", serving=False, superseded=True) == ["10.1.0.1"]
+    assert targets_after(new, "10.1.0.2") == ["10.1.0.2"]
+
+
+def test_no_endpoint_is_missing_while_its_node_tells_all_anew_in_several_datagrams():
+    cluster = settled(4)
+    cluster.wire = Wire(loss=0.05)
+    owner, hearer, *_ = cluster.nodes
+    staying = [f"10.1.0.{number}" for number in range(1, 31)]
+    cluster.publish(owner, *staying)
+    assert cluster.converges(5.0)
+    missing = []
+
+    def look(*_):
+        heard = {str(each.ip) for each in cluster.nodes[hearer].core.endpoints(NETWORK)}
+        missing.extend(set(staying) - heard)
+
+    cluster.on_event = look
+    for number in range(1, 3 * MAX_ORIGINALS):
+        cluster.publish(owner, *staying, f"10.1.1.{number}")
+        assert cluster.converges(30.0), "the one before is gone, too"
+    assert not missing
