@@ -10,7 +10,7 @@ from math import log2
 from typing import Final, TypeAlias
 
 from bench.report import Reach
-from tests.sim.cluster import Cluster, Node
+from tests.sim.cluster import Cluster, Node, settled
 from tests.sim.gossip_wire import Wire
 from tests.sim.gossip_years_runner import Span, live_all
 
@@ -21,7 +21,6 @@ FEW: Final = 25
 SMALL: Final = 100
 LARGE: Final = 1000
 _UDP_BYTES: Final = 28
-_SETTLE_S: Final = 8.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +68,6 @@ def large(size: int, idle_s: float, updates: int) -> Large:
         cluster.crash(name)
     under_faults = [update_hops(cluster, updates + number) for number in range(updates)]
     return Large(idle, hops, under_faults)
-
-
-def settled(size: int, seed: int) -> Cluster:
-    cluster = Cluster(seed, size)
-    cluster.acquaint()
-    cluster.run(_SETTLE_S)
-    return cluster
 
 
 def idle_bytes_s(cluster: Cluster, seconds: float) -> float:

@@ -379,3 +379,11 @@ class Cluster:
             self.at(self.now + trips[-1], lambda: answered(reply))
 
         self.at(self.now + sum(trips[:-1]), arrive)
+
+
+def settled(size: int, seed: int) -> Cluster:
+    """Nodes that know each other, and are done with what they say at their start."""
+    cluster = Cluster(seed, size)
+    cluster.acquaint()
+    cluster.run(8.0)
+    return cluster

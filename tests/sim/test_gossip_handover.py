@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tests.sim.cluster import NETWORK, Cluster, signed
+from tests.sim.cluster import NETWORK, settled, signed
 from tests.sim.gossip_wire import Wire
 
 from swarmnet.core.dns_names import rotation
@@ -14,15 +14,8 @@ from swarmnet.core.ids import make_id, make_task_id, service_mark
 WEB = make_id(b"w" * 16)
 
 
-def settled(size):
-    cluster = Cluster(1, size)
-    cluster.acquaint()
-    cluster.run(8.0)
-    return cluster
-
-
 def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
-    cluster = settled(3)
+    cluster = settled(3, seed=1)
     old, new, caller = cluster.nodes.values()
 
     def targets_after(node, ip, **state):
@@ -40,7 +33,7 @@ def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
 
 
 def test_no_endpoint_is_missing_while_its_node_tells_all_anew_in_several_datagrams():
-    cluster = settled(4)
+    cluster = settled(4, seed=1)
     cluster.wire = Wire(loss=0.05)
     owner, hearer, *_ = cluster.nodes
     staying = [f"10.1.0.{number}" for number in range(1, 31)]
