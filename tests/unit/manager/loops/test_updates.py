@@ -13,7 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.restarts import may_restart
 from swarmnet.core.state import State
 from swarmnet.core.timestamps import duration, stamp
-from swarmnet.manager.control.services import _change
+from swarmnet.manager.control.services import _change, _scale
 from swarmnet.manager.loops import updates
 
 NOW = local.NOW
@@ -295,6 +295,18 @@ def test_an_update_that_failed_is_no_place_to_go_back_to() -> None:
         finish(state, NOW)
     rest(state, NOW + 60)
     assert (status(state), list(running(state).values())) == ("ROLLBACK_COMPLETED", [OLD] * 3)
+
+
+def test_a_rollback_keeps_the_replicas_that_were_added_during_the_update() -> None:
+    state = swarm(update=policy(delay=duration(10)))
+    update(state, NOW)
+    rest(state, NOW)
+    local.edit(state, types.Service, "svc-web", lambda each: _scale(each, 6, NOW + 1))
+    rest(state, NOW + 1)
+    assert sorted(running(state).values()) == [NEW] * 4 + [OLD] * 2
+    local.edit(state, types.Service, "svc-web", lambda each: updates.roll_back(each, NOW + 2, "asked for"))
+    finish(state, NOW + 2)
+    assert (status(state), list(running(state).values())) == ("ROLLBACK_COMPLETED", [OLD] * 6)
 
 
 def test_attempts_that_a_clock_ahead_wrote_do_not_count_for_ever() -> None:
