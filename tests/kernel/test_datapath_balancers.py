@@ -115,6 +115,18 @@ def test_the_chains_that_translate_stay_while_their_rules_change(task: Task) -> 
 
 
 @by_nftables
+def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
+    task: Task, server: socket.socket
+) -> None:
+    """A packet misses a map only in the instant of its replacement, so here the map is left out."""
+    lines = nftables.ruleset(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
+    (chooses,) = [line for line in lines if " map " in line]
+    lines.remove(chooses)
+    task.inside(lambda: nftables.run("\n".join(lines)))
+    assert answered_by(task, server) == TASKS[0]
+
+
+@by_nftables
 def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> None:
     task.inside(lambda: nftables.run("table inet swarmnet { chain mark-earlier { }; }"))
     task.put(Virtual(WEB, TASKS))

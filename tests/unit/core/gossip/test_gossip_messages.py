@@ -113,6 +113,7 @@ def test_a_rumor_of_no_possible_member_is_malformed(change: dict[str, object]) -
         {"until": 1 << 63},
         {"span": 0},
         {"span": 56},
+        {"rest": (1 << 63) - 1},
     ],
 )
 def test_a_delta_that_cannot_be_is_malformed(change: dict[str, object]) -> None:
