@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from ipaddress import ip_address
+from typing import Any
 
 import pytest
 from tests.unit import local_raft as local
@@ -102,6 +103,24 @@ def test_a_plain_network_needs_none() -> None:
         plain_node("w1", 1), local.network("net", encrypted=False), local.service("web", 1, ["net-net"])
     )
     assert [t.node_id for t in local.tasks(state)] == ["node-w1"]
+
+
+@pytest.mark.parametrize(
+    "needs",
+    [
+        {"networks": ["net-secret"]},
+        {"image": "nginx"},
+        {"constraints": ["node.labels.zone==a"]},
+        {"mounts": [types.Mount(source="data", target="/data", volume_labels={"a": "b"})]},
+    ],
+    ids=["encryption", "image", "constraint", "feature"],
+)
+def test_services_scheduled_together_are_filtered_by_their_own_needs(needs: dict[str, Any]) -> None:
+    """The scheduler caches filter results within a pass, so every need must be part of the cache key."""
+    services = local.service("modest"), local.service("demanding", **needs)
+    state = swarm(plain_node("w1", 1), local.network("secret"), *services)
+    nodes = {task.service_id: task.node_id for task in local.tasks(state)}
+    assert nodes == {"svc-modest": "node-w1", "svc-demanding": ""}
 
 
 def test_every_filter_says_what_it_kept_away() -> None:

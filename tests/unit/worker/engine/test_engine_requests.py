@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.timestamps import duration
 from swarmnet.worker.engine import requests
@@ -20,13 +21,44 @@ def host_config(hidden: Path, **asked: Any) -> dict[str, Any]:
 
 
 def container(hidden: Path, **asked: Any) -> dict[str, Any]:
-    spec = TaskSpec("t", "web.1", "web.1", "web", "web", (), (), 0, hidden, types.ServiceSpec(**asked))
+    return create_request(hidden, types.ServiceSpec(**asked))
+
+
+def create_request(hidden: Path, service: types.ServiceSpec) -> dict[str, Any]:
+    spec = TaskSpec("t", "web.1", "web.1", "web", "web", (), (), 0, hidden, service)
     return requests.for_task(spec, {}, "holder", (), (hidden,))
 
 
 def test_programs_gain_rights_only_where_the_service_says_so(tmp_path: Path) -> None:
     assert host_config(tmp_path)["SecurityOpt"] == ["no-new-privileges"]
     assert host_config(tmp_path, cap_add=["SETUID"])["SecurityOpt"] == []
+
+
+@pytest.mark.parametrize(
+    ("sent", "key", "default", "expected"),
+    [
+        ({"ReadOnly": True}, "ReadonlyRootfs", False, True),
+        ({"CapabilityDrop": ["CAP_NET_RAW"]}, "CapDrop", [], ["CAP_NET_RAW"]),
+        ({"CapabilityAdd": ["CAP_KILL"]}, "CapAdd", [], ["CAP_KILL"]),
+        ({"Groups": ["audio"]}, "GroupAdd", [], ["audio"]),
+        ({"Sysctls": {"kernel.shmmax": "1"}}, "Sysctls", {}, {"kernel.shmmax": "1"}),
+        (
+            {"Ulimits": [{"Name": "nofile", "Soft": 1, "Hard": 2}]},
+            "Ulimits",
+            [],
+            [{"Name": "nofile", "Soft": 1, "Hard": 2}],
+        ),
+    ],
+)
+def test_privilege_settings_from_a_docker_client_reach_the_engine(
+    tmp_path: Path, sent: dict[str, Any], key: str, default: object, expected: object
+) -> None:
+    def setting(fields: dict[str, Any]) -> object:
+        service = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "web", **fields}}}
+        return create_request(tmp_path, service_request(service).spec)["HostConfig"][key]
+
+    assert setting(sent) == expected
+    assert setting({}) == default
 
 
 def test_an_engine_counts_memory_and_swap_together(tmp_path: Path) -> None:
