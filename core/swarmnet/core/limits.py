@@ -68,6 +68,9 @@ longer."""
 ROTATION_DEADLINE_S: Final = 300
 MIN_ROTATION_DEADLINE_S: Final = 10
 MAX_ROTATION_DEADLINE_S: Final = 3600
+WORKER_ROTATION_BURST: Final = 4
+WORKER_ROTATION_INTERVAL_S: Final = 30
+"""Workers can cause a burst of rotations of one scope, and then one per interval."""
 
 # Certificates.
 CERTIFICATE_LIFETIME_S: Final = 90 * 24 * 3600

@@ -404,6 +404,7 @@ class ScopeReport(_message.Message):
     SENDING_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     EXHAUSTED_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
     sending: _builtins.int
     """epoch used to send; 0 = none"""
@@ -411,6 +412,8 @@ class ScopeReport(_message.Message):
     """why the wanted state is not reached"""
     exhausted: _builtins.bool
     """an SA's soft limit fired: rotate"""
+    retired: _builtins.int
+    """this node refuses every epoch up to this one; 0 = none"""
     @_builtins.property
     def installed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """epochs that can be received"""
@@ -423,10 +426,11 @@ class ScopeReport(_message.Message):
         sending: _builtins.int = ...,
         error: _builtins.str = ...,
         exhausted: _builtins.bool = ...,
+        retired: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "exhausted", b"exhausted", "installed", b"installed", "scope", b"scope", "sending", b"sending"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

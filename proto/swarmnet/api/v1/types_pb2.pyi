@@ -2603,6 +2603,7 @@ class KeyScope(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     AGAIN_FIELD_NUMBER: _builtins.int
     AGAIN_REASON_FIELD_NUMBER: _builtins.int
+    BUDGET_FULL_AT_FIELD_NUMBER: _builtins.int
     phase: Global___RotationPhase.ValueType
     reason: _builtins.str
     """of the rotation in progress: "scheduled", "requested", "node removed", ..."""
@@ -2622,6 +2623,10 @@ class KeyScope(_message.Message):
 
     @_builtins.property
     def phase_started_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def budget_full_at(self) -> _timestamp_pb2.Timestamp:
+        """when workers may again cause a full burst of rotations (core/rotation_budget.py)"""
+
     def __init__(
         self,
         *,
@@ -2633,10 +2638,11 @@ class KeyScope(_message.Message):
         reason: _builtins.str = ...,
         again: _builtins.bool = ...,
         again_reason: _builtins.str = ...,
+        budget_full_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["due_at", b"due_at", "meta", b"meta", "phase_started_at", b"phase_started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["budget_full_at", b"budget_full_at", "due_at", b"due_at", "meta", b"meta", "phase_started_at", b"phase_started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again", b"again", "again_reason", b"again_reason", "budget_full_at", b"budget_full_at", "due_at", b"due_at", "epochs", b"epochs", "meta", b"meta", "phase", b"phase", "phase_started_at", b"phase_started_at", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
