@@ -7,7 +7,7 @@ message, which takes ten times as many, is made when somebody asks.
 from __future__ import annotations
 
 import marshal
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
@@ -15,6 +15,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import (
+    EVENT_SHARES,
     KEPT_ACCESSES,
     KEPT_EVENT_BYTES,
     KEPT_EXECUTIONS,
@@ -35,6 +36,16 @@ OUTDATED: Final = "outdated"
 """Actions of events about nodes: another host has the same identity; a manager runs on an old state
 directory."""
 EXEC: Final = "exec"
+CREDENTIALS_RENEW: Final = "credentials-renew"
+_MANAGERS_REASONS: Final = frozenset(
+    {
+        *("scheduled", "requested", "swarm created", "swarm recovered", "network created", "network removed"),
+        *("node joined", "node removed", "node promoted", "node demoted", "node drained by force"),
+    }
+)
+"""Reasons of key events that no worker can cause."""
+_ROTATIONS: Final = "rotations"
+"""The common source of rotations that workers cause: their events do not say which worker did."""
 
 
 class Facts(NamedTuple):
@@ -87,6 +98,7 @@ class LoggedEvent:
         self.number = number
         self.size = _size_of(facts)
         self.shelf = _shelf_of(facts)
+        self.source = _source_of(facts)
         self._received = message is not None
         self._kept = marshal.dumps((at, *facts)) if message is None else message.SerializeToString()
 
@@ -150,33 +162,94 @@ _SHELVES: Final[Mapping[str, int]] = {
 history, nor can a script that runs commands in tasks push out who took a backup."""
 
 
-class _Row:
+class _Share:
+    """The events of one source in one sort, oldest first."""
+
     def __init__(self) -> None:
         self.events: deque[LoggedEvent] = deque()
         self.size = 0
 
 
+class _Row:
+    """The events of one sort. Which one is dropped depends only on those that are kept, so a manager that
+    starts from a snapshot drops the same ones as the others."""
+
+    def __init__(self, shelf: str) -> None:
+        self.events: OrderedDict[LoggedEvent, None] = OrderedDict()
+        self._shelf = shelf
+        self._size = 0
+        self._shares: dict[str, _Share] = {}
+        self._over_share: set[str] = set()
+
+    def add(self, event: LoggedEvent) -> None:
+        self.events[event] = None
+        self._size += event.size
+        if (share := self._shares.get(event.source)) is None:
+            share = self._shares[event.source] = _Share()
+        share.events.append(event)
+        share.size += event.size
+        if event.source and self._exceeds(share):
+            self._over_share.add(event.source)
+
+    def is_overfull(self) -> bool:
+        return len(self.events) > _SHELVES[self._shelf] or self._size > KEPT_EVENT_BYTES
+
+    def drop(self) -> LoggedEvent:
+        """Remove and return the oldest event of a source that exceeds its share, or else the oldest one."""
+        source = min(self._over_share) if self._over_share else next(iter(self.events)).source
+        share = self._shares[source]
+        event = share.events.popleft()
+        del self.events[event]
+        self._size -= event.size
+        share.size -= event.size
+        if not self._exceeds(share):
+            self._over_share.discard(source)
+        if not share.events:
+            del self._shares[source]
+        return event
+
+    def _exceeds(self, share: _Share) -> bool:
+        too_many = len(share.events) * EVENT_SHARES > _SHELVES[self._shelf]
+        return too_many or share.size * EVENT_SHARES > KEPT_EVENT_BYTES
+
+
 class EventLog:
-    """The events that are kept. When there are too many of a sort, the oldest of that sort are dropped."""
+    """The events that are kept. A full sort drops its oldest events, first those of a worker or client that
+    has more than its share."""
 
     def __init__(self) -> None:
-        self._rows = {shelf: _Row() for shelf in _SHELVES}
+        self._rows = {shelf: _Row(shelf) for shelf in _SHELVES}
         self.begins = 0
         """All events after this Raft index are kept."""
 
     def add(self, event: LoggedEvent) -> None:
         row = self._rows[event.shelf]
-        row.events.append(event)
-        row.size += event.size
-        while len(row.events) > _SHELVES[event.shelf] or row.size > KEPT_EVENT_BYTES:
-            gone = row.events.popleft()
-            row.size -= gone.size
-            self.begins = max(self.begins, gone.index)
+        row.add(event)
+        while row.is_overfull():
+            self.begins = max(self.begins, row.drop().index)
 
     def all(self) -> list[LoggedEvent]:
         """All events, oldest first."""
         found = [each for row in self._rows.values() for each in row.events]
         return sorted(found, key=lambda each: (each.index, each.number))
+
+
+def _source_of(facts: Facts) -> str:
+    """Return the worker or client that can cause such events at will; empty if there is none."""
+    subject = facts.subjects[0][0] if facts.subjects else ""
+    node = facts.nodes[0] if facts.nodes else ""
+    if facts.type == types.EVENT_TYPE_SWARM:
+        return subject if facts.action == CREDENTIALS_RENEW else ""
+    if facts.type == types.EVENT_TYPE_NODE:
+        by_operator = any(key in ("availability.new", "role.new") for key, _ in facts.attributes)
+        return "" if by_operator or facts.action in ("create", "remove") else node or subject
+    if facts.type != types.EVENT_TYPE_KEY:
+        return ""
+    if facts.action == "refuse":
+        return node or dict(facts.attributes).get("address", "")
+    if facts.reason in _MANAGERS_REASONS:
+        return ""
+    return node if facts.action in ("withdraw", "fence") or facts.reason == "task assigned" else _ROTATIONS
 
 
 def _shelf_of(facts: Facts) -> str:

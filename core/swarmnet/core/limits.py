@@ -123,6 +123,19 @@ EXECUTION_BYTES: Final = 1024 * 1024
 """The limit of a command's standard output, and that of its standard error."""
 MAX_EXEC_SESSIONS: Final = 32
 """Commands in a node's tasks that operators talk with at a time."""
+MAX_ATTACHMENTS: Final = 1000
+"""Commands and containers that one worker has on attachable networks."""
+MAX_ATTACHMENT_BYTES: Final = 16 * 1024 * 1024
+"""The size of those tasks together."""
+CALLER_RUNNING_CALLS: Final = 16
+"""Calls of one worker or read-only client that a manager works on, or holds unsent answers for."""
+CALLER_OPEN_CALLS: Final = 4 * PIPELINE_CALLS
+"""The same, with the calls that wait for their turn."""
+CALLER_REQUEST_BYTES: Final = 2 * MAX_MESSAGE_BYTES
+"""The size of that caller's open requests together."""
+WORKER_STREAMS: Final = 2 * MAX_EXEC_SESSIONS
+READER_STREAMS: Final = 256
+"""Open streams of one worker, and of one read-only client, at one manager."""
 MAX_NAME_LENGTH: Final = 63
 MAX_REPLICAS: Final = 10_000
 MAX_SECRET_BYTES: Final = 500 * 1024
@@ -155,3 +168,5 @@ KEPT_EXECUTIONS: Final = 1_000
 KEPT_OTHER_EVENTS: Final = 5_000
 KEPT_EVENT_BYTES: Final = 8 * 1024 * 1024
 """The limit for each sort of events."""
+EVENT_SHARES: Final = 4
+"""When a sort is full, the events of one worker or client keep at most one of this many equal shares."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
-from typing import Final
+from typing import Any, Final
 
 import pytest
 from tests.unit import local_raft as local
@@ -262,6 +262,46 @@ def test_the_oldest_of_a_sort_go_first_and_no_other(monkeypatch: pytest.MonkeyPa
         reasons = [e.reason for e in replica.all(types.Event) if e.action == "refuse"]
         assert reasons == ["number 1", "number 0", "number 1"]
         assert told(replica)[: len(rest)] == rest
+
+
+def _event(type_: types.EventType.ValueType, action: str, reason: str = "", **fields: Any) -> types.Event:
+    return types.Event(type=type_, action=action, reason=reason, **fields)
+
+
+KEY, NODE, SWARM = types.EVENT_TYPE_KEY, types.EVENT_TYPE_NODE, types.EVENT_TYPE_SWARM
+W1 = [types.EventSubject(id="w1")]
+
+
+@pytest.mark.parametrize(
+    ("shelf", "valuable", "noise"),
+    [
+        ("accesses", _event(SWARM, "join-token-show"), _event(SWARM, "credentials-renew", subjects=W1)),
+        ("keys", _event(KEY, "create", "scheduled"), _event(KEY, "issue", "task assigned", nodes=["w1"])),
+        ("keys", _event(KEY, "fence", "late", nodes=["w2"]), _event(KEY, "create", "node left")),
+        ("others", _event(NODE, "create", subjects=W1), _event(NODE, "update", subjects=W1)),
+        ("notices", _event(NODE, "repair", nodes=["w2"]), _event(NODE, "repair", nodes=["w1"])),
+        ("refusals", _event(KEY, "refuse", nodes=["w2"]), _event(KEY, "refuse", nodes=["w1"])),
+    ],
+)
+def test_one_worker_or_reader_pushes_out_only_its_own_events(
+    monkeypatch: pytest.MonkeyPatch, shelf: str, valuable: types.Event, noise: types.Event
+) -> None:
+    monkeypatch.setitem(events._SHELVES, shelf, 8)
+    state, restored = State(), State()
+
+    def tell(replica: State, event: types.Event, count: int) -> None:
+        for _ in range(count):
+            local.commit(replica, lambda transaction: transaction.tell(event))
+
+    tell(state, valuable, 2)
+    first = list(state.all(types.Event))
+    tell(state, noise, 20)
+    restored.restore(state.freeze()())
+    for replica in (state, restored):
+        tell(replica, noise, 20)
+    kept = list(state.all(types.Event))
+    assert (kept[:2], len(kept), kept[-1].meta.version) == (first, 8, state.index)
+    assert list(restored.all(types.Event)) == kept
 
 
 def test_few_large_events_are_kept_by_their_size() -> None:

@@ -9,12 +9,21 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Final
+from weakref import WeakValueDictionary
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.attached import OF_A_COMMAND
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError, SwarmScoped
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    ResourceExhausted,
+    SwarmnetError,
+    SwarmScoped,
+)
+from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import new_id
@@ -25,6 +34,8 @@ from swarmnet.manager.store import Store
 
 _PLACED_S: Final = 5.0
 """Addresses and a signature take one commit each; a node that cannot have the task says so at once."""
+_LONGEST_REQUEST_ID: Final = 128
+"""Every manager remembers request ids long after their tasks."""
 Refused = Callable[[SwarmnetError, types.Network], None]
 
 
@@ -40,18 +51,27 @@ class Attachments:
     def __init__(self, store: Store, refused: Refused) -> None:
         self._store = store
         self._refused = refused
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By node. A node's tasks are made one after the other, so that each counts against its quota."""
 
     async def attach(
         self, node_id: str, request: dispatcher.AttachTaskRequest
     ) -> dispatcher.AttachTaskResponse:
         """Make the task and wait until the node has it. What keeps the node from that ends the task."""
+        if len(request.request_id) > _LONGEST_REQUEST_ID:
+            raise InvalidArgument(
+                f"the request id is longer than {_LONGEST_REQUEST_ID} characters", hint="Use a shorter one."
+            )
         spec, task_id = _spec(request), new_id(request.request_id)
         network = lookup.network(self._store.state, request.network)
         if not network.attachable:
             error = not_attachable(network, request.image, request.command)
             self._refused(error, network)
             raise error
-        await self._store.transact(lambda t: _make(t, task_id, node_id, network, spec), request.request_id)
+        async with self._locks.setdefault(node_id, asyncio.Lock()):
+            await self._store.transact(
+                lambda t: _make(t, task_id, node_id, network, spec), request.request_id
+            )
         if problem := await self._placed(task_id):
             await self.detach(node_id, task_id)
             raise FailedPrecondition(
@@ -125,4 +145,29 @@ def _make(
         desired_state=types.TASK_STATE_RUNNING,
     )
     task.spec.networks.append(network.meta.id)
+    _check_quota(transaction, task, network)
     transaction.put(task)
+
+
+def _check_quota(transaction: Transaction, task: types.Task, network: types.Network) -> None:
+    """ResourceExhausted unless the node may have one more attachment. A node gets at most half of the
+    addresses that other nodes and services have left on the network."""
+    placement, node_id = transaction.placement, task.node_id
+    own = [each for each in placement.tasks_on(node_id).values() if is_attachment(each)]
+    own += [each for each in placement.unplaced_of("").values() if each.node_id == node_id]
+    hint = "End some of its commands or containers, or use another node."
+    if len(own) >= MAX_ATTACHMENTS or sum(each.ByteSize() for each in (task, *own)) > MAX_ATTACHMENT_BYTES:
+        raise ResourceExhausted(
+            f"this node has {len(own)} attachments, and may have {MAX_ATTACHMENTS} with "
+            f"{MAX_ATTACHMENT_BYTES >> 20} MiB of commands and environment in all",
+            hint=hint,
+        )
+    here = [each for each in own if network.meta.id in each.spec.networks]
+    needed = len(here) + sum(not each.attachments for each in here) + 1
+    free = transaction.addresses.on(network.meta.id).free_places(network.subnets)
+    if here and sum(1 for _ in islice(free, needed)) < needed:
+        raise ResourceExhausted(
+            f"this node has {len(here)} attachments on network {network.name}; the remaining addresses are "
+            "kept for services and other nodes",
+            hint=f"{hint} A network with a larger --subnet has room for more.",
+        )

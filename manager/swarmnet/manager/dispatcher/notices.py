@@ -33,7 +33,8 @@ class Notices:
         if not len(self._pending):
             self._of_node.clear()
         for notice in notices:
-            key = (node_id, notice.action, notice.network_id, notice.peer_node_id, notice.reason)
+            texts = (notice.network_id, notice.peer_node_id, notice.reason)
+            key = (node_id, notice.action, *(each[:_LONGEST_REASON] for each in texts))
             if notice.action not in NOTICES:
                 continue
             if key not in self._pending:

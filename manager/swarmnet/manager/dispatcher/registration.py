@@ -275,7 +275,8 @@ def check_hello(hello: dispatcher.Hello) -> None:
         sizes = f"{len(hello.pair_key)} and {len(hello.signing_key)} bytes"
         raise InvalidArgument(f"bad pair key or signing key of {sizes}: {error}") from None
     try:
-        ip_address(hello.data_path_address)
+        if getattr(ip_address(hello.data_path_address), "scope_id", None):
+            raise ValueError("an IPv6 zone means nothing to other hosts")
         check_address(hello.gossip_address)
     except (ValueError, Malformed) as error:
         raise InvalidArgument(

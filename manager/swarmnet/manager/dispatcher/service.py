@@ -346,7 +346,10 @@ class Statuses:
             if task is not None and task.node_id == node_id and _says_more(status, task):
                 pending = self._pending.get(status.task_id)
                 if pending is None or pending.state <= status.state:
-                    self._pending[status.task_id] = status
+                    # A copy: a part of a message keeps the whole message in memory.
+                    self._pending[status.task_id] = dispatcher.TaskStatus(
+                        state=status.state, message=_message_of(status), exit_code=status.exit_code
+                    )
         return bool(self._pending)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:

@@ -17,6 +17,8 @@ from swarmnet.core.key_chain import KeyOffer
 from swarmnet.manager.dispatcher.assignment import NodeAssignment
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
+_UNSENT_QUESTIONS: Final = 256
+"""Questions that wait for a worker that does not read. Older ones are dropped, and time out."""
 _REMOVED: Final = dispatcher.Removed(reason="this node was removed from the swarm")
 _PROMOTED: Final = dispatcher.Removed(reason="this node is a manager now", promoted=True)
 
@@ -57,7 +59,7 @@ class WorkerSession:
         """The networks of the assignment that was sent last, by id."""
         self._given: set[str] = set()
         """Ids of the blobs that the worker has by now."""
-        self._questions: deque[dispatcher.Question] = deque()
+        self._questions: deque[dispatcher.Question] = deque(maxlen=_UNSENT_QUESTIONS)
         self._unsent = self._offered = False
         self._sequence = 0
         self._wake = asyncio.Event()

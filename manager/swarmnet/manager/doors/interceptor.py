@@ -13,14 +13,15 @@ from typing import Any, Final, TypeAlias
 import grpc
 import grpc.aio
 import structlog
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.tracing import TRACING
 from swarmnet.manager.doors.admission import Admit, PeerContext, service_of
 from swarmnet.manager.doors.forward import is_leaders
-from swarmnet.manager.doors.identity import Caller, set_caller
+from swarmnet.manager.doors.identity import Caller, current_caller, set_caller
+from swarmnet.manager.doors.quotas import Quotas, Release, nothing_to_release
 from swarmnet.manager.doors.stream_context import StreamContext
 from swarmnet.manager.garbage import ENDS
 
@@ -60,6 +61,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         self._note = note
         self._serving = serving
         self._guarded: dict[str, Handler] = {}
+        self.quotas = Quotas()
 
     def admit(self, path: str, peer: PeerContext) -> Caller:
         """The caller, if it may call that rpc; otherwise Unauthenticated or PermissionDenied."""
@@ -110,6 +112,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
             try:
                 with TRACING.span(path[1:], context):
                     self._let_in(path, context)
+                    _release_at_end(await self.quotas.begin_call(current_caller(), _size_of(request)))
                     return await behaviour(request, context)
             except Exception as error:
                 refusal = self._refusal(path, context, error)
@@ -121,7 +124,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         async def call(request: Any, context: Context) -> None:
             began, stream, refusal = time.monotonic(), StreamContext(context), None
             try:
-                await self._let_stream_in(path, context, client_streams=client_streams)
+                await self._let_stream_in(path, request, context, client_streams=client_streams)
                 await self._answer(path, behaviour(request, stream), stream)
             except Exception as error:
                 refusal = self._refusal(path, context, error)
@@ -148,9 +151,12 @@ class Interceptor(grpc.aio.ServerInterceptor):
         if self._should_renew(caller, context):
             context.set_trailing_metadata(((RENEW, "1"),))
 
-    async def _let_stream_in(self, path: str, context: Context, *, client_streams: bool) -> None:
+    async def _let_stream_in(
+        self, path: str, request: Any, context: Context, *, client_streams: bool
+    ) -> None:
         try:
             self._let_in(path, context)
+            _release_at_end(self.quotas.begin_stream(current_caller(), _size_of(request)))
         except SwarmnetError:
             if client_streams:
                 await _hear_first(context)
@@ -160,6 +166,20 @@ class Interceptor(grpc.aio.ServerInterceptor):
         if isinstance(error, grpc.aio.AbortError):
             raise error
         return refusal_of(self.say(path, error, context))
+
+
+def _size_of(request: Any) -> int:
+    """The request's size in bytes; 0 for a stream of requests."""
+    if isinstance(request, bytes):
+        return len(request)
+    return request.ByteSize() if isinstance(request, Message) else 0
+
+
+def _release_at_end(release: Release) -> None:
+    """Release when gRPC's task for this call ends. That is after the answer is sent, which a caller can
+    delay by not reading."""
+    if release is not nothing_to_release and (task := asyncio.current_task()) is not None:
+        task.add_done_callback(lambda _: release())
 
 
 async def _hear_first(context: Context) -> None:

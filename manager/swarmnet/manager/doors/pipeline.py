@@ -8,6 +8,7 @@ it as if it had come by itself.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypeAlias
 
@@ -31,8 +32,9 @@ from swarmnet.host.outbox import Outbox
 from swarmnet.host.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.doors.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.doors.forward import Gateway
-from swarmnet.manager.doors.identity import set_caller
+from swarmnet.manager.doors.identity import current_caller, set_caller
 from swarmnet.manager.doors.interceptor import Interceptor
+from swarmnet.manager.doors.quotas import Release, nothing_to_release
 
 _SERVICE: Final = control.DESCRIPTOR.services_by_name["Control"].full_name
 PIPELINE: Final = f"/{_SERVICE}/Pipeline"
@@ -44,6 +46,8 @@ _CALLABLE: Final = {
 _FLUSH_S: Final = 0.2
 _AT_ONCE: Final = 64
 """Calls begun in a turn of the event loop: Raft and the followers work on these while the next are begun."""
+_LONGEST_METHOD: Final = 100
+"""Errors repeat the name of an unknown method."""
 _STOPPING: Final = "this manager is stopping"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -102,10 +106,12 @@ class _Call:
     def __init__(self, peer: _Peer, call: control.PipelineCall, loop: asyncio.AbstractEventLoop) -> None:
         self.id = call.id
         self.rpc: Rpc | None = _CALLABLE.get(call.method)
-        self.method = call.method
+        self.method = call.method[:_LONGEST_METHOD]
         self.request = call.request
         self.timeout_s = call.timeout_ms / 1e3 if call.timeout_ms else None
         self.overdue = False
+        self.size_bytes = len(self.request)
+        self.release: Release = nothing_to_release
         self._peer = peer
         self._loop = loop
         self._started = loop.time()
@@ -117,6 +123,7 @@ class _Call:
                 (FORWARDED_ROLE, whom.role),
                 (TRACEPARENT, whom.traceparent),
             )
+            self.size_bytes += whom.ByteSize()
 
     @property
     def path(self) -> str:
@@ -147,6 +154,8 @@ class _Stream:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._unwritten = 0
         """Calls that are not answered, or whose answers are not written yet."""
+        self._releases: deque[Release] = deque()
+        """One for each answer that is not written yet, in the same order."""
         self._fewer = asyncio.Event()
         self._deadlines = Deadlines(self._expire)
         self._outbox = Outbox(control.PipelineResponse)
@@ -180,6 +189,7 @@ class _Stream:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            self._release(len(self._releases))
             self._deadlines.close()
             self._ended.set()
 
@@ -242,10 +252,12 @@ class _Stream:
         except Exception as error:
             self._answer(call, error=encode(self._interceptor.say(call.path, error, call)))
         finally:
+            self._releases.append(call.release)
             del self._tasks[call.id]
             self._deadlines.discard(call)
 
     async def _response(self, call: _Call) -> bytes:
+        call.release = await self._interceptor.quotas.begin_call(current_caller(), call.size_bytes)
         if (rpc := call.rpc) is None:
             raise InvalidArgument(
                 f"there is no {call.path} with one request and one answer",
@@ -285,7 +297,12 @@ class _Stream:
         while (message := await self._outbox.take()) is not None:
             await self._context.write(message.SerializeToString())
             self._unwritten -= len(message.answers)
+            self._release(len(message.answers))
             self._fewer.set()
+
+    def _release(self, count: int) -> None:
+        for _ in range(count):
+            self._releases.popleft()()
 
 
 def _decoded(raw: bytes) -> control.PipelineRequest:

@@ -168,6 +168,11 @@ async def test_an_address_that_gossip_does_not_take_is_refused(bench: Bench, add
         await bench.worker(2, gossip_address=address).ended()
 
 
+async def test_a_data_path_address_with_an_ipv6_zone_is_refused(bench: Bench) -> None:
+    with pytest.raises(InvalidArgument, match="bad addresses"):
+        await bench.worker(2, data_path_address="fe80::1%any text").ended()
+
+
 async def test_the_state_keeps_little_of_what_a_refused_node_said(bench: Bench) -> None:
     """Else the command that tells of it would be too large, and no silent node would be marked any more."""
     await bench.worker(2).until(lambda a: True)

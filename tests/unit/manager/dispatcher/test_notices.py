@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from collections.abc import AsyncIterator, Sequence
 
 import pytest
@@ -74,3 +75,16 @@ async def test_notices_do_not_push_history_out(desk: Desk) -> None:
     kept = list(desk.state.all(types.Event))
     assert [each.reason for each in kept if each.action == "join"] == ["history"]
     assert sum(each.action == "repair" for each in kept) == 1000
+
+
+async def test_long_notices_are_cut_before_they_are_kept(desk: Desk) -> None:
+    tracemalloc.start()
+    try:
+        for number in range(TOLD_APART):
+            long = f"{number}" + "x" * 100_000
+            desk.notices.note("node-w1", [notice(long, network_id=long, peer_node_id=long)])
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 500_000
+    assert len(await desk.next()) == TOLD_APART

@@ -13,8 +13,15 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError, SwarmScoped
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    ResourceExhausted,
+    SwarmnetError,
+    SwarmScoped,
+)
 from swarmnet.core.state import Transaction
+from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.attachments import Attachments
 from swarmnet.manager.loops import allocator, orchestrator, reaper, scheduler
 from swarmnet.manager.loops.loop import Loop
@@ -143,3 +150,34 @@ async def test_no_node_ends_anothers(scene: Scene) -> None:
     kept = scene.store.state.get(types.Task, task.meta.id)
     assert kept is not None
     assert kept.desired_state == types.TASK_STATE_RUNNING
+
+
+async def attach_many(scene: Scene, node_id: str, count: int, **fields: Any) -> list[str]:
+    """Ask for that many attachments concurrently; return the ids of those that were granted."""
+    request = dispatcher.AttachTaskRequest(
+        **{"network": "open", "image": "host", "command": ["date"]} | fields
+    )
+    asked = (scene.attachments.attach(node_id, request) for _ in range(count))
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    assert {type(each) for each in answers} <= {dispatcher.AttachTaskResponse, ResourceExhausted}
+    return [each.task_id for each in answers if isinstance(each, dispatcher.AttachTaskResponse)]
+
+
+async def test_one_worker_gets_at_most_half_of_a_networks_free_addresses(scene: Scene) -> None:
+    small = local.network("small", "10.0.3.0/28", 3)  # 13 addresses
+    small.attachable = True
+    local.put(scene.store.state, small, local.node("w3", 3))
+    assert len(await attach_many(scene, "node-w1", 20, network="small")) == 7
+    assert len(await attach_many(scene, "node-w3", 20, network="small")) == 3
+    assert len(await attach_many(scene, "node-w1", 1)) == 1
+
+
+async def test_a_workers_attachments_are_limited_in_number_and_size(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attachments, "MAX_ATTACHMENTS", 5)
+    monkeypatch.setattr(attachments, "MAX_ATTACHMENT_BYTES", 25_000)
+    assert len(await attach_many(scene, "node-w1", 4, command=["echo", "x" * 10_000])) == 2
+    assert len(await attach_many(scene, "node-w1", 9)) == 3
+    with pytest.raises(InvalidArgument, match="request id is longer"):
+        await scene.attachments.attach("node-w1", dispatcher.AttachTaskRequest(request_id="x" * 129))
