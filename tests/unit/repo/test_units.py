@@ -10,9 +10,10 @@ import pytest
 from swarmnet.core.privileges import DEFAULT_CAPABILITIES, MORE_CAPABILITIES
 
 UNITS = Path(__file__).parents[3] / "packaging/systemd"
+DAEMONS = [unit for unit in sorted(UNITS.glob("*.service")) if "Type=oneshot" not in unit.read_text()]
 
 
-@pytest.mark.parametrize("unit", sorted(UNITS.glob("*.service")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("unit", DAEMONS, ids=lambda path: path.stem)
 def test_a_daemon_starts_again_however_it_ended_and_for_as_long_as_it_takes(unit: Path) -> None:
     lines = unit.read_text().splitlines()
     assert "Restart=always" in lines, "a process that SIGHUP ends has not failed, for systemd"

@@ -159,6 +159,12 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--cluster-advertise", default="", metavar="ADDR", help=f"with {_STORE}: the same as {_ADVERTISE}"
     )
+    parser.add_argument(
+        "--stop-tasks",
+        action="store_true",
+        help="for host shutdown: stop the tasks of --state-dir with their stop signal and grace period, then "
+        "exit; a running worker starts no task until it is restarted",
+    )
     add_common_options(parser, WORKER_METRICS_PORT)
     return parser
 
@@ -321,6 +327,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     os.umask(0o077)
     parsed = parser().parse_args(arguments)
     logs.configure(parsed.log_format, parsed.log_level)
+    if parsed.stop_tasks:
+        from swarmnet.worker.tasks.shutdown import stop_tasks
+
+        asyncio.run(stop_tasks(parsed.state_dir.absolute()))
+        return
     try:
         with contextlib.suppress(KeyboardInterrupt), asyncio.Runner(loop_factory=GrpcLoop) as runner:
             runner.run(serve(config_of(parsed)))

@@ -75,10 +75,13 @@ class Recovery:
         self.over = False
         self.rival = ""
         self.missing: tuple[Member, ...] = tuple(raft.peers.values())
-        log.warning(
-            "this state directory may be an old one: the other managers are asked what it lacks",
-            managers=sorted(each.address for each in self.missing),
-        )
+        if self.missing:
+            log.warning(
+                "state directory may be outdated; asking the other managers for missing entries",
+                managers=sorted(each.address for each in self.missing),
+            )
+        else:  # a sole manager comes here after every reboot
+            log.info("sole manager is waiting for managers that may have joined since", wait_s=_COMPANY_S)
 
     def ask(self) -> None:
         """Everybody who may know; to be repeated."""

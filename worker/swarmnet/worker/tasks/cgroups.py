@@ -30,6 +30,7 @@ _SHARES: Final = 4
 _PERIOD_US: Final = 100_000
 _UNLIMITED: Final = "unlimited"
 """The group of all tasks without limits."""
+_SHIMS: Final = "shims"
 _HARMLESS: Final[Mapping[int, tuple[int, ...]]] = {1: (3, 5, 7, 8, 9), 5: (0, 2), 136: ()}
 """null, zero, full, random, urandom; tty, ptmx; all terminals, of which a task sees its own."""
 _RULES: Final = frozenset(
@@ -103,6 +104,16 @@ def keep_from_devices(joined: Sequence[Path], root: Path = ROOT) -> list[Path]:
         device_rule.attach(second / _OURS, _HARMLESS)  # those of tasks with limits are in there, too
         return [] if any(each.is_relative_to(second) for each in joined) else [group]
     return []
+
+
+def adopt_shim(pid: int, root: Path = ROOT) -> None:
+    """Move a shim out of the worker's version 2 group, where systemd would report it as a leftover process at
+    each restart of the worker. The task works the same if this fails."""
+    if _second(root) == root:
+        with suppress(OSError):
+            group = root / _OURS / _SHIMS
+            group.mkdir(parents=True, exist_ok=True)
+            (group / "cgroup.procs").write_text(str(pid))
 
 
 def _with_rules(group: Path) -> Path:

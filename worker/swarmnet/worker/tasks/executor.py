@@ -30,7 +30,16 @@ from swarmnet.worker import long_waits
 from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.resolver.outside import read_resolv_conf, task_resolv_conf
-from swarmnet.worker.tasks import cgroups, exec_process, inotify_guard, private, private_watch, shims, taskdir
+from swarmnet.worker.tasks import (
+    cgroups,
+    exec_process,
+    inotify_guard,
+    private,
+    private_watch,
+    shims,
+    shutdown,
+    taskdir,
+)
 from swarmnet.worker.tasks.execution import run_in_process
 from swarmnet.worker.tasks.images import Image, ImageStore, arguments_of, groups_of, user_of
 from swarmnet.worker.tasks.launch_fields import (
@@ -199,6 +208,7 @@ class Executor:
 
     async def adopt(self) -> None:
         """Find the tasks of an earlier worker."""
+        await self._threads.run(shutdown.clear, self._state_dir)
         self._jobs.start(self._threads.run(make_usual_filter))
         self._jobs.start(inotify_guard.run(self._threads, self._state_dir))
         self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
@@ -272,6 +282,8 @@ class Executor:
             run.image = asyncio.create_task(self._images.prepare(spec.image, spec.task_id))
             with self._naming(run, f"getting image {spec.image} ready"):
                 await asyncio.gather(run.image, return_exceptions=True)
+            with self._naming(run, "waiting for its host to shut down"):
+                await self._hold_during_shutdown(run)
             if run.stopping:
                 self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_BEGAN)
                 return
@@ -358,6 +370,7 @@ class Executor:
             if ready >= 0:
                 await shims.readable(ready)
             await self._watch_start(run)
+        await self._threads.run(_detach, run.directory)
         await shims.readable(run.pidfd)
 
     async def _watch_start(self, run: Run) -> None:
@@ -385,10 +398,17 @@ class Executor:
     async def _report_end(self, run: Run) -> None:
         """Report how the task ended, once its shim is gone."""
         _close(run)
+        await self._hold_during_shutdown(run)
         end = outcome(run.directory.task_id, await self._final_status(run), stopping=run.stopping)
         self._finish(run, end.state, end.message, end.exit_code)
         if run.gone.is_set():  # nobody waited for its start any more
             await self._threads.run(self._remove, run.directory)
+
+    async def _hold_during_shutdown(self, run: Run) -> None:
+        """Leave the task's state as it is while the host shuts down, unless the task is no longer wanted."""
+        if await self._threads.run(shutdown.in_progress, self._state_dir):
+            while not run.stopping:  # noqa: ASYNC110 - lasts only until this worker is stopped
+                await asyncio.sleep(_LONGEST_POLL_S)
 
     async def _end(self, run: Run) -> None:
         """SIGTERM; the shim keeps to the grace period, also when this worker dies meanwhile."""
@@ -441,6 +461,12 @@ class Executor:
 
 def has_ended(status: TaskStatus) -> bool:
     return status.state in _ENDED
+
+
+def _detach(directory: TaskDirectory) -> None:
+    alive, status = directory.look()
+    if alive and status.pid:
+        cgroups.adopt_shim(status.pid)
 
 
 def _close(run: Run) -> None:

@@ -7,6 +7,7 @@ resolv.conf   where the task's names are looked up
 log.*     what the task wrote to stdout and stderr: see tasklog.py
 trouble   what the shim itself had to say, were it to fail
 given_up  why the worker killed the task, if it did
+interrupted   present if the task was stopped because the host shut down
 """
 
 from __future__ import annotations
@@ -82,6 +83,7 @@ class Status:
     trouble: str = ""
     init: int = 0
     unhealthy: str = ""
+    interrupted: bool = False
 
 
 UNREADABLE: Final = Status(state="unreadable")
@@ -97,6 +99,8 @@ def outcome(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
 def _state(task_id: str, last: Status, *, stopping: bool) -> tuple[types.TaskState.ValueType, str]:
     if last.state != "ended":
         return (types.TASK_STATE_SHUTDOWN, "") if stopping else (types.TASK_STATE_FAILED, _LOST)
+    if last.stopped and last.interrupted and not stopping:  # a failure, so that `on-failure` restarts it
+        return types.TASK_STATE_FAILED, "stopped because its host shut down"
     if last.stopped:
         return types.TASK_STATE_SHUTDOWN, ""
     if last.trouble:
@@ -207,6 +211,7 @@ class TaskDirectory:
                 trouble=last.get("trouble", ""),
                 init=int(last.get("init", "0")),
                 unhealthy=last.get("unhealthy", "") or self._given_up(),
+                interrupted=(self.path / "interrupted").exists(),
             )
         except FileNotFoundError:
             return Status()
@@ -216,6 +221,10 @@ class TaskDirectory:
     def give_up(self, why: str) -> None:
         """Note why the task is killed: that is its end's reason, also for the next worker."""
         (self.path / "given_up").write_text(why)
+
+    def mark_interrupted(self) -> None:
+        """Record that the task is being stopped because the host shuts down."""
+        (self.path / "interrupted").touch()
 
     def _given_up(self) -> str:
         noted = self.path / "given_up"
