@@ -16,7 +16,7 @@ INSTALL := packaging/install-missing
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup compiled check test test-host test-kernel test-compose test-docker-tools product demo bench-cli bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup compiled check test test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 help:
 	@echo 'make demo           the main job, shown in a lab on this machine'
@@ -24,6 +24,7 @@ help:
 	echo 'make test           every test; the ones marked "kernel" in a kernel with ESP'
 	echo 'make test-host      only those for any kernel;   make test-kernel   only those that need ESP'
 	echo '                    ARGS="tests/kernel/test_x.py -k name" chooses'
+	echo 'make test-vm        the Debian package on two VMs with a stock kernel and systemd;   FROM_DEB=FILE   upgrade from that package'
 	echo 'make test-compose   compose.yaml with a Docker engine that it starts: the image built, the lab tried with Compose 1.29 and v2'
 	echo 'make test-docker-tools  docker clients of three releases, Traefik, Ansible and the SDK on a swarm; encrypted networks in the ESP kernel'
 	echo 'make check          ruff, mypy, import-linter, stubs current, links of the docs, alert rules'
@@ -202,12 +203,21 @@ test: setup
 
 test-host: setup
 	@temporary=$$(mktemp -d /tmp/tests-XXXXXX)   # not shared with another run; kept when a test failed
-	$(PYTEST) -m "not kernel and not compose" --basetemp=$$temporary/t $(ARGS)
+	$(PYTEST) -m "not kernel and not compose and not vm" --basetemp=$$temporary/t $(ARGS)
 	rm -rf $$temporary
 
 # One slow CPU, shared with the other tests; to read all tests there takes it half a minute.
 test-kernel: setup
 	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
+
+out/vm/image/root.img: tests/vm/build-image
+	@$(INSTALL) debootstrap e2fsprogs
+	tests/vm/build-image $(@D)
+
+test-vm: setup out/vm/image/root.img
+	@$(INSTALL) qemu-system-x86
+	packaging/build --no-trials
+	$(PYTEST) -m vm -v -s -x --durations=0 tests/vm $(ARGS)
 
 test-compose: setup .venv/bin/docker-compose-v2
 	@$(INSTALL) debootstrap docker-compose

@@ -1,6 +1,6 @@
 # Fresh Debians in out/fresh, for `.`: what is done in them changes nothing outside.
 
-# make_root RELEASE: made once; $root from then on. Certificates and the settings of apt and pip are this machine's.
+# make_root RELEASE: made once; $root from then on.
 make_root() {
 	root=$PWD/out/fresh/$1
 	if [ ! -e "$root/made" ]; then
@@ -9,6 +9,11 @@ make_root() {
 		debootstrap --variant=minbase --include=ca-certificates,git,make,python3 "$1" "$root"
 		touch "$root/made"
 	fi
+	copy_host_settings
+}
+
+# copy_host_settings: give $root this machine's certificates and its settings of apt, pip and DNS.
+copy_host_settings() {
 	[ -e "$root/etc/hosts" ] || echo '127.0.0.1 localhost' >"$root/etc/hosts" # Debian's installer writes it
 	for each in /etc/ssl/certs /etc/pip.conf /etc/resolv.conf /etc/apt/apt.conf.d; do
 		[ ! -e "$each" ] || { rm -rf "${root:?}$each"; cp -rL "$each" "$root$each"; }

@@ -1,0 +1,237 @@
+"""The Debian package on a stock kernel under systemd. The tests share one swarm and run in this order."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+from tests.vm.machine import Machine
+from tests.vm.swarm import MARKER, NETWORK, Probe, Swarm
+from tests.vm.wire import is_esp, is_plaintext
+
+pytestmark = [pytest.mark.vm, pytest.mark.timeout(3600)]
+
+CURL = "curl -fs -m 20 -o /dev/null"
+FLUSH_FIREWALL = "nft flush ruleset"
+FLUSH_XFRM_POLICIES = "ip xfrm policy flush"
+FLUSH_XFRM_STATES = "ip xfrm state flush"
+
+
+@contextmanager
+def lossless(swarm: Swarm) -> Iterator[None]:
+    """Assert that the block loses no ping between the VMs' tasks, leaks no plaintext and replaces no task."""
+    first, second = swarm.probes()
+    tasks = swarm.task_pids()
+    ping = first.ping(second, "-i 0.1")
+    first.vm.run(f"systemd-run --quiet --collect --unit stream -p StandardOutput=truncate:/run/stream {ping}")
+    try:
+        first.vm.until("grep -q 'bytes from' /run/stream")
+        with swarm.wire.capture() as frames:
+            yield
+            swarm.wait_until_healthy()
+        replies = "grep -c 'bytes from' /run/stream"
+        first.vm.until(f"[ $({replies}) -gt {int(first.vm.run(replies)) + 20} ]")
+    finally:
+        first.vm.run("systemctl stop stream")
+    listed = first.vm.run("grep -Po 'bytes from .* icmp_seq=\\K[0-9]+(?= .*ms$)' /run/stream | xargs")
+    answered = set(map(int, listed.split()))
+    print(f"{len(answered)} of {max(answered)} pings answered")
+    assert set(range(1, max(answered))) - answered == set()
+    assert not any(map(is_plaintext, frames))
+    assert swarm.task_pids() == tasks
+
+
+def check_services(swarm: Swarm) -> None:
+    """Wait for names, virtual IPs and published ports to work from both VMs."""
+    for probe in swarm.probes():
+        probe.vm.until(f"[ $({probe.inside('getent ahostsv4 tasks.web')} | grep -c STREAM) = 3 ]")
+        probe.vm.until(f"for _ in $(seq 6); do {probe.inside(CURL)} http://web/; done")
+    for client, server in (swarm.vms, swarm.vms[::-1]):
+        client.until(f"for _ in $(seq 6); do {CURL} http://{server.address}:8080/; done")
+
+
+def test_a_package_upgrade_loses_nothing(swarm: Swarm) -> None:
+    """Runs first, so that with FROM_DEB all other tests see this checkout's package."""
+    state = "dpkg-query -W swarmnet; systemctl show -P MainPID swarmnet-worker"
+    with lossless(swarm):
+        for vm in swarm.vms:
+            before = vm.run(state).splitlines()
+            vm.run("apt-get install ./next/swarmnet_*.deb")
+            assert set(before).isdisjoint(vm.run(state).splitlines())
+            swarm.wait_until_healthy()
+
+
+def test_traffic_between_tasks_is_esp(swarm: Swarm) -> None:
+    first, second = swarm.probes()
+    for vm in swarm.vms:
+        assert "rt ipsec missing" in vm.run("nft list table inet swarmnet")
+    with swarm.wire.capture() as frames:
+        for size in (56, 8000):
+            assert " 5 received" in first.vm.run(first.ping(second, f"-q -c 5 -i 0.2 -W 20 -s {size}"))
+    assert sum(map(is_esp, frames)) >= 20
+    assert not [each for each in frames if is_plaintext(each) or MARKER in each]
+
+
+def test_names_virtual_ips_and_published_ports_work(swarm: Swarm) -> None:
+    check_services(swarm)
+    probe, _ = swarm.probes()
+    virtual_ip = probe.vm.run(probe.inside("getent hosts web")).split()[0]
+    assert virtual_ip not in probe.vm.run(probe.inside("getent hosts tasks.web")).split()
+
+
+def test_encryption_verify_passes_with_esp_offload(swarm: Swarm) -> None:
+    """The README's session has run the command without the module."""
+    link = "$(ip -o route show default | grep -Po 'dev \\K\\S+')"
+    swarm.on_both(lambda vm: vm.run(f"modprobe esp4_offload; ethtool -K {link} gro on"))
+    swarm.vm1.run(f"swarmnet encryption verify {NETWORK}")
+
+
+def test_a_key_rotation_loses_nothing(swarm: Swarm) -> None:
+    spis = "ip xfrm state | grep -Po 'spi \\K\\S+'"
+    before = swarm.vm2.run(spis).split()
+    with lossless(swarm):
+        swarm.vm1.run(f"swarmnet key rotate --network {NETWORK}")
+    assert set(swarm.vm2.run(spis).split()) - set(before)
+
+
+def test_restarts_of_the_daemons_lose_nothing(swarm: Swarm) -> None:
+    since = swarm.vm2.run("date +@%s")
+    with lossless(swarm):
+        swarm.vm1.run("systemctl restart swarmnet-manager")
+        swarm.wait_until_healthy()
+        swarm.vm1.run("systemctl restart swarmnet-worker")
+        swarm.vm2.run("systemctl restart 'swarmnet-*'")
+    assert "left-over" not in swarm.vm2.run(f"journalctl --no-pager --since {since} -u swarmnet-worker")
+
+
+def test_memory_cpu_and_pid_limits_hold(swarm: Swarm) -> None:
+    swarm.vm1.run(
+        "swarmnet service create --quiet --detach --name hog --restart-condition none "
+        "--limit-memory 48M --limit-cpu 0.2 --limit-pids 10 "
+        "--mount type=bind,source=/srv/probe,target=/srv/probe host python3 /srv/probe/hog.py"
+    )
+    got = json.loads(swarm.vm1.until("swarmnet service logs --raw hog | grep forks"))
+    swarm.vm1.run("swarmnet service rm hog")
+    assert (got["small"], got["large"]) == (0, -9)
+    assert got["cpu"] < 0.25
+    assert 0 < got["forks"] < 10
+
+
+def test_a_flushed_ruleset_exposes_no_task_while_the_worker_is_stopped(swarm: Swarm) -> None:
+    for probe, neighbour in zip(swarm.probes(), swarm.vms[::-1], strict=True):
+        address = probe.vm.run(f"nsenter --target {probe.pid} --net ip -o route get 192.0.2.254")
+        address = re.search(r"src (\S+)", address)[1]
+        probe.vm.run("systemctl stop swarmnet-worker; systemctl reload nftables")
+        neighbour.run(f"ip route add {address}/32 via {probe.vm.address}")
+        before = probe.echo_requests()
+        with swarm.wire.capture() as frames:
+            neighbour.attempt(f"ping -q -c 3 -i 0.2 -W 3 -p {MARKER.hex()} {address}")
+            fetched = neighbour.attempt(f"curl -fs -m 5 -o /dev/null http://{address}:8000/")
+        received = probe.echo_requests() - before
+        neighbour.run(f"ip route del {address}/32")
+        probe.vm.run("systemctl start swarmnet-worker")
+        assert sum(MARKER in each for each in frames) >= 3, "the neighbour's pings must arrive at the host"
+        assert (received, fetched.status != 0) == (0, True)
+    swarm.wait_until_healthy()
+    check_services(swarm)
+
+
+def send_pings(swarm: Swarm, sender: Probe, receiver: Probe) -> list[bytes]:
+    """Return the frames on the wire while one task pings the other."""
+    with swarm.wire.capture() as frames:
+        assert (
+            "3 packets transmitted" in sender.vm.attempt(sender.ping(receiver, "-q -c 3 -i 0.2 -W 3")).output
+        )
+    return frames
+
+
+def count_accepted(swarm: Swarm, receiver: Probe, frames: list[bytes]) -> int:
+    """Put frames on the wire, and return how many echo requests the receiving task got."""
+    before = receiver.echo_requests()
+    for frame in frames:
+        swarm.wire.send(receiver.vm.number, frame)
+    sender = swarm.vms[2 - receiver.vm.number]
+    sender.run(f"ping -q -c 1 -W 60 {receiver.vm.address}")  # queued behind the frames
+    return receiver.echo_requests() - before
+
+
+def wait_for_guards(swarm: Swarm) -> None:
+    swarm.on_both(
+        lambda vm: vm.until("nft list table inet swarmnet >/dev/null; ip xfrm policy | grep -c block")
+    )
+    swarm.probes()
+
+
+def test_either_guard_alone_keeps_plaintext_off_the_wire_and_out_of_tasks(swarm: Swarm) -> None:
+    first, second = swarm.probes()
+    directions = (first, second), (second, first)
+    recorded: dict[Probe, list[bytes]] = {}
+    # The control: without both guards plaintext leaves, and is accepted when it is sent again.
+    with swarm.frozen_workers():
+        swarm.on_both(lambda vm: vm.run(f"{FLUSH_FIREWALL}; {FLUSH_XFRM_POLICIES}"))
+        for sender, receiver in directions:
+            frames = filter(is_plaintext, send_pings(swarm, sender, receiver))
+            recorded[receiver] = [each for each in frames if MARKER in each and each[5] == receiver.vm.number]
+            assert count_accepted(swarm, receiver, recorded[receiver]) == 3
+    for removal in (
+        FLUSH_FIREWALL,
+        f"{FLUSH_FIREWALL}; {FLUSH_XFRM_STATES}",
+        f"{FLUSH_XFRM_POLICIES}; {FLUSH_XFRM_STATES}",
+    ):
+        wait_for_guards(swarm)
+        with swarm.frozen_workers():
+            swarm.on_both(lambda vm, removal=removal: vm.run(removal))
+            for sender, receiver in directions:
+                frames = send_pings(swarm, sender, receiver)
+                assert not [each for each in frames if is_plaintext(each) or MARKER in each], removal
+                assert count_accepted(swarm, receiver, recorded[receiver]) == 0, removal
+    wait_for_guards(swarm)
+    swarm.wait_until_healthy()
+
+
+@pytest.mark.parametrize("number", [2, 1], ids=["worker", "manager"])
+def test_a_reboot_stops_tasks_in_order_and_the_swarm_recovers(swarm: Swarm, number: int) -> None:
+    probes = swarm.probes()
+    vm, peer = probes[number - 1].vm, probes[2 - number]
+    vm.write("/srv/probe/peer", peer.address)
+    vm.run("rm -f /srv/probe/events")
+    vm.reboot()
+    assert vm.run("cat /srv/probe/events").splitlines() == ["SIGUSR1", "name resolved", "peer answered"]
+    shutdown = vm.run(
+        "journalctl --no-pager --boot -1 --output cat _PID=1 | grep -E '^(Stopp|Unmount)' | tail -60"
+    )
+    for later in (
+        "Stopping systemd-networkd.service",
+        "Stopping nftables.service",
+        "Unmounting packages.mount",
+    ):
+        assert shutdown.index("Stopped swarmnet-shutdown.service") < shutdown.index(later)
+    swarm.wait_until_healthy()
+    check_services(swarm)
+    assert "may be outdated" not in vm.run("journalctl --no-pager --boot --priority info -u swarmnet-manager")
+
+
+def test_the_swarm_recovers_from_a_power_cut_of_both_hosts(swarm: Swarm) -> None:
+    for vm in swarm.vms:
+        vm.cut_power()
+    with swarm.wire.capture() as frames:
+        for vm in swarm.vms:
+            vm.power_on()
+        swarm.on_both(Machine.wait_for_boot)
+        swarm.wait_until_healthy()
+        check_services(swarm)
+    assert not any(map(is_plaintext, frames))
+    swarm.vm1.run(f"swarmnet encryption verify {NETWORK}")
+
+
+def test_a_purge_after_leaving_keeps_only_the_state_directory(swarm: Swarm) -> None:
+    swarm.vm2.run("swarmnet swarm leave; apt-get purge -y swarmnet")
+    left = swarm.vm2.attempt(
+        "ls -d /run/swarmnet /sys/fs/cgroup/swarmnet /opt/swarmnet /var/lib/swarmnet 2>/dev/null || true\n"
+        "pgrep -a -u nobody || true\n"
+        "ip xfrm state; ip xfrm policy; { ip link; ip rule; nft list ruleset; } | grep -Ei 'sn-|swarmnet'"
+    )
+    assert left.output == "/var/lib/swarmnet"
