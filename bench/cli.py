@@ -8,7 +8,6 @@ tells how fast the machine is.
 
 from __future__ import annotations
 
-import argparse
 import os
 import subprocess
 import sys
@@ -16,12 +15,12 @@ import time
 from pathlib import Path
 from typing import Final
 
-from bench.report import line
+from bench.report import new_parser, parse, reporting
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 NOTHING: Final = (sys.executable, "-c", "pass")
 INSIDE: Final = "SWARMNET_LAB"
-REACH_S: Final = {
+TARGET_S: Final = {
     "--help": 0.15,
     "network --help": 0.15,
     "network ls": 0.25,
@@ -38,21 +37,22 @@ def measure(*argv: str) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=30)
-    options = parser.parse_args()
+    options = parse(parser, runs=1)
     if INSIDE not in os.environ:
         lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
-        again = [sys.executable, "-m", "bench.cli", "--runs", str(options.runs)]
+        again = [sys.executable, "-m", "bench.cli", *sys.argv[1:]]
         sys.exit(subprocess.run([*lab, *again], check=False, cwd=Path(__file__).parents[1]).returncode)
-    for command, reach_s in REACH_S.items():
-        argv = (SWARMNET, *command.split())
-        measure(*argv)  # the files are in memory from here on
-        times, bare = zip(*((measure(*argv), measure(*NOTHING)) for _ in range(options.runs)), strict=True)
-        told = line("cli", f"swarmnet {command}", "s", times, reach_s, peer=bare, peer_name="python -c pass")
-        print(told, flush=True)
+    with reporting("cli", smoke=options.smoke) as report:
+        for command, target_s in TARGET_S.items():
+            argv = (SWARMNET, *command.split())
+            if not options.smoke:
+                measure(*argv)  # the files are in memory from here on
+            times, bare = zip(
+                *((measure(*argv), measure(*NOTHING)) for _ in range(options.runs)), strict=True
+            )
+            report.figure(f"swarmnet {command}", "s", times, target_s, peer=bare, peer_name="python -c pass")
 
 
 if __name__ == "__main__":

@@ -3,8 +3,7 @@
     python -m bench.cluster [--runs 5] [--kernel host|uml]... [--beside COMMIT]
 
 On this machine's kernel with plain networks; in the one with ESP with encrypted ones. Each run is a new lab,
-in which cluster_run.py measures. Each figure is one JSON line, exit status 1 if a run failed; a missed reach
-says "ok": false.
+in which cluster_run.py measures. Each figure is one JSON line. A smoke run uses only this machine's kernel.
 
 With --beside an earlier release is measured as well, in turns: to start a task must not take 10% longer than
 it did there. Neither of the two is compiled then.
@@ -12,7 +11,6 @@ it did there. Neither of the two is compiled then.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -25,7 +23,7 @@ from typing import Final, NamedTuple
 
 from bench.cluster_run import STARTED
 from bench.earlier import prepared
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 _SOURCES: Final = ":".join(str(ROOT / each) for each in ("core", "manager"))
@@ -41,8 +39,8 @@ class Release(NamedTuple):
 
 OURS: Final = Release(Path(sys.executable).with_name("swarmnet"))
 
-_SLOWER: Final = Reach(1.1, "ratio")
-REACH: Final = {
+_SLOWER: Final = Target(1.1, "ratio")
+TARGET: Final = {
     # case: (unit, this machine's kernel with plain networks, the ESP kernel with encrypted ones)
     "worker joined, by the API": ("s", 0.1, 0.5),
     "worker joined, by the CLI": ("s", 0.25, 1.0),
@@ -57,7 +55,7 @@ REACH: Final = {
 }
 
 
-def measure(kernel: str, release: Release = OURS) -> dict[str, list[float]]:
+def measure(kernel: str, release: Release, *, smoke: bool) -> dict[str, list[float]]:
     """The figures of one run in a lab of its own."""
     with tempfile.TemporaryDirectory() as folder:
         figures = Path(folder) / "figures.json"
@@ -79,6 +77,7 @@ def measure(kernel: str, release: Release = OURS) -> dict[str, list[float]]:
             "bench.cluster_run",
             str(figures),
             "plain" if kernel == "host" else "encrypted",
+            *(["--smoke"] if smoke else []),
         ]
         done = subprocess.run(
             [*lab, "--logs", f"{folder}/logs", "--", *inside],
@@ -94,32 +93,37 @@ def measure(kernel: str, release: Release = OURS) -> dict[str, list[float]]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser = new_parser(__doc__)
     parser.add_argument("--runs", type=int, default=5)
     parser.add_argument("--kernel", choices=("host", "uml"), action="append")
     parser.add_argument("--beside", default="", metavar="COMMIT", help="measure this release as well")
-    arguments = parser.parse_args()
+    arguments = parse(parser, runs=1)
     releases = [OURS]
     if arguments.beside:
         releases = [OURS._replace(variables={"PYTHONPATH": _SOURCES}), Release(prepared(arguments.beside))]
-    for kernel in arguments.kernel or ("host", "uml"):
-        by_release: list[defaultdict[str, list[float]]] = [defaultdict(list) for _ in releases]
-        for _ in range(arguments.runs):
-            for release, figures in zip(releases, by_release, strict=True):
-                for case, values in measure(kernel, release).items():
-                    figures[case].extend(values)
-        for case in REACH:
-            print(_figure(case, kernel, by_release, arguments.beside), flush=True)
+    kernels = arguments.kernel or (("host",) if arguments.smoke else ("host", "uml"))
+    with reporting("cluster", smoke=arguments.smoke) as report:
+        for kernel in kernels:
+            by_release: list[defaultdict[str, list[float]]] = [defaultdict(list) for _ in releases]
+            for _ in range(arguments.runs):
+                for release, figures in zip(releases, by_release, strict=True):
+                    for case, values in measure(kernel, release, smoke=arguments.smoke).items():
+                        figures[case].extend(values)
+            for case in TARGET:
+                _report_case(report, case, kernel, by_release, arguments.beside)
 
 
-def _figure(case: str, kernel: str, found: list[defaultdict[str, list[float]]], beside: str) -> str:
-    unit, *reaches = REACH[case]
+def _report_case(
+    report: Report, case: str, kernel: str, found: list[defaultdict[str, list[float]]], beside: str
+) -> None:
+    unit, *targets = TARGET[case]
     name = f"{case} ({'host kernel, plain' if kernel == 'host' else 'ESP kernel, encrypted'})"
     ours, *earlier = (each[case] for each in found)
-    if not earlier:
-        return line("cluster", name, unit, ours, reaches[kernel == "uml"])
-    reach = _SLOWER if case == STARTED else None
-    return line("cluster", name, unit, ours, reach, peer=earlier[0], peer_name=beside, in_turns=True)
+    if earlier:
+        target = _SLOWER if case == STARTED else None
+        report.figure(name, unit, ours, target, peer=earlier[0], peer_name=beside, in_turns=True)
+    else:
+        report.figure(name, unit, ours, targets[kernel == "uml"])
 
 
 if __name__ == "__main__":

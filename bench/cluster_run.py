@@ -1,6 +1,6 @@
 """One run of bench/cluster.py, inside a lab whose daemons run and are in no swarm yet.
 
-    python -m bench.cluster_run FIGURES_FILE plain|encrypted
+    python -m bench.cluster_run FIGURES_FILE plain|encrypted [--smoke]
 
 Writes {case: [values]}. Times are those of an operator: from before the call to after the answer, or to
 the first answered ping.
@@ -50,9 +50,14 @@ def timed(action: Callable[[], object]) -> float:
 
 
 class Cluster:
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, lab: Lab, *, smoke: bool) -> None:
         self.lab = lab
+        self.smoke = smoke
         self.leader = lab.host("m1")
+
+    def rest(self, seconds: float) -> None:
+        if not self.smoke:
+            time.sleep(seconds)
 
     def local(self, host: Host) -> LocalStub:
         return LocalStub(grpc.insecure_channel(f"unix://{self.lab.socket(host)}"))
@@ -121,9 +126,9 @@ def form(cluster: Cluster, figures: Figures) -> None:
         join(cluster, name, tokens.manager, tokens.manager_address)
     joined = figures["worker joined, by the API"] = []
     for name in ("w1", "w2"):
-        time.sleep(REST_S)
+        cluster.rest(REST_S)
         joined.append(timed(lambda: join(cluster, name, tokens.worker, tokens.manager_address)))  # noqa: B023
-    time.sleep(REST_S)
+    cluster.rest(REST_S)
     line = ("swarm", "join", "--token", tokens.worker, tokens.manager_address)
     figures["worker joined, by the CLI"] = [cluster.cli("w3", *line)]
 
@@ -152,7 +157,7 @@ def run_service(cluster: Cluster, encrypted: bool, figures: Figures) -> list[typ
     other = next(task for task in tasks if task.node_id != tasks[-1].node_id)
     reached = cluster.reached([(other, tasks[-1])])
     figures["scaled up until the new task answers on another host"] = [reached - started]
-    figures[STARTED] = [start_one(cluster, 5 + each) for each in range(STARTS)]
+    figures[STARTED] = [start_one(cluster, 5 + each) for each in range(1 if cluster.smoke else STARTS)]
     return tasks
 
 
@@ -169,13 +174,13 @@ def start_one(cluster: Cluster, count: int) -> float:
 def rotate(cluster: Cluster, tasks: Sequence[types_pb2.Task], figures: Figures) -> None:
     with cluster.pinger(tasks[0], tasks[1], 200) as pings:
         cluster.cli("m1", "key", "rotate")
-    if pings.sent < 200:
+    if pings.sent < 200 and not cluster.smoke:
         sys.exit(f"only {pings.sent} pings were sent in a rotation")
     figures["pings lost in a rotation at 200/s"] = [pings.lost]
 
 
 def read_memory(cluster: Cluster, figures: Figures) -> None:
-    time.sleep(IDLE_S)
+    cluster.rest(IDLE_S)
     for role, names in (("manager", ("m1", "m2", "m3")), ("worker", ("w1", "w2", "w3"))):
         figures[f"memory of an idle {role}"] = [resident_mib(cluster.lab, name) for name in names]
 
@@ -211,7 +216,7 @@ def kill_leader(cluster: Cluster, figures: Figures) -> None:
 
 def main() -> None:
     file, kind = Path(sys.argv[1]), sys.argv[2]
-    cluster, figures = Cluster(Lab.load()), Figures()
+    cluster, figures = Cluster(Lab.load(), smoke="--smoke" in sys.argv[3:]), Figures()
     form(cluster, figures)
     read_memory(cluster, figures)
     tasks = run_service(cluster, kind == "encrypted", figures)

@@ -2,27 +2,28 @@
 
     make bench-datapath     ARGS=--quick, or "--only traffic"
 
-Each figure is one JSON line; a missed reach says "ok": false. The parts run one after the other, each in
+Each figure is one JSON line. The parts run one after the other, each in
 processes of its own.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 _TIMEOUT_S: Final = 600
 _LEAST_OF_HANDMADE: Final = {"encrypted": 0.95, "plain": 0.97}
 _TURNS: Final = 40
+_BATCH_PEERS: Final = 500
+_NODE_SIZE: Final = (199, 2_000)
+"""Peers and endpoints."""
 _TRAFFIC: Final = {
     "tcp": ("TCP, one stream", "Mbit/s"),
     "udp": ("UDP, the largest datagrams", "Mbit/s"),
@@ -38,60 +39,72 @@ def run(module: str, *arguments: object) -> dict[str, list[float]]:
     return told
 
 
-def traffic(rounds: int) -> Iterator[str]:
+def traffic(report: Report, rounds: int) -> None:
     """Beside a tunnel made by hand that serves several tasks as ours does; and, for information, beside one
     whose VXLAN device is the only task's own interface. `rounds` times anew.
     """
+    turns = 1 if report.smoke else _TURNS
     for kind, least in _LEAST_OF_HANDMADE.items():
-        told: list[Any] = [run("datapath_traffic", _TURNS, kind) for _ in range(rounds)]
+        told: list[Any] = [run("datapath_traffic", turns, kind) for _ in range(rounds)]
         for measure, (what, unit) in _TRAFFIC.items():
             ours, bridged, direct = (
                 [value for each in told for value in each[measure][name]]
                 for name in ("swarmnet", "bridged", "direct")
             )
-            reach = Reach(least, of="ratio", at_least=True)
-            yield line(
-                *("datapath", f"{kind}: {what}", unit, ours, reach),
+            target = Target(least, of="ratio", at_least=True)
+            report.figure(
+                f"{kind}: {what}",
+                unit,
+                ours,
+                target,
                 peer=bridged,
                 peer_name="made by hand",
                 in_turns=True,
             )
-            yield line(
-                *("datapath", f"{kind}: {what}, a host's only task", unit, ours, None),
+            report.figure(
+                f"{kind}: {what}, a host's only task",
+                unit,
+                ours,
+                None,
                 peer=direct,
                 peer_name="VXLAN device in the task",
                 in_turns=True,
             )
 
 
-def programming(rounds: int) -> Iterator[str]:
-    told = run("datapath_batch", rounds)
-    case = "1,000 SAs and 502 policies added"
+def programming(report: Report, rounds: int) -> None:
+    peers = 2 if report.smoke else _BATCH_PEERS
+    told = run("datapath_batch", rounds, peers)
+    case = f"{2 * peers:,} SAs and {peers + 2} policies added"
     for peer, most in (("ip -batch", 1.2), ("one by one", 0.2)):
-        reach = Reach(most, of="ratio")
-        yield line(
-            *("datapath", case, "ms", told["ours"], reach),
+        target = Target(most, of="ratio")
+        report.figure(
+            case,
+            "ms",
+            told["ours"],
+            target,
             peer=told[peer],
             peer_name=peer,
             in_turns=True,
         )
 
 
-def node(rounds: int) -> Iterator[str]:
+def node(report: Report, rounds: int) -> None:
+    peers, endpoints = (2, 4) if report.smoke else _NODE_SIZE
     told: defaultdict[str, list[float]] = defaultdict(list)
     for _ in range(rounds):
-        for name, values in run("datapath_node").items():
+        for name, values in run("datapath_node", peers, endpoints).items():
             told[name] += values
-    network = "a network of 200 nodes and 2,000 endpoints"
+    network = f"a network of {peers + 1} nodes and {endpoints:,} endpoints"
     rows = (
         (f"{network}: joined, from assignment to ready", "s", "joined_s", 1.0),
         (f"{network}: rotated, the kernel's work", "ms", "kernel_ms", 100.0),
         (f"{network}: rotated, the data path at work", "ms", "rotated_ms", None),
-        (f"{network}: rotated, event loop held up at most", "ms", "late_ms", Reach(20.0, of="max")),
+        (f"{network}: rotated, event loop held up at most", "ms", "late_ms", Target(20.0, of="max")),
         (f"{network}: reconciled with nothing to do, CPU", "ms", "reconciled_ms", 100.0),
     )
-    for case, unit, name, reach in rows:
-        yield line("datapath", case, unit, told[name], reach)
+    for case, unit, name, target in rows:
+        report.figure(case, unit, told[name], target)
 
 
 PARTS: Final = {"programming": (programming, 15, 2), "node": (node, 5, 1), "traffic": (traffic, 4, 1)}
@@ -99,14 +112,14 @@ PARTS: Final = {"programming": (programming, 15, 2), "node": (node, 5, 1), "traf
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser = new_parser(__doc__)
     parser.add_argument("--only", choices=PARTS, action="append")
     parser.add_argument("--quick", action="store_true", help="fewer rounds: it works, but says little")
     arguments = parser.parse_args()
-    for name in arguments.only or PARTS:
-        part, rounds, quick = PARTS[name]
-        for result in part(quick if arguments.quick else rounds):
-            print(result, flush=True)
+    with reporting("datapath", smoke=arguments.smoke) as report:
+        for name in arguments.only or PARTS:
+            part, rounds, quick = PARTS[name]
+            part(report, 1 if arguments.smoke else quick if arguments.quick else rounds)
 
 
 if __name__ == "__main__":

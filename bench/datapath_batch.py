@@ -1,6 +1,6 @@
-"""A network of 501 nodes put into XFRM: 1,000 SAs and 502 policies, by us, by `ip -batch`, and one by one.
+"""A network put into XFRM, two SAs and a policy for each peer: by us, by `ip -batch`, and one by one.
 
-    unshare --net python -m bench.datapath_batch ROUNDS     one JSON line: {way: [milliseconds]}
+    unshare --net python -m bench.datapath_batch ROUNDS PEERS     one JSON line: {way: [milliseconds]}
 
 All start with the keys at hand and an empty kernel, and take turns. Ours is the data path's own way: it
 plans, notes in the ledger how far each key was used, and programs. `ip -batch` is one process with a file,
@@ -41,14 +41,13 @@ from swarmnet.worker.datapath.namespaces import Namespaces
 from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, NETLINK_XFRM, Netlink
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 
-PEERS: Final = 500
 _NETWORK: Final = "n" * 25
 
 
-def wanted() -> Layout:
+def wanted(peer_count: int) -> Layout:
     """The SAs and policies of one network, nothing else."""
     current = Epoch(EpochSecret(_NETWORK, 1, SecretBytes(bytes(range(32)))), Role.CURRENT)
-    peers = tuple(Peer(f"node{n}", n, f"10.133.{n // 250}.{n % 250 + 2}") for n in range(2, PEERS + 2))
+    peers = tuple(Peer(f"node{n}", n, f"10.133.{n // 250}.{n % 250 + 2}") for n in range(2, peer_count + 2))
     network = DesiredNetwork(
         _NETWORK, 1, 4097, 20001, True, ("10.0.0.0/16",), peers, epochs(_NETWORK, [current])
     )
@@ -78,9 +77,9 @@ def policy_line(policy: Policy) -> str:
 class Ways:
     """Each puts all of it in, and says how long that took, in ms."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, peer_count: int) -> None:
         self._folder = folder
-        self._wanted = wanted()
+        self._wanted = wanted(peer_count)
         self._netlink = Netlink(NETLINK_XFRM)
         namespaces = Namespaces(folder / "netns")
         self._links, self._balancers = Links(namespaces, Netlink(NETLINK_ROUTE)), Balancers(namespaces)
@@ -119,7 +118,7 @@ def main() -> None:
     look_for_garbage_seldom()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory() as folder:
-        ways = Ways(Path(folder))
+        ways = Ways(Path(folder), int(sys.argv[2]))
         methods = {"ours": ways.ours, "ip -batch": ways.ip_batch, "one by one": ways.one_by_one}
         times_ms: dict[str, list[float]] = {name: [] for name in methods}
         ways.timed(ways.ours)  # the first SA of a kernel has it load modules

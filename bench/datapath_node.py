@@ -1,8 +1,8 @@
-"""One node of a network of 200: joined, rotated and reconciled by the real agent, gossip and data path.
+"""One node of a large network: joined, rotated and reconciled by the real agent, gossip and data path.
 
-    unshare --net python -m bench.datapath_node     one JSON line: {case: [values]}
+    unshare --net python -m bench.datapath_node PEERS ENDPOINTS     one JSON line: {case: [values]}
 
-199 other nodes have tasks on the network, 2,000 in all. They are known by gossip, and tell of these tasks
+The peers have that many tasks on the network in all. They are known by gossip, and tell of these tasks
 when they are asked; the managers' part is played here. What a task's own process costs is left out. The
 process runs as a worker does: it overwrites what it frees, and its threads take short turns. CPU time counts
 child processes, too.
@@ -46,8 +46,6 @@ from swarmnet.worker.datapath.report import Report
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 from swarmnet.worker.tasks.executor import TaskSpec
 
-PEERS: Final = 199
-ENDPOINTS: Final = 2_000
 ROTATIONS: Final = 3
 PASSES: Final = 10
 """Reconciliations in a row, to measure one."""
@@ -116,8 +114,8 @@ class Tasks:
 class Node:
     """The node under test, and what it last reported."""
 
-    def __init__(self, folder: Path, managers: Managers, peers: Sequence[Rumor]) -> None:
-        self._managers, self._peers = managers, peers
+    def __init__(self, folder: Path, managers: Managers, peers: Sequence[Rumor], endpoints: int) -> None:
+        self._managers, self._peers, self._endpoints = managers, peers, endpoints
         self.datapath = TimedDatapath(folder / "run", folder / "state")
         self.gossip = new_node(managers, lambda _: self.agent.wake())
         self.agent = Agent(
@@ -199,7 +197,8 @@ class Node:
         """Its task runs, all SAs are there, and all endpoints of the others."""
         networks = self.datapath.done.networks if self.datapath.done is not None else ()
         installed = bool(self.network.installed) and not self.network.error
-        return _TASK in self.running and installed and [len(n.endpoints) for n in networks] == [ENDPOINTS]
+        complete = [len(each.endpoints) for each in networks] == [self._endpoints]
+        return _TASK in self.running and installed and complete
 
 
 def _task() -> dispatcher.AssignedTask:
@@ -277,19 +276,19 @@ async def reconcile(node: Node) -> float:
     return 1000 * took
 
 
-async def measure(folder: Path) -> dict[str, list[float]]:
+async def measure(folder: Path, peer_count: int, endpoints: int) -> dict[str, list[float]]:
     make_underlay()
     managers = Managers()
-    others = [Friend(managers, f"127.1.{at // 250}.{at % 250 + 1}:7946") for at in range(PEERS)]
+    others = [Friend(managers, f"127.1.{at // 250}.{at % 250 + 1}:7946") for at in range(peer_count)]
     peers = [each.rumor for each in others]
-    node = Node(folder, managers, peers)
+    node = Node(folder, managers, peers, endpoints)
     capability = await node.datapath.start()
     if not capability.esp:
         sys.exit(f"no encryption here: {capability.reason}")
     await node.datapath.open_way_out()  # as a worker does before it has tasks
     await node.gossip.start()
     node.gossip.set_epochs(current(managers, GOSSIP_SCOPE))
-    server = await join(node.gossip, others, peers, table(managers, peers, ENDPOINTS))
+    server = await join(node.gossip, others, peers, table(managers, peers, endpoints))
     running = asyncio.create_task(node.agent.run())
     figures: dict[str, list[float]] = defaultdict(list)
     figures["joined_s"].append(await join_network(node))
@@ -325,7 +324,7 @@ def main() -> None:
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
     with tempfile.TemporaryDirectory(prefix="bench-node-") as folder:
-        print(json.dumps(asyncio.run(measure(Path(folder)))))
+        print(json.dumps(asyncio.run(measure(Path(folder), int(sys.argv[1]), int(sys.argv[2])))))
 
 
 if __name__ == "__main__":

@@ -7,7 +7,6 @@ as many rounds a second as there can be on a machine that has nothing else to do
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import time
@@ -17,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from aiohttp import ClientSession, UnixConnector
-from bench.report import line
+from bench.report import new_parser, parse, reporting
 from tests.e2e.manager_process import Manager, managers
 from tests.tools.client import Docker, gateway
 
@@ -77,10 +76,15 @@ async def _measure(clients: int, rounds: int) -> float:
     return 100 * own / (clients * rounds) * _ROUNDS_A_SECOND
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
+def main() -> None:
+    parser = new_parser(__doc__)
     parser.add_argument("--clients", type=int, default=10)
     parser.add_argument("--rounds", type=int, default=100)
-    given = parser.parse_args()
-    found = asyncio.run(_measure(given.clients, given.rounds))
-    print(line("docker-api", "a client that waits", "% of a manager's CPU", [found], _MOST_PERCENT))
+    given = parse(parser, clients=1, rounds=1)
+    with reporting("docker-api", smoke=given.smoke) as report:
+        found = asyncio.run(_measure(given.clients, given.rounds))
+        report.figure("a client that waits", "% of a manager's CPU", [found], _MOST_PERCENT)
+
+
+if __name__ == "__main__":
+    main()

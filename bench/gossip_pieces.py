@@ -25,7 +25,8 @@ from typing import Any, Final, TypeAlias
 
 import structlog
 from bench.gossip_fleet import NETWORK, Managers
-from bench.report import Reach
+from bench.gossip_process import ALONE
+from bench.report import Report, Target
 
 from swarmnet.api.v1 import gossip_pb2 as pb
 from swarmnet.core.endpoints import Endpoint
@@ -54,10 +55,9 @@ from swarmnet.worker.gossip.transport import Gossip
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 from swarmnet.worker.remote_endpoints import RemoteEndpoints
 
-Say: TypeAlias = Callable[..., None]
 ROOT: Final = Path(__file__).parents[1]
-MEMBERS: Final = 1_000
 ENDPOINTS: Final = 10_000
+ENDPOINTS_EACH: Final = 10
 _NODE: Final = "127.0.0.1:17946"
 _FRIEND: Final = "127.0.0.2:17946"
 _ADDRESSES: Final = {"a": "10.0.0.1:7946", "b": "10.0.0.2:7946"}
@@ -71,23 +71,27 @@ _PATIENCE_S: Final = 60.0
 Answer: TypeAlias = dict[str, Any]
 
 
-def measure_pieces(say: Say, *, quick: bool) -> None:
-    rates = [_alone("pipeline", 20_000 if quick else 100_000) for _ in range(1 if quick else 3)]
+def measure_pieces(report: Report, *, quick: bool) -> None:
+    pings, replays, endpoints = (20_000, 100_000, ENDPOINTS) if quick else (100_000, 1_000_000, ENDPOINTS)
+    if report.smoke:
+        pings, replays, endpoints = 100, 100, 50
+    rates = [_alone("pipeline", pings) for _ in range(1 if quick else 3)]
     case = "a core's datagrams: received, opened, merged, answer sealed and sent"
-    say(case, "datagrams/s of CPU", [each["per_s"] for each in rates], Reach(60_000, at_least=True))
-    replays = 100_000 if quick else 1_000_000
+    report.figure(
+        case, "datagrams/s of CPU", [each["per_s"] for each in rates], Target(60_000, at_least=True)
+    )
     told = _alone("replay", replays)
     for when in ("at once", "after the receiver's restart", "after the sender's restart"):
         case = f"a captured message sent {replays} times again, {when}"
-        say(case, "accepted", [told[when]], Reach(0, of="max"))
-    held = _alone("memory", ENDPOINTS)
-    case = f"a worker's memory with {MEMBERS} members and {ENDPOINTS} endpoints"
-    say(case, "MiB", [held["mib"]], Reach(150))
-    say(f"{case}: event loop held up by taking them in", "ms", [held["held_up_ms"]])
+        report.figure(case, "accepted", [told[when]], Target(0, of="max"))
+    held = _alone("memory", endpoints)
+    case = f"a worker's memory with {endpoints // ENDPOINTS_EACH} members and {endpoints} endpoints"
+    report.figure(case, "MiB", [held["mib"]], Target(150))
+    report.figure(f"{case}: event loop held up by taking them in", "ms", [held["held_up_ms"]])
 
 
 def _alone(piece: str, amount: int) -> dict[str, Any]:
-    command = [sys.executable, "-m", "bench.gossip_pieces", piece, str(amount)]
+    command = [*ALONE, sys.executable, "-m", "bench.gossip_pieces", piece, str(amount)]
     done = subprocess.run(command, stdout=subprocess.PIPE, cwd=ROOT, check=True, timeout=300)
     told: dict[str, Any] = json.loads(done.stdout)
     return told
@@ -323,9 +327,10 @@ async def memory(endpoints: int) -> Answer:
     look_for_garbage_seldom()
     managers, changed = Managers(), asyncio.Event()
     node, friend = new_node(managers, lambda _: changed.set()), Friend(managers)
+    members = endpoints // ENDPOINTS_EACH
     rumors = [
         friend.rumor,
-        *(rumor(managers, f"127.0.{at // 250 + 1}.{at % 250 + 1}:7946") for at in range(MEMBERS - 1)),
+        *(rumor(managers, f"127.0.{at // 250 + 1}.{at % 250 + 1}:7946") for at in range(members - 1)),
     ]
     await node.start()
     for scope in (GOSSIP_SCOPE, NETWORK):

@@ -22,7 +22,7 @@ _COMMANDS: Final = {
     OURS: [sys.executable, "-m", "bench.gossip_fleet"],
     PEER: [str(ROOT / "out/bench-memberlist")],
 }
-_ALONE: Final = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+ALONE: Final = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 
 Answer = dict[str, Any]
 
@@ -32,7 +32,7 @@ class Fleet:
 
     def __init__(self, side: str) -> None:
         self._process = subprocess.Popen(
-            [*_ALONE, *_COMMANDS[side]], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, text=True
+            [*ALONE, *_COMMANDS[side]], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=ROOT, text=True
         )
 
     def __enter__(self) -> Self:

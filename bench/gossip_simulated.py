@@ -3,20 +3,17 @@ simulated cases."""
 
 from __future__ import annotations
 
-import multiprocessing
-from collections.abc import Callable
 from dataclasses import dataclass
 from math import log2
-from typing import Final, TypeAlias
+from typing import Final
 
-from bench.report import Reach
+from bench.report import Report, Target
 from tests.sim.cluster import Cluster, Node, settled
 from tests.sim.gossip_wire import Wire
-from tests.sim.gossip_years_runner import Span, live_all
+from tests.sim.gossip_years_runner import Span, live, live_all
 
 from swarmnet.core.gossip.outbox import EndpointsChanged, Event
 
-Say: TypeAlias = Callable[..., None]
 FEW: Final = 25
 SMALL: Final = 100
 LARGE: Final = 1000
@@ -32,31 +29,37 @@ class Large:
     hops_under_faults: list[float]
 
 
-def measure_simulated(say: Say, *, quick: bool) -> None:
-    size = 200 if quick else LARGE
-    with multiprocessing.get_context("spawn").Pool(1) as pool:
-        promised = pool.apply_async(large, (size, *((5.0, 3) if quick else (10.0, 10))))
-        small_bytes_s = idle_bytes_s(settled(SMALL, 1), 10.0)
-        spread = promised.get()
+def measure_simulated(report: Report, *, quick: bool) -> None:
+    size, small, idle_s, updates = (200, SMALL, 5.0, 3) if quick else (LARGE, SMALL, 10.0, 10)
+    if report.smoke:
+        size, small, idle_s, updates = 8, 4, 1.0, 1
+    spread = large(size, idle_s, updates)
+    small_bytes_s = idle_bytes_s(settled(small, 1), idle_s if report.smoke else 10.0)
     most = log2(size) + 4
     case = f"simulated, one update at all of {size} nodes"
-    say(case, "hops", spread.hops, Reach(most, of="max"))
-    say(f"{case}, 5% loss, 1% just died", "hops", spread.hops_under_faults, Reach(2 * most, of="max"))
-    say(f"simulated, idle, a node of {size}", "bytes/s", [spread.idle_bytes_s])
-    case = f"simulated, idle: bytes of a node of {size} / of one of {SMALL}"
-    say(case, "ratio", [spread.idle_bytes_s / small_bytes_s], Reach(1.1))
-    measure_deaths(say, size, quick=quick)
+    report.figure(case, "hops", spread.hops, Target(most, of="max"))
+    report.figure(
+        f"{case}, 5% loss, 1% just died", "hops", spread.hops_under_faults, Target(2 * most, of="max")
+    )
+    report.figure(f"simulated, idle, a node of {size}", "bytes/s", [spread.idle_bytes_s])
+    case = f"simulated, idle: bytes of a node of {size} / of one of {small}"
+    report.figure(case, "ratio", [spread.idle_bytes_s / small_bytes_s], Target(1.1))
+    measure_deaths(report, size, quick=quick)
 
 
-def measure_deaths(say: Say, size: int, *, quick: bool) -> None:
+def measure_deaths(report: Report, size: int, *, quick: bool) -> None:
     """Live nodes held for dead by others. Of the many node-hours, what is quiet is skipped (gossip_years)."""
     years = [Span(seed, FEW, 0.05, 50_000) for seed in range(1, 2 if quick else 21)]
     hour = [Span(seed, size, 0.1, size / 4) for seed in range(1, 2 if quick else 5)]
-    lived = {each.span: each for each in live_all(hour + years)}
+    if report.smoke:
+        years, hour = [Span(1, 4, 0.05, 0.01)], [Span(1, size, 0.1, 0.01)]
+    lived = {
+        each.span: each for each in (map(live, hour + years) if report.smoke else live_all(hour + years))
+    }
     for spans in (years, hour):
         hours = sum(lived[span].node_hours for span in spans)
         case = f"simulated, {spans[0].nodes} nodes, {spans[0].loss:.0%} loss, {hours:,.0f} node-hours"
-        say(case, "false deaths", [sum(lived[span].deaths for span in spans)], Reach(0, of="max"))
+        report.figure(case, "false deaths", [sum(lived[span].deaths for span in spans)], Target(0, of="max"))
 
 
 def large(size: int, idle_s: float, updates: int) -> Large:
@@ -64,7 +67,7 @@ def large(size: int, idle_s: float, updates: int) -> Large:
     idle = idle_bytes_s(cluster, idle_s)
     hops = [update_hops(cluster, number) for number in range(updates)]
     cluster.wire = Wire(loss=0.05)
-    for name in sorted(cluster.nodes)[:: max(size // (size // 100), 1)]:
+    for name in sorted(cluster.nodes)[:: size // max(size // 100, 1)]:
         cluster.crash(name)
     under_faults = [update_hops(cluster, updates + number) for number in range(updates)]
     return Large(idle, hops, under_faults)

@@ -4,13 +4,12 @@
 
 One real manager with its journal on this disk; the workers are real mutual-TLS streams of another process
 (keys_workers.py), which acknowledge as workers do, and have no kernel to program. Each network is held by
-`--holders` workers. Each figure is one JSON line; a missed reach says "ok": false. What else this machine
+`--holders` workers. Each figure is one JSON line. What else this machine
 does counts in all of them but one: how long the manager's own work kept its event loop.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import os
@@ -28,7 +27,7 @@ from typing import Any, Final
 from urllib.error import HTTPError
 
 import grpc.aio
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.manager_process import Manager, answered, eventually
 from tests.ports import free_port
 
@@ -207,10 +206,10 @@ async def settled(manager: Measured) -> None:
     await eventually(all_stable, _PATIENCE_S, 1.0)
 
 
-async def measure_rotations(manager: Measured, plan: Plan, found: Found) -> None:
+async def measure_rotations(report: Report, manager: Measured, plan: Plan, found: Found) -> None:
     for _ in range(plan.rounds):
         await settled(manager)
-        await asyncio.sleep(REMEMBERED_S + 0.5)
+        await asyncio.sleep(report.wait_s(REMEMBERED_S + 0.5))
         lags: list[tuple[float, float]] = []
         watching = asyncio.create_task(watch_lag(manager, lags))
         cpu_s = manager.cpu_s()
@@ -242,7 +241,7 @@ async def measure_fanout(manager: Measured, fleet: Fleet, plan: Plan, found: Fou
             found.fanouts_s.append(fleet.told["at"] - started)
 
 
-async def measure(plan: Plan, only: str) -> None:
+async def measure(report: Report, plan: Plan, only: str) -> None:
     (ROOT / "out").mkdir(exist_ok=True)
     figures = Found()
     with tempfile.TemporaryDirectory(dir=ROOT / "out", prefix="bench-keys-") as folder:
@@ -250,46 +249,45 @@ async def measure(plan: Plan, only: str) -> None:
             (Path(folder) / "rotation").mkdir()
             async with cluster(Path(folder) / "rotation", plan.workers) as (manager, fleet):
                 await fill(manager, fleet, plan)
-                await measure_rotations(manager, plan, figures)
-            tell_rotations(plan, figures)
+                await measure_rotations(report, manager, plan, figures)
+            report_rotations(report, plan, figures)
         if only in ("", "fanout"):
             (Path(folder) / "fanout").mkdir()
             async with cluster(Path(folder) / "fanout", plan.streams) as (manager, fleet):
                 await measure_fanout(manager, fleet, plan, figures)
-            tell_fanouts(plan, figures)
+            report_fanouts(report, plan, figures)
 
 
-def tell_rotations(plan: Plan, found: Found) -> None:
+def report_rotations(report: Report, plan: Plan, found: Found) -> None:
     what = f"{plan.scopes} scopes of {plan.holders} holders and gossip on {plan.workers} workers"
     rows: list[tuple[str, str, list[float], Any]] = [
-        (f"{what} rotated, until all acknowledged", "s", found.rotations_s, Reach(20.0, of="max")),
+        (f"{what} rotated, until all acknowledged", "s", found.rotations_s, Target(20.0, of="max")),
         ("processor time of the leader for that", "s", found.cpu_s, None),
-        ("leader's event loop late, longest meanwhile", "ms", found.late_ms, Reach(50.0, of="max")),
-        ("of that by its own work", "ms", found.busy_ms, Reach(50.0, of="max")),
+        ("leader's event loop late, longest meanwhile", "ms", found.late_ms, Target(50.0, of="max")),
+        ("of that by its own work", "ms", found.busy_ms, Target(50.0, of="max")),
     ]
-    for case, unit, values, reach in rows:
-        print(line("keys", case, unit, values, reach), flush=True)
+    for case, unit, values, target in rows:
+        report.figure(case, unit, values, target)
 
 
-def tell_fanouts(plan: Plan, found: Found) -> None:
+def report_fanouts(report: Report, plan: Plan, found: Found) -> None:
     what = f"a new key on {plan.streams} streams"
-    print(line("keys", what, "s", found.fanouts_s, Reach(2.0, of="max")), flush=True)
-    print(
-        line("keys", f"processor time of the leader for {what}", "s", found.fanouts_cpu_s, None), flush=True
-    )
+    report.figure(what, "s", found.fanouts_s, Target(2.0, of="max"))
+    report.figure(f"processor time of the leader for {what}", "s", found.fanouts_cpu_s, None)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser = new_parser(__doc__)
     parser.add_argument("--scopes", type=int, default=1000)
     parser.add_argument("--workers", type=int, default=200)
     parser.add_argument("--holders", type=int, default=10)
     parser.add_argument("--streams", type=int, default=1000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", choices=("rotation", "fanout"), default="")
-    chosen = parser.parse_args()
+    chosen = parse(parser, scopes=2, workers=3, holders=2, streams=3, rounds=1)
     plan = Plan(chosen.scopes, chosen.workers, chosen.holders, chosen.streams, chosen.rounds)
-    asyncio.run(measure(plan, chosen.only))
+    with reporting("keys", smoke=chosen.smoke) as report:
+        asyncio.run(measure(report, plan, chosen.only))
 
 
 if __name__ == "__main__":

@@ -12,11 +12,8 @@ peer: docker no longer has this mode.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import logging
-import statistics
 import tempfile
 import time
 from collections.abc import Sequence
@@ -25,11 +22,12 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from bench.report import Report, new_parser, parse, reporting
 from tests.kv.host import Host, create
 from tests.kv.servers import KINDS, running
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
-from swarmnet.worker.cluster_store.stores.address import parse
+from swarmnet.worker.cluster_store.stores import address
 from swarmnet.worker.cluster_store.stores.open import open_store
 
 _FEW: Final = 2
@@ -40,22 +38,16 @@ _ENDPOINTS: Final = 1000
 _PATIENCE_S: Final = 300.0
 
 
-def report(case: str, unit: str, values: Sequence[float]) -> None:
-    row = {"bench": "kvstore", "case": case, "unit": unit, "n": len(values)}
-    row |= {"min": min(values), "median": statistics.median(values), "max": max(values)}
-    print(json.dumps({key: round(each, 4) if isinstance(each, float) else each for key, each in row.items()}))
-
-
-async def measure(kind: str, url: str, folder: Path, rounds: int, endpoints: int) -> None:
-    stores = [open_store(parse(url, ())) for _ in range(_HOSTS)]
+async def measure(report: Report, kind: str, url: str, folder: Path, rounds: int, endpoints: int) -> None:
+    stores = [open_store(address.parse(url, ())) for _ in range(_HOSTS)]
     hosts: list[Host] = []
     try:
         for number, store in enumerate(stores, start=1):
             hosts.append(Host(store, folder / str(number), number, ttl_s=_TTL_S))
             await hosts[-1].present()
             if number == _FEW:
-                await _few(kind, hosts, rounds)
-        await _many(kind, hosts, endpoints)
+                await _few(report, kind, hosts, rounds)
+        await _many(report, kind, hosts, endpoints)
     finally:
         for host in hosts:
             await host.close()
@@ -63,7 +55,7 @@ async def measure(kind: str, url: str, folder: Path, rounds: int, endpoints: int
             await store.close()
 
 
-async def _few(kind: str, hosts: Sequence[Host], rounds: int) -> None:
+async def _few(report: Report, kind: str, hosts: Sequence[Host], rounds: int) -> None:
     created, visible = [], []
     for number in range(rounds):
         start = time.perf_counter()
@@ -76,11 +68,11 @@ async def _few(kind: str, hosts: Sequence[Host], rounds: int) -> None:
         await hosts[1].until(lambda number=number: len(there) > number)  # type: ignore[misc]
         visible.append(time.perf_counter() - start)
         await claim
-    report(f"network_create.{kind}", "s", created)
-    report(f"endpoint_visible.{kind}", "s", visible)
+    report.figure(f"network_create.{kind}", "s", created)
+    report.figure(f"endpoint_visible.{kind}", "s", visible)
 
 
-async def _many(kind: str, hosts: Sequence[Host], endpoints: int) -> None:
+async def _many(report: Report, kind: str, hosts: Sequence[Host], endpoints: int) -> None:
     network_id = await create(hosts[0], "large", subnet="10.200.0.0/20")
     start, cpu = time.perf_counter(), time.process_time()
 
@@ -95,22 +87,23 @@ async def _many(kind: str, hosts: Sequence[Host], endpoints: int) -> None:
     for host in hosts:
         there = host.registry.picture.endpoints[network_id]
         await host.until(lambda there=there: len(there) == endpoints, _PATIENCE_S)  # type: ignore[misc]
-    report(f"endpoints_{endpoints}.{kind}", "s", [time.perf_counter() - start])
-    report(f"endpoints_{endpoints}_cpu.{kind}", "s", [time.process_time() - cpu])
+    report.figure(f"endpoints_{endpoints}.{kind}", "s", [time.perf_counter() - start])
+    report.figure(f"endpoints_{endpoints}_cpu.{kind}", "s", [time.process_time() - cpu])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser(__doc__)
     parser.add_argument("--only", choices=KINDS)
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--endpoints", type=int, default=_ENDPOINTS)
-    arguments = parser.parse_args()
+    arguments = parse(parser, rounds=2, endpoints=_HOSTS)
+    if arguments.endpoints <= 0 or arguments.endpoints % _HOSTS:
+        parser.error(f"--endpoints must be a positive multiple of {_HOSTS}, the number of hosts")
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    for kind in (arguments.only,) if arguments.only else KINDS:
-        with tempfile.TemporaryDirectory() as name, running(kind, Path(name, "server")) as url:
-            asyncio.run(measure(kind, url, Path(name), arguments.rounds, arguments.endpoints))
+    with reporting("kvstore", smoke=arguments.smoke) as report:
+        for kind in (arguments.only,) if arguments.only else KINDS:
+            with tempfile.TemporaryDirectory() as name, running(kind, Path(name, "server")) as url:
+                asyncio.run(measure(report, kind, url, Path(name), arguments.rounds, arguments.endpoints))
 
 
 if __name__ == "__main__":

@@ -21,7 +21,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from bench.report import Reach, line
+import structlog
+from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit.engine_stand_in import StandIn, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -87,16 +88,7 @@ async def _read(socket: Path, answers: int, turns: Turns) -> tuple[float, float,
     return memory, longest_s, got
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--answers", type=int, default=100, help="how many to read, some 512 KiB each")
-    parser.add_argument("--serve", nargs=2, help=argparse.SUPPRESS)
-    arguments = parser.parse_args()
-    if arguments.serve:
-        asyncio.run(_serve(Path(arguments.serve[0]), int(arguments.serve[1])))
-        return
+def measure(report: Report, answers: int) -> None:
     turns = Turns()
     turns.watch()
     for case, size in _LINES.items():
@@ -104,17 +96,28 @@ def main() -> None:
             socket = Path(folder) / "docker.sock"
             command = [sys.executable, "-m", "bench.logs", "--serve", str(socket), str(size)]
             with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ) as engine:
-                assert engine.stdout is not None
-                assert engine.stdout.readline() == b"ready\n"
-                memory, longest_s, got = asyncio.run(_read(socket, arguments.answers, turns))
-                engine.kill()
-        print(line("logs", f"{case}: read", "MiB", [got / (1 << 20)], None))
-        print(line("logs", f"{case}: memory", "MiB", [memory], Reach(_MOST_MEMORY_MIB, of="max")))
-        print(
-            line(
-                "logs", f"{case}: event loop in one piece", "s", [longest_s], Reach(_LONGEST_TURN_S, of="max")
-            )
-        )
+                try:
+                    assert engine.stdout is not None
+                    assert engine.stdout.readline() == b"ready\n"
+                    memory, longest_s, got = asyncio.run(_read(socket, answers, turns))
+                finally:
+                    engine.kill()
+        report.figure(f"{case}: read", "MiB", [got / (1 << 20)])
+        report.figure(f"{case}: memory", "MiB", [memory], Target(_MOST_MEMORY_MIB, of="max"))
+        report.figure(f"{case}: event loop in one piece", "s", [longest_s], Target(_LONGEST_TURN_S, of="max"))
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--answers", type=int, default=100, help="how many to read, some 512 KiB each")
+    parser.add_argument("--serve", nargs=2, help=argparse.SUPPRESS)
+    arguments = parse(parser, answers=1)
+    if arguments.serve:
+        asyncio.run(_serve(Path(arguments.serve[0]), int(arguments.serve[1])))
+        return
+    structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))  # stdout is for figures
+    with reporting("logs", smoke=arguments.smoke) as report:
+        measure(report, arguments.answers)
 
 
 if __name__ == "__main__":

@@ -4,18 +4,17 @@
 
 Two swarms in memory, one with 100 networks, 500 services and 3,000 tasks, the other with `--times` as much,
 both on 100 workers. Each figure is CPU time, from the decision until every loop is at rest, in turns; one
-JSON line each, with the ratio and whether it is within reach. Raft, disks and workers are left out: they do
+JSON line each, with the ratio and whether it meets its target. Raft, disks and workers are left out: they do
 not see how much there is.
 """
 
 from __future__ import annotations
 
-import argparse
 import time
 from collections.abc import Callable
 from typing import Final
 
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -31,22 +30,22 @@ from swarmnet.manager.loops.reaper import Reaper
 from swarmnet.manager.loops.scheduler import Scheduler
 
 WORKERS: Final = 100
-NETWORKS, SERVICES, TASKS_EACH = 100, 500, 6
-MOST: Final = Reach(2.0, of="ratio")
+NETWORKS, SERVICES_EACH, TASKS_EACH = 100, 5, 6
+MOST: Final = Target(2.0, of="ratio")
 
 
 class Swarm:
-    """`times` as much as the smaller one, and at rest."""
+    """A replicated state in memory with the leader's loops, at rest."""
 
-    def __init__(self, times: int) -> None:
+    def __init__(self, networks: int) -> None:
         self.state = State()
         keys = KeyManager(Acknowledgements(self.state))
         self._plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler(), Reaper(), keys)]
         local.fill(self.state, *(local.node(f"w{n}", n) for n in range(1, WORKERS + 1)))
-        for number in range(NETWORKS * times):
+        for number in range(networks):
             self.network(f"n{number}")
-        for number in range(SERVICES * times):
-            self._put_service(number, f"n{number % (NETWORKS * times)}")
+        for number in range(SERVICES_EACH * networks):
+            self._put_service(number, f"n{number % networks}")
         self.settle()
 
     def _put_service(self, number: int, network: str) -> None:
@@ -103,27 +102,27 @@ def cost_ms(swarm: Swarm, act: Callable[[Swarm, str], None], name: str) -> float
     return (time.process_time() - began) * 1000
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--times", type=int, default=10)
-    parser.add_argument("--rounds", type=int, default=15)
-    options = parser.parse_args()
-    small, large = Swarm(1), Swarm(options.times)
+def compare(report: Report, small: Swarm, large: Swarm, rounds: int) -> None:
     for case, act in (
         ("one more network", Swarm.network),
         ("one more config", Swarm.config),
         ("one more service", Swarm.service),
         ("a task that changes", Swarm.nothing),
     ):
-        names = [f"{case.rsplit(' ', 1)[1]}-{number}" for number in range(options.rounds)]
+        names = [f"{case.rsplit(' ', 1)[1]}-{number}" for number in range(rounds)]
         pairs = [(cost_ms(large, act, name), cost_ms(small, act, name)) for name in names]
         ours, peer = zip(*pairs, strict=True)
-        print(
-            line("loops", case, "ms", ours, MOST, peer=peer, peer_name="a tenth of it", in_turns=True),
-            flush=True,
-        )
+        report.figure(case, "ms", ours, MOST, peer=peer, peer_name="a tenth of it", in_turns=True)
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--times", type=int, default=10)
+    parser.add_argument("--rounds", type=int, default=15)
+    options = parse(parser, times=2, rounds=2)
+    networks = 2 if options.smoke else NETWORKS
+    with reporting("loops", smoke=options.smoke) as report:
+        compare(report, Swarm(networks), Swarm(networks * options.times), options.rounds)
 
 
 if __name__ == "__main__":

@@ -5,36 +5,35 @@
 Both clusters run on loopback with mutual TLS, on the same disk, synced before anything is acknowledged; the
 load is that of one client process, for both the same (raft_load.py): of ours through its client for programs,
 which has one stream for all calls, and beside it with one rpc a call ("unary"). They take turns, so that what
-else the machine does meets both. Each figure is one JSON line; a missed reach says "ok": false.
+else the machine does meets both. Each figure is one JSON line.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import signal
 import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from bench.raft_etcd import Etcd
 from bench.raft_load import Client, Cluster, Load, failover, load
 from bench.raft_swarmnet import Swarmnet
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 
 ROOT: Final = Path(__file__).parents[1]
 TASKS: Final = (1, 16, 64, 256)
-AS_FAST: Final = Reach(1.0, of="ratio", at_least=True)
-REACH: Final = {
-    "1 writer, p50": Reach(1.2, of="ratio"),
+AS_FAST: Final = Target(1.0, of="ratio", at_least=True)
+TARGET: Final = {
+    "1 writer, p50": Target(1.2, of="ratio"),
     "64 writers, rate": AS_FAST,
     "256 writers, rate": AS_FAST,
-    "leader killed until the next write, p50": Reach(0.7),
-    "leader killed until the next write, longest": Reach(1.5, of="max"),
+    "leader killed until the next write, p50": Target(0.7),
+    "leader killed until the next write, longest": Target(1.5, of="max"),
 }
 
 Clusters: TypeAlias = tuple[Swarmnet, Cluster]
@@ -47,6 +46,8 @@ class Plan:
     rounds: int
     seconds: float
     kills: int
+    tasks: tuple[int, ...] = TASKS
+    warm_up_s: float = 0.5
 
     def __post_init__(self) -> None:
         if min(self.rounds, self.seconds, self.kills) <= 0:
@@ -62,9 +63,12 @@ async def compare_load(clusters: Clusters, what: str, plan: Plan) -> Figures:
     other = peer.client(await peer.leader())
     figures: Figures = defaultdict(lambda: ([], []))
     for _ in range(plan.rounds):
-        for tasks in TASKS:
+        for tasks in plan.tasks:
             case = f"{tasks} {what}{'s' * (tasks > 1)}"
-            loads = [await load(_call(each, what), tasks, plan.seconds) for each in (piped, other, unary)]
+            loads = [
+                await load(_call(each, what), tasks, plan.seconds, plan.warm_up_s)
+                for each in (piped, other, unary)
+            ]
             _note(figures, case, loads[0], loads[1])
             _note(figures, f"{case}, unary", loads[2], loads[1])
     for client in (piped, unary, other):
@@ -94,44 +98,48 @@ async def compare_failover(clusters: Clusters, plan: Plan) -> Figures:
     return {(f"{case}, p50", "s"): taken, (f"{case}, longest", "s"): taken}
 
 
-def tell(figures: Figures, peer_name: str) -> None:
+def report_figures(report: Report, figures: Figures, peer_name: str) -> None:
     for (case, unit), (ours, peers) in figures.items():
-        print(line("raft", case, unit, ours, REACH.get(case), peer=peers, peer_name=peer_name), flush=True)
+        report.figure(case, unit, ours, TARGET.get(case), peer=peers, peer_name=peer_name)
 
 
-async def measure(plan: Plan, only: str) -> None:
+async def measure(report: Report, plan: Plan, only: str) -> None:
     """SIGTERM ends it, too, and the servers with it."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    keys = max(plan.tasks)
     (ROOT / "out").mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=ROOT / "out", prefix="bench-raft-") as folder:
-        clusters: Clusters = Swarmnet(Path(folder) / "swarmnet"), Etcd(Path(folder) / "etcd")
+        clusters: Clusters = Swarmnet(Path(folder) / "swarmnet", keys), Etcd(Path(folder) / "etcd", keys)
         try:
             for cluster in clusters:
                 await cluster.start()
             if only in ("", "writes"):
-                tell(await compare_load(clusters, "writer", plan), clusters[1].name)
+                report_figures(report, await compare_load(clusters, "writer", plan), clusters[1].name)
             if only in ("", "reads"):
-                tell(await compare_load(clusters, "reader", plan), clusters[1].name)
+                report_figures(report, await compare_load(clusters, "reader", plan), clusters[1].name)
             if only in ("", "failover"):
-                tell(await compare_failover(clusters, plan), clusters[1].name)
+                report_figures(report, await compare_failover(clusters, plan), clusters[1].name)
         finally:
             for cluster in clusters:
                 await cluster.stop()
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser = new_parser(__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round and five kills: to iterate")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--only", choices=("writes", "reads", "failover"), default="")
-    chosen = parser.parse_args()
+    chosen = parse(parser, rounds=1, seconds=0.05, kills=1)
     plan = Plan(1, 1.5, 5) if chosen.quick else Plan(chosen.rounds, chosen.seconds, chosen.kills)
+    if chosen.smoke:
+        plan = replace(plan, tasks=(2,), warm_up_s=0.0)
     try:
-        asyncio.run(measure(plan, chosen.only))
+        with reporting("raft", smoke=chosen.smoke) as report:
+            asyncio.run(measure(report, plan, chosen.only))
     except asyncio.CancelledError:
         sys.exit("stopped")
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import grpc
 import grpc.aio
-from bench.raft_load import KEYS, MEMBERS
+from bench.raft_load import MEMBERS
 from tests.e2e.manager_process import eventually
 from tests.kv.certificates import write_certificates
 from tests.ports import free_port
@@ -50,13 +50,14 @@ class EtcdClient:
 
 
 class Etcd:
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, keys: int) -> None:
         program = shutil.which("etcd")
         if program is None:
             sys.exit("there is no etcd here: `make bench-raft` installs Debian's etcd-server")
         said = subprocess.run([program, "--version"], stdout=subprocess.PIPE, check=True, text=True).stdout
         self.name = f"etcd {said.splitlines()[0].split()[-1]}"
         self._program = program
+        self.keys = keys
         self._folder = folder
         self._ports = [free_port() for _ in range(MEMBERS)]
         self._peer_ports = [free_port() for _ in range(MEMBERS)]
@@ -69,7 +70,7 @@ class Etcd:
             await self._launch(member)
         await eventually(self._healthy)
         client = self.client(await self.leader())
-        for key in range(KEYS):
+        for key in range(self.keys):
             await client.write(key, "first")
         await client.close()
 

@@ -13,10 +13,8 @@ from typing import Final, Protocol
 import grpc
 import grpc.aio
 
-KEYS: Final = 256
 VALUE_BYTES: Final = 256
 MEMBERS: Final = 3
-WARM_UP_S: Final = 0.5
 ATTEMPT_EVERY_S: Final = 0.02
 ATTEMPT_TIMEOUT_S: Final = 0.5
 WRITABLE_WITHIN_S: Final = 60.0
@@ -46,6 +44,7 @@ class Cluster(Protocol):
     """Three members on loopback, each a process with its own directory."""
 
     name: str
+    keys: int
 
     async def start(self) -> None:
         """Returns when there is a leader and every key has a value."""
@@ -76,22 +75,25 @@ class Load:
     p99_ms: float
 
 
-async def load(call: Callable[[int, str], Awaitable[object]], tasks: int, seconds: float) -> Load:
+async def load(
+    call: Callable[[int, str], Awaitable[object]], tasks: int, seconds: float, warm_up_s: float
+) -> Load:
     """`call(key, value)` by that many tasks, each with its own key, and another value each time.
 
-    The first 0.5 s does not count.
+    The warm-up does not count. If no call ends within `seconds`, the next one is the only sample.
     """
     values = [f"{random.getrandbits(4 * VALUE_BYTES):0{VALUE_BYTES}x}" for _ in range(tasks + 1)]
     taken: list[float] = []
-    begin = time.perf_counter() + WARM_UP_S
+    begin = time.perf_counter() + warm_up_s
     end = begin + seconds
 
     async def repeat(key: int) -> None:
         turn = key
-        while (started := time.perf_counter()) < end:
+        while (started := time.perf_counter()) < end or not taken:
             turn += 1
             await call(key, values[turn % len(values)])
-            if begin <= (ended := time.perf_counter()) < end:
+            ended = time.perf_counter()
+            if begin <= ended and (ended < end or not taken):
                 taken.append(ended - started)
 
     async with asyncio.TaskGroup() as group:
@@ -111,20 +113,20 @@ async def failover(cluster: Cluster) -> float:
     await asyncio.sleep(random.uniform(0, 0.2))  # not in step with any heartbeat
     killed = time.monotonic()
     await cluster.kill(leader)
-    accepted = await _accepted(survivors)
+    accepted = await _accepted(survivors, cluster.keys)
     for client in survivors:
         await client.close()
     await cluster.restart(leader)
     return accepted - killed
 
 
-async def _accepted(clients: Sequence[Client]) -> float:
+async def _accepted(clients: Sequence[Client], keys: int) -> float:
     """When the first write was accepted: they take turns, an attempt every 20 ms, each of 0.5 s."""
     accepted: asyncio.Future[float] = asyncio.get_running_loop().create_future()
 
     async def attempt(number: int) -> None:
         try:
-            await clients[number % len(clients)].write(number % KEYS, f"{number}", ATTEMPT_TIMEOUT_S)
+            await clients[number % len(clients)].write(number % keys, f"{number}", ATTEMPT_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             if error.code() not in _PASSING:
                 raise

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 import grpc.aio
-from bench.raft_load import KEYS, MEMBERS
+from bench.raft_load import MEMBERS
 from tests.e2e.manager_process import Manager, eventually
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
@@ -55,7 +55,8 @@ class UnaryClient:
 class Swarmnet:
     name = "swarmnet"
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, keys: int) -> None:
+        self.keys = keys
         self._folder = folder
         self._managers = [Manager(folder / f"m{number}") for number in range(MEMBERS)]
         self._credentials: Identity | None = None
@@ -73,7 +74,7 @@ class Swarmnet:
         await eventually(self._healthy)
         async with grpc.aio.insecure_channel(first.socket) as channel:
             control = control_pb2_grpc.ControlStub(channel)
-            for key in range(KEYS):
+            for key in range(self.keys):
                 await control.CreateConfig(
                     control_pb2.CreateConfigRequest(name=_name(key), data=b"-", labels={"value": "first"})
                 )

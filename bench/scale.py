@@ -4,12 +4,11 @@
 
 One real manager with its journal on this disk; the workers are real mutual-TLS streams of another process
 (keys_workers.py), whose tasks run the moment that they are told to. Each service has a network of its own.
-Each figure is one JSON line; a missed reach says "ok": false.
+Each figure is one JSON line.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import re
 import tempfile
@@ -21,7 +20,7 @@ from typing import Final
 
 import grpc.aio
 from bench.keys import ROOT, Measured, cluster, watch_lag
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 from tests.e2e.manager_process import answered
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
@@ -103,7 +102,7 @@ class Operator:
         return count, time.monotonic() - started
 
 
-async def measure(plan: Plan) -> None:
+async def measure(report: Report, plan: Plan) -> None:
     (ROOT / "out").mkdir(exist_ok=True)
     what = f"{plan.tasks} tasks of {plan.services} services on {plan.workers} workers"
     lags: list[tuple[float, float]] = []
@@ -115,20 +114,27 @@ async def measure(plan: Plan) -> None:
                 started = time.monotonic()
                 await operator.create(plan)
                 await operator.until_running(plan.tasks)
-                tell(f"{what}, from create to all running", "s", [time.monotonic() - started], 60.0)
+                report.figure(
+                    f"{what}, from create to all running",
+                    "s",
+                    [time.monotonic() - started],
+                    Target(60.0, of="max"),
+                )
                 drained = [await operator.drain() for _ in range(plan.drains)]
                 watching.cancel()
-            tell("a drained node's tasks elsewhere", "s", [took for _, took in drained], 2.0)
-            tell("tasks of such a node", "tasks", [count for count, _ in drained], None)
-            tell("memory of the manager, at its highest", "MiB", [memory_mib(manager)], 500.0)
-            tell("a command until it is committed, 99 of 100", "ms", [1000 * await commit_p99(manager)], None)
-    tell("leader's event loop late, longest meanwhile", "ms", [1000 * late for late, _ in lags], None)
-    tell("of that by its own work", "ms", [1000 * busy for _, busy in lags], None)
-
-
-def tell(case: str, unit: str, values: list[float], at_most: float | None) -> None:
-    reach = None if at_most is None else Reach(at_most, of="max")
-    print(line("scale", case, unit, values, reach), flush=True)
+                lags.append(await manager.lag_s())
+            report.figure(
+                "a drained node's tasks elsewhere", "s", [took for _, took in drained], Target(2.0, of="max")
+            )
+            report.figure("tasks of such a node", "tasks", [count for count, _ in drained])
+            report.figure(
+                "memory of the manager, at its highest", "MiB", [memory_mib(manager)], Target(500.0, of="max")
+            )
+            report.figure(
+                "a command until it is committed, 99 of 100", "ms", [1000 * await commit_p99(manager)]
+            )
+    report.figure("leader's event loop late, longest meanwhile", "ms", [1000 * late for late, _ in lags])
+    report.figure("of that by its own work", "ms", [1000 * busy for _, busy in lags])
 
 
 def memory_mib(manager: Measured) -> float:
@@ -151,13 +157,15 @@ async def commit_p99(manager: Measured) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0] if __doc__ else "")
+    parser = new_parser(__doc__)
     parser.add_argument("--services", type=int, default=100)
     parser.add_argument("--replicas", type=int, default=100)
     parser.add_argument("--workers", type=int, default=500)
     parser.add_argument("--drains", type=int, default=5)
-    chosen = parser.parse_args()
-    asyncio.run(measure(Plan(chosen.services, chosen.replicas, chosen.workers, chosen.drains)))
+    chosen = parse(parser, services=2, replicas=2, workers=3, drains=1)
+    plan = Plan(chosen.services, chosen.replicas, chosen.workers, chosen.drains)
+    with reporting("scale", smoke=chosen.smoke) as report:
+        asyncio.run(measure(report, plan))
 
 
 if __name__ == "__main__":

@@ -14,47 +14,50 @@ from pathlib import Path
 from typing import Final
 
 from bench.keys import Measured, watch_lag
-from bench.report import Reach, line
+from bench.report import Report, Target
 from bench.size_state import Shape
-from bench.size_swarm import Sized, swarm
+from bench.size_swarm import Swarms
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 _RUNS: Final = 5
-_REACH_S: Final = 2.0
+_TARGET_S: Final = 2.0
 _HELD_UP_MS: Final = 50.0
 _PATIENCE_S: Final = 60.0
 
 
-async def encryption(folder: Path, sized: Sized) -> None:
+async def encryption(report: Report, swarms: Swarms) -> None:
     """Each network has one service, with a task on each of its nodes."""
-    shape = sized(Shape(100, networks=300, services=300, replicas=40))
+    shape = swarms.scaled(Shape(100, networks=300, services=300, replicas=40))
     what = f"{shape.networks} encrypted networks on {min(shape.replicas, shape.workers)} nodes each"
-    async with swarm(folder / "swarm", shape) as here:
+    runs = 1 if report.smoke else _RUNS
+    async with swarms.running(shape) as here:
         leader = await here.leader()
         await _typed(
-            leader, "encryption status"
+            report, leader, "encryption status"
         )  # the workers' answers are made, and files in memory, from here on
         lags: list[tuple[float, float]] = []
         watching = asyncio.create_task(watch_lag(leader, lags))
-        took = [await _typed(leader, "encryption status") for _ in range(_RUNS)]
-        print(line("size", f"encryption status, {what}", "s", took, _REACH_S), flush=True)
-        shown = [await _first_picture(leader) for _ in range(_RUNS)]
-        print(line("size", f"the dashboard's data, {what}", "s", shown, _REACH_S), flush=True)
+        took = [await _typed(report, leader, "encryption status") for _ in range(runs)]
+        report.figure(f"encryption status, {what}", "s", took, _TARGET_S)
+        shown = [await _first_picture(report, leader) for _ in range(runs)]
+        report.figure(f"the dashboard's data, {what}", "s", shown, _TARGET_S)
         watching.cancel()
         lags.append(await leader.lag_s())
         busy_ms = [1000 * busy for _, busy in lags]
         case = "the leader's event loop held up by its own work meanwhile"
-        print(line("size", case, "ms", busy_ms, Reach(_HELD_UP_MS, of="max")), flush=True)
+        report.figure(case, "ms", busy_ms, Target(_HELD_UP_MS, of="max"))
 
 
 def _environment(manager: Measured) -> dict[str, str]:
     return {**os.environ, "SWARMNET_RUN_DIR": str(manager.folder / "run")}
 
 
-async def _typed(manager: Measured, command: str) -> float:
+async def _typed(report: Report, manager: Measured, command: str) -> float:
     """Seconds at a terminal; as long as it is waited for at most, if the command fails."""
     started = time.monotonic()
     status = await asyncio.to_thread(_at_terminal, (SWARMNET, *command.split()), _environment(manager))
+    if status:
+        report.fail(f"`swarmnet {command}` ended with status {status}")
     return _PATIENCE_S if status else time.monotonic() - started
 
 
@@ -85,7 +88,7 @@ async def _dashboard(manager: Measured) -> AsyncIterator[tuple[int, str]]:
         await process.wait()
 
 
-async def _first_picture(manager: Measured) -> float:
+async def _first_picture(report: Report, manager: Measured) -> float:
     """Seconds from a page's first request until it knows how every tunnel is."""
     async with _dashboard(manager) as (port, token):
         started = time.monotonic()
@@ -106,4 +109,5 @@ async def _first_picture(manager: Measured) -> float:
             pass
         finally:
             writer.close()
+    report.fail("the dashboard never showed the state of every tunnel")
     return _PATIENCE_S

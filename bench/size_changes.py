@@ -6,14 +6,13 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from itertools import count
-from pathlib import Path
 from signal import SIGKILL
 from typing import Final
 
 from bench.keys import Measured, watch_lag
-from bench.report import Reach, line
+from bench.report import Report, Target
 from bench.size_state import Shape
-from bench.size_swarm import Sized, Swarm, swarm
+from bench.size_swarm import Swarm, Swarms
 from tests.e2e.manager_process import answered
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -30,57 +29,60 @@ _NO_NODE_HAS_BYTES: Final = 1 << 50
 _numbers = count(1)
 
 
-async def growth(folder: Path, sized: Sized) -> None:
+async def growth(report: Report, swarms: Swarms) -> None:
     """By turns, so that whatever else this machine does hits both."""
-    few, many = sized(USUAL), sized(LARGE)
-    async with swarm(folder / "usual", few) as usual, swarm(folder / "large", many) as large:
+    few, many = swarms.scaled(USUAL), swarms.scaled(LARGE)
+    async with swarms.running(few) as usual, swarms.running(many) as large:
         for what, make in _MORE.items():
             figures: dict[str, list[float]] = {"usual": [], "large": []}
-            for _ in range(_ROUNDS):
+            for _ in range(1 if report.smoke else _ROUNDS):
                 figures["usual"].append(await _timed_ms(usual, make))
                 figures["large"].append(await _timed_ms(large, make))
-            told = line(
-                "size",
+            report.figure(
                 f"one more {what}, in {many.words()}",
                 "ms",
                 figures["large"],
-                Reach(2.0, of="ratio"),
+                Target(2.0, of="ratio"),
                 peer=figures["usual"],
                 peer_name=few.words(),
                 in_turns=True,
             )
-            print(told, flush=True)
 
 
-async def loop_held_up(folder: Path, sized: Sized) -> None:
-    shape = sized(LARGE)
+async def loop_held_up(report: Report, swarms: Swarms) -> None:
+    shape = swarms.scaled(LARGE)
+    changes, nowhere = (1, 2) if report.smoke else (_CHANGES, _NOWHERE)
     told = f"the leader's event loop held up by its own work, {shape.words()}"
-    async with swarm(folder / "swarm", shape) as here:
+    async with swarms.running(shape) as here:
         leader = await here.leader()
-        await asyncio.sleep(REMEMBERED_S)  # what the filling took counts no more
-        await _tell_lag(leader, f"{told}: while it changes", _change(here))
-        spec = _spec(replicas=_NOWHERE)
+        await asyncio.sleep(report.wait_s(REMEMBERED_S))  # what the filling took counts no more
+        await _report_lag(report, leader, f"{told}: while it changes", _change(here, changes))
+        spec = _spec(replicas=nowhere)
         del spec.networks[:]  # which has fewer addresses
         spec.reservations.memory_bytes = _NO_NODE_HAS_BYTES
         await answered(here.ask(leader).CreateService(control.CreateServiceRequest(spec=spec), timeout=60))
-        await _tell_lag(leader, f"{told}: the same with {_NOWHERE} tasks that fit nowhere", _change(here))
+        await _report_lag(
+            report, leader, f"{told}: the same with {nowhere} tasks that fit nowhere", _change(here, changes)
+        )
         await leader.stop(SIGKILL)
         leader = await here.leader()
-        await _tell_lag(leader, f"{told}: while the next one begins", asyncio.sleep(REMEMBERED_S))
+        await _report_lag(
+            report, leader, f"{told}: while the next one begins", asyncio.sleep(report.wait_s(REMEMBERED_S))
+        )
 
 
-async def _tell_lag(leader: Measured, case: str, work: Awaitable[None]) -> None:
+async def _report_lag(report: Report, leader: Measured, case: str, work: Awaitable[None]) -> None:
     lags: list[tuple[float, float]] = []
     watching = asyncio.create_task(watch_lag(leader, lags))
     await work
     watching.cancel()
     lags.append(await leader.lag_s())
     busy_ms = [1000 * busy for _, busy in lags]
-    print(line("size", case, "ms", busy_ms, Reach(_HELD_UP_MS, of="max")), flush=True)
+    report.figure(case, "ms", busy_ms, Target(_HELD_UP_MS, of="max"))
 
 
-async def _change(here: Swarm) -> None:
-    for _ in range(_CHANGES):
+async def _change(here: Swarm, changes: int) -> None:
+    for _ in range(changes):
         for make in _MORE.values():
             await _timed_ms(here, make)
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from signal import SIGKILL
 from typing import Final
 
 import grpc.aio
-from bench.report import Reach, line
+from bench.report import Report, Target
 from bench.size_state import Shape
-from bench.size_swarm import Sized, Swarm, swarm
+from bench.size_swarm import Swarm, Swarms
 from tests.e2e.manager_process import answered, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -34,27 +33,30 @@ _QUIET_S: Final = 10.0
 _POLL_S: Final = 0.1
 
 
-async def leader_dies(folder: Path, sized: Sized) -> None:
-    for workers, reach_s in _READY_S.items():
-        shape = sized(Shape(workers, services=workers // 10, replicas=20))
-        async with swarm(folder / str(workers), shape) as here:
+async def leader_dies(report: Report, swarms: Swarms) -> None:
+    sizes = list(_READY_S.items())
+    for workers, target_s in sizes[:1] if report.smoke else sizes:
+        shape = swarms.scaled(Shape(workers, services=workers // 10, replicas=20))
+        async with swarms.running(shape) as here:
             died, at = await _kill_leader(here)
             leader = await here.leader()
             leads, cpu_s = time.monotonic(), leader.cpu_s()
             ready_s = await _all_ready(here, died)
             cpu_s = leader.cpu_s() - cpu_s
-            await asyncio.sleep(max(0.0, leads + _WATCHED_S - time.monotonic()))
+            await asyncio.sleep(max(0.0, leads + report.wait_s(_WATCHED_S) - time.monotonic()))
             down, replaced = await _harmed(here, at)
         what = f"the leader of {shape.workers} workers dies"
-        tell(f"{what}: marked down", "workers", down, 0)
-        tell(f"{what}: tasks replaced", "tasks", replaced, 0)
-        tell(f"{what}: until all are ready", "s", ready_s, reach_s)
-        tell(f"{what}: processor time of the next one until then", "s", cpu_s, None)
+        if ready_s >= _PATIENCE_S:
+            report.fail(f"{what}: the workers did not become ready again")
+        _report(report, f"{what}: marked down", "workers", down, 0)
+        _report(report, f"{what}: tasks replaced", "tasks", replaced, 0)
+        _report(report, f"{what}: until all are ready", "s", ready_s, target_s)
+        _report(report, f"{what}: processor time of the next one until then", "s", cpu_s, None)
 
 
-async def leader_and_workers_die(folder: Path, sized: Sized) -> None:
-    shape = sized(Shape(240, services=24, replicas=20, images=60))
-    async with swarm(folder / "swarm", shape) as here:
+async def leader_and_workers_die(report: Report, swarms: Swarms) -> None:
+    shape = swarms.scaled(Shape(240, services=24, replicas=20, images=60))
+    async with swarms.running(shape) as here:
         for fleet in here.fleets:
             await fleet.kill()
         await _kill_leader(here)
@@ -66,25 +68,25 @@ async def leader_and_workers_die(folder: Path, sized: Sized) -> None:
             listed = await answered(ask.ListServices(control.ListRequest(), timeout=10))
             return not any(each.running for each in listed.services)
 
-        took_s = await _until(given_up, leads)
+        took_s = await _until(given_up, leads, report.wait_s(_PATIENCE_S))
     what = f"the leader and {shape.workers} workers with {shape.images} images die"
-    tell(f"{what}: tasks given up after the deadline", "s", max(took_s - GIVEN_UP_S, 0.0), 5.0)
+    _report(report, f"{what}: tasks given up after the deadline", "s", max(took_s - GIVEN_UP_S, 0.0), 5.0)
 
 
-async def managers_restart(folder: Path, sized: Sized) -> None:
-    shape = sized(Shape(500, networks=1000, services=5000, replicas=6))
-    async with swarm(folder / "swarm", shape) as here:
+async def managers_restart(report: Report, swarms: Swarms) -> None:
+    shape = swarms.scaled(Shape(500, networks=1000, services=5000, replicas=6))
+    async with swarms.running(shape) as here:
         await asyncio.gather(*(each.stop(SIGKILL) for each in here.managers))
         started, at = time.monotonic(), time.time()
         await asyncio.gather(*(each.start() for each in here.managers))
-        rested_s = min(await here.rest(_QUIET_S, _PATIENCE_S) - started, _PATIENCE_S)
+        rested_s = min(await here.rest(report.wait_s(_QUIET_S), _PATIENCE_S) - started, _PATIENCE_S)
         cpu_s = (await here.leader()).cpu_s()
         down, replaced = await _harmed(here, at)
     what = f"all managers restart, {shape.words()}"
-    tell(f"{what}: until nothing changes", "s", rested_s, 15.0)
-    tell(f"{what}: workers marked down", "workers", down, 0)
-    tell(f"{what}: tasks replaced", "tasks", replaced, 0)
-    tell(f"{what}: processor time of the leader until then", "s", cpu_s, None)
+    _report(report, f"{what}: until nothing changes", "s", rested_s, 15.0)
+    _report(report, f"{what}: workers marked down", "workers", down, 0)
+    _report(report, f"{what}: tasks replaced", "tasks", replaced, 0)
+    _report(report, f"{what}: processor time of the leader until then", "s", cpu_s, None)
 
 
 async def _kill_leader(here: Swarm) -> tuple[float, float]:
@@ -105,15 +107,15 @@ async def _all_ready(here: Swarm, since: float) -> float:
         workers = [each.node for each in nodes.nodes if each.node.role == types.ROLE_WORKER]
         return all(each.state == types.NODE_STATE_READY for each in workers)
 
-    return await _until(ready, since)
+    return await _until(ready, since, _PATIENCE_S)
 
 
-async def _until(holds: Callable[[], Awaitable[bool]], since: float) -> float:
+async def _until(holds: Callable[[], Awaitable[bool]], since: float, timeout_s: float) -> float:
     """Seconds; as long as it is waited for, if it does not come to that."""
     try:
-        await eventually(holds, _PATIENCE_S, _POLL_S)
+        await eventually(holds, timeout_s, _POLL_S)
     except (AssertionError, grpc.aio.AioRpcError, SwarmnetError):
-        return _PATIENCE_S
+        return timeout_s
     return time.monotonic() - since
 
 
@@ -129,6 +131,6 @@ async def _harmed(here: Swarm, at: float) -> tuple[int, int]:
     return len(down), sum(each.state == types.TASK_STATE_ORPHANED for each in tasks.tasks)
 
 
-def tell(case: str, unit: str, value: float, at_most: float | None) -> None:
-    reach = None if at_most is None else Reach(at_most, of="max")
-    print(line("size", case, unit, [value], reach), flush=True)
+def _report(report: Report, case: str, unit: str, value: float, at_most: float | None) -> None:
+    target = None if at_most is None else Target(at_most, of="max")
+    report.figure(case, unit, [value], target)

@@ -8,15 +8,17 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc.aio
 from bench.keys import ROOT, Measured
+from bench.report import Report
 from bench.size_state import Made, Shape, make
 from tests.e2e.manager_process import answered, eventually
 
@@ -28,8 +30,6 @@ from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.doors.identity import CallerRole
 
-Sized: TypeAlias = Callable[[Shape], Shape]
-"""As it is asked for, or smaller."""
 MANAGERS: Final = 3
 PATIENCE_S: Final = 300.0
 _OPTIONS: Final = (("grpc.max_receive_message_length", MAX_ANSWER_BYTES),)
@@ -38,6 +38,7 @@ _FLEETS: Final = 2
 _HEARTBEATS_S: Final = (24.0, 10.0, HEARTBEAT_PERIOD_S)
 """From that of the filling to the usual one, in steps: who was silent for one is not down by the next."""
 _PIECE_BYTES: Final = 1 << 20
+_SMOKE_SHAPE: Final = Shape(2, networks=2, services=2, replicas=2)
 
 
 class Fleet:
@@ -123,8 +124,42 @@ class Swarm:
         return float("inf")
 
 
+class Swarms:
+    """Provides the rows with swarms: a new one each time, or one tiny swarm for a whole smoke run."""
+
+    def __init__(self, report: Report, folder: Path, cleanup: AsyncExitStack, *, tenth: bool) -> None:
+        self._report = report
+        self._folders = (folder / str(number) for number in count())
+        self._cleanup = cleanup
+        self._tenth = tenth
+        self._shared: Swarm | None = None
+
+    def scaled(self, shape: Shape) -> Shape:
+        """Return the size that this run uses in place of `shape`."""
+        if self._report.smoke:
+            return _SMOKE_SHAPE
+        return shape.tenth() if self._tenth else shape
+
+    @asynccontextmanager
+    async def running(self, shape: Shape) -> AsyncIterator[Swarm]:
+        quiet_s = self._report.wait_s(3.0)
+        if not self._report.smoke:
+            async with _swarm(next(self._folders), shape, quiet_s) as here:
+                yield here
+            return
+        if self._shared is None:
+            self._shared = await self._cleanup.enter_async_context(
+                _swarm(next(self._folders), shape, quiet_s)
+            )
+        for manager in self._shared.managers:
+            if manager not in self._shared.running():  # killed by the previous row
+                await manager.start()
+        await self._shared.rest(quiet_s, PATIENCE_S)
+        yield self._shared
+
+
 @asynccontextmanager
-async def swarm(folder: Path, shape: Shape) -> AsyncIterator[Swarm]:
+async def _swarm(folder: Path, shape: Shape, quiet_s: float) -> AsyncIterator[Swarm]:
     """All workers connected, the usual heartbeats, and nothing left to do."""
     made = await asyncio.to_thread(make, shape)
     managers = [Measured(folder / f"m{number}") for number in range(1, MANAGERS + 1)]
@@ -141,7 +176,7 @@ async def swarm(folder: Path, shape: Shape) -> AsyncIterator[Swarm]:
         await eventually(lambda: _true(swarm.all_here() is not None), PATIENCE_S, 0.1)
         for period_s in _HEARTBEATS_S:
             await _beat(swarm, period_s)
-        await swarm.rest(3.0, PATIENCE_S)
+        await swarm.rest(quiet_s, PATIENCE_S)
         yield swarm
     finally:
         for fleet in swarm.fleets:
@@ -179,8 +214,9 @@ async def _hire(folder: Path, made: Made, shape: Shape, managers: Sequence[str])
     """The workers of the state, each with a certificate of its own."""
     workers = await asyncio.to_thread(_certified, made)
     fleets = []
-    for number in range(_FLEETS):
-        mine = workers[number::_FLEETS]
+    processes = 1 if shape == _SMOKE_SHAPE else _FLEETS
+    for number in range(processes):
+        mine = workers[number::processes]
         file = folder / f"fleet{number}"
         company = {"managers": managers, "root": made.authority.root_pem.decode(), "images": shape.images}
         file.write_text(json.dumps({**company, "workers": mine}))

@@ -9,7 +9,6 @@ the end, `made` all that there were.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import resource
@@ -23,7 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.cli import INSIDE, SWARMNET
-from bench.report import Reach, line
+from bench.report import Report, Target, new_parser, parse, reporting
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.lab.place import Lab
@@ -32,7 +31,7 @@ from swarmnet.client.managers import Identity
 from swarmnet.core.limits import MANAGER_PORT
 
 ADDRESSES: Final = 16
-REACH: Final = Reach(1.0, of="max")
+TARGET: Final = Target(1.0, of="max")
 ROOT: Final = Path(__file__).parents[1]
 MODULE: Final = ("env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "bench.strangers")
 
@@ -98,7 +97,7 @@ def call(manager: str, folder: str, runs: int) -> None:
         print(time.perf_counter() - started)
 
 
-def measure(lab: Lab, connections: int, runs: int) -> None:
+def measure(report: Report, lab: Lab, connections: int, runs: int) -> None:
     manager, folder = lab.host("m1").address, str(lab.folder / "operator")
     subprocess.run([SWARMNET, "swarm", "credentials", folder], check=True, stdout=subprocess.DEVNULL)
 
@@ -115,8 +114,7 @@ def measure(lab: Lab, connections: int, runs: int) -> None:
         beside = calls()
         held, _ = strangers.communicate()
     case = f"an operator's call beside {connections} silent connections"
-    told = json.loads(line("strangers", case, "s", beside, REACH, peer=alone, peer_name="without them"))
-    print(json.dumps(told | json.loads(held)), flush=True)
+    report.figure(case, "s", beside, TARGET, peer=alone, peer_name="without them", extra=json.loads(held))
 
 
 def main() -> None:
@@ -125,16 +123,15 @@ def main() -> None:
             return hold(manager, int(count))
         case ["call", manager, folder, runs]:
             return call(manager, folder, int(runs))
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser(__doc__)
     parser.add_argument("--connections", type=int, default=10_000)
     parser.add_argument("--runs", type=int, default=30)
-    options = parser.parse_args()
+    options = parse(parser, connections=ADDRESSES, runs=1)
     if INSIDE in os.environ:
-        return measure(Lab.load(), options.connections, options.runs)
+        with reporting("strangers", smoke=options.smoke) as report:
+            return measure(report, Lab.load(), options.connections, options.runs)
     lab = [SWARMNET, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "2", "--"]
-    again = [*MODULE, f"--connections={options.connections}", f"--runs={options.runs}"]
+    again = [*MODULE, *sys.argv[1:]]
     sys.exit(subprocess.run([*lab, *again], check=False).returncode)
 
 

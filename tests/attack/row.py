@@ -90,7 +90,7 @@ class Result:
                 return self.seen.leaked >= self.sent
 
     def figure(self) -> dict[str, Any]:
-        """One line of JSON. Of a control, `reach` is what must be delivered or leaked at least."""
+        """One line of JSON. Of a control, `target` is what must be delivered or leaked at least."""
         wanted = self.row.wanted
         bound = {Wanted.NOTHING: 0, Wanted.OPEN: None}.get(wanted, self.sent)
         return {
@@ -104,6 +104,8 @@ class Result:
             "traffic_sent": self.spoken,
             "traffic_heard": self.seen.heard,
             "docker_swarm": self.row.docker,
+            "target": bound,
+            "target_is": wanted.value,
             "reach": bound,
             "reach_is": wanted.value,
             "ok": self.ok,

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from bench.report import Reach, line
+from bench.report import Target, line
 from tests.hitless.associations import Monitor, leftovers
 from tests.hitless.lossy import ControlLoss
 from tests.hitless.measure import Streams, Stretch
@@ -88,9 +88,9 @@ class Story:
         print(f"{time.monotonic() - self._started:7.1f} s  {text}", file=sys.stderr, flush=True)
 
     def figure(
-        self, case: str, unit: str, values: Sequence[float], reach: Reach | float | None = None
+        self, case: str, unit: str, values: Sequence[float], target: Target | float | None = None
     ) -> None:
-        told = line("hitless", case, unit, values, reach)
+        told = line("hitless", case, unit, values, target)
         self.ok = self.ok and '"ok": false' not in told
         with self._figures.open("a") as file:
             file.write(f"{told}\n")
@@ -166,7 +166,7 @@ class Story:
         self._rotate(streams, rotations, count - rotations.done)
         self._figures_of("in rotations", self._rotating)
         self._figures_of("beside them, without rotation", self._beside)
-        self.figure("rotations of networks", "rotations", [rotations.done], Reach(count, at_least=True))
+        self.figure("rotations of networks", "rotations", [rotations.done], Target(count, at_least=True))
         self.figure("rotations of gossip beside them", "rotations", [rotations.of_gossip])
         self.figure("from a request until all scopes have rotated", "s", rotations.seconds)
         most = [rotations.most_epochs]
@@ -197,7 +197,7 @@ class Story:
             stretch.rotations = rotations.run(count, lambda done: self.say(f"{done} under faults"))
 
         stretch = self._under_faults(streams, loss, "rotating under faults", rotate)
-        self.figure("rotations under faults", "rotations", [stretch.rotations], Reach(count, at_least=True))
+        self.figure("rotations under faults", "rotations", [stretch.rotations], Target(count, at_least=True))
         self._figures_of("in rotations under faults", [stretch])
         if beside_s := min(stretch.seconds, self._scale.beside_s):
             name = "faults without rotation"
@@ -226,7 +226,7 @@ class Story:
     def _figures_of(self, where: str, stretches: list[Stretch]) -> None:
         self.figure(f"datagrams sent {where}", "datagrams", [sum(each.sent for each in stretches)])
         self.figure(f"datagrams a second {where}", "datagrams/s", [each.rate_per_s for each in stretches])
-        none = Reach(0, of="max") if "in rotations" in where else None
+        none = Target(0, of="max") if "in rotations" in where else None
         for name in ("lost", "duplicated", "reordered", "strayed"):
             count = sum(getattr(each, name) for each in stretches)
             self.figure(f"datagrams {name} {where}", "datagrams", [count], none)
@@ -242,7 +242,7 @@ class Story:
     def _look_at_the_end(self, monitor: Monitor, sniffer: Sniffer) -> None:
         left = self._leftovers(monitor)
         most = "live epochs of a network at most,"
-        for case, unit, count, reach in (
+        for case, unit, count, target in (
             ("differences from one SA pair per live direction, at the end", "objects", len(left), 0),
             ("changes of SAs that the kernels announced", "SAs", monitor.changes, None),
             ("announcements missed", "times", monitor.missed, 0),
@@ -252,7 +252,7 @@ class Story:
             ("packets overlooked", "packets", sniffer.overlooked(), 0),
             ("plaintext packets on the underlay", "packets", sniffer.counts.plaintext, 0),
         ):
-            self.figure(case, unit, [count], reach)
+            self.figure(case, unit, [count], target)
 
     def _leftovers(self, monitor: Monitor) -> list[str]:
         """Retired SAs may go a moment after the managers call the rotation done."""
@@ -288,17 +288,17 @@ class Story:
             for process in wrong:
                 process.kill()
                 process.wait()
-        for case, unit, counts, reach in (
+        for case, unit, counts, target in (
             ("rotations with senders first", "rotations", [each.rotations for each in stretches], None),
             ("datagrams sent with senders first", "datagrams", [each.sent for each in stretches], None),
             (
                 "datagrams lost with senders first",
                 "datagrams",
                 [each.lost for each in stretches],
-                Reach(1, at_least=True),
+                Target(1, at_least=True),
             ),
         ):
-            self.figure(case, unit, [sum(counts)], reach)
+            self.figure(case, unit, [sum(counts)], target)
 
     def _start_ungated(self, host: Host) -> subprocess.Popen[bytes]:
         script = str(Path(__file__).with_name("ungated.py"))

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 import structlog
-from bench.report import Reach, line
+from bench.report import Target, line
 from tests.kernel.hosts import TASK_PORT, Host, Lab
 from tests.kills.wish import Wish, ip, task_id, wishes
 
@@ -220,14 +220,14 @@ def kills(directory: Path, number: int, seed: int) -> list[str]:
     print(*left, sep="\n", file=sys.stderr, end="\n" if left else "")
     figures = {
         "kills": (number, None),
-        "kills in the middle of a change": (victim.broken_off, Reach(max(1, number // 10), at_least=True)),
+        "kills in the middle of a change": (victim.broken_off, Target(max(1, number // 10), at_least=True)),
         "datagrams sent": (sum(each.sent for each in flows), None),
         "datagrams lost": (sum(each.lost for each in flows), 0),
         "leftovers": (len(left), 0),
-        "control: datagrams lost without policies": (unseen, Reach(1, at_least=True)),
-        "control: leftovers where nothing is taken away": (present, Reach(1, at_least=True)),
+        "control: datagrams lost without policies": (unseen, Target(1, at_least=True)),
+        "control: leftovers where nothing is taken away": (present, Target(1, at_least=True)),
     }
-    return [line("kills", case, "number", [value], reach) for case, (value, reach) in figures.items()]
+    return [line("kills", case, "number", [value], target) for case, (value, target) in figures.items()]
 
 
 def main() -> None:

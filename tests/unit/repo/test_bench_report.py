@@ -1,11 +1,11 @@
-"""The figures of benchmarks: a ratio where there is a peer."""
+"""Benchmarks' figures, targets and exit status."""
 
 from __future__ import annotations
 
 import json
 
 import pytest
-from bench.report import line
+from bench.report import Target, line, new_parser, parse, reporting
 
 
 @pytest.mark.parametrize(
@@ -17,3 +17,46 @@ def test_a_ratio_is_told_unless_it_would_divide_by_zero(
 ) -> None:
     told = line("b", "case", "ms", [2, 4, 6], None, peer=peer, in_turns=in_turns)
     assert json.loads(told)["ratio"] == ratio
+
+
+def test_a_missed_target_fails_the_run_after_all_figures(capsys: pytest.CaptureFixture[str]) -> None:
+    def run() -> None:
+        with reporting("b", smoke=False) as report:
+            report.figure("slow", "s", [1, 3], Target(2, of="max"))
+            report.figure("fast", "s", [1, 3], 2)
+            report.figure("no ratio", "s", [1], Target(2, of="ratio"), peer=[0])
+
+    with pytest.raises(SystemExit) as ended:
+        run()
+    assert str(ended.value.code).splitlines() == [
+        "b: missed the target (max at most 2): slow (s)",
+        "b: missed the target (ratio at most 2): no ratio (s)",
+    ]
+    figures = [json.loads(each) for each in capsys.readouterr().out.splitlines()]
+    assert [(each["target"], each["reach"], each["ok"]) for each in figures] == [
+        (2, 2, False),
+        (2, 2, True),
+        (2, 2, False),
+    ]
+
+
+@pytest.mark.parametrize(("smoke", "value", "ok"), [(False, 1, True), (True, 3, None)])
+def test_a_met_target_and_a_smoke_run_succeed(
+    smoke: bool, value: int, ok: bool | None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with reporting("b", smoke=smoke) as report:
+        report.figure("case", "s", [value], 2)
+    assert json.loads(capsys.readouterr().out)["ok"] is ok
+
+
+def test_a_failure_ends_a_smoke_run_too() -> None:
+    with pytest.raises(SystemExit, match="b: no answer"), reporting("b", smoke=True) as report:
+        report.fail("no answer")
+
+
+@pytest.mark.parametrize(("argv", "runs"), [([], 30), (["--smoke"], 1), (["--smoke", "--runs=30"], 30)])
+def test_smoke_changes_only_defaults(argv: list[str], runs: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["b", *argv])
+    parser = new_parser("")
+    parser.add_argument("--runs", type=int, default=30)
+    assert parse(parser, runs=1).runs == runs

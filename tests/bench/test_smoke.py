@@ -1,0 +1,58 @@
+"""Run every benchmark with `--smoke`, so that a change cannot break one unnoticed."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+ROOT: Final = Path(__file__).parents[2]
+FIGURES: Final = {
+    "cli": 6,
+    "cluster": 10,
+    "datapath": 19,
+    "docker_api": 1,
+    "gossip": 25,
+    "keys": 6,
+    "kvstore": 12,
+    "logs": 6,
+    "loops": 4,
+    "raft": 14,
+    "scale": 7,
+    "size": 18,
+    "strangers": 1,
+}
+"""The number of figures that each benchmark prints in a smoke run."""
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.kernel) if name == "datapath" else name for name in FIGURES]
+)
+def test_smoke_run_prints_all_figures_and_judges_none(name: str) -> None:
+    command = [sys.executable, "-m", f"bench.{name}", "--smoke"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            output, _ = process.communicate()
+        finally:
+            process.terminate()  # if the test timed out
+    assert process.returncode == 0, output
+    figures = [json.loads(each) for each in output.splitlines()]
+    assert len(figures) == FIGURES[name], output
+    assert {(each["bench"], each["ok"]) for each in figures} == {(name.replace("_", "-"), None)}
+
+
+def test_every_benchmark_has_a_smoke_run() -> None:
+    """A module in bench/ is a benchmark unless it is named after one, as `raft_load` is after `raft`."""
+    modules = {path.stem: path.read_text() for path in (ROOT / "bench").glob("*.py")}
+    del modules["report"], modules["earlier"]
+    parts = tuple(f"{name}_" for name in FIGURES)
+    benchmarks = {
+        name for name, text in modules.items() if "reporting(" in text or not name.startswith(parts)
+    }
+    assert benchmarks == set(FIGURES)
+    assert set(re.findall(r"-m bench\.(\w+)", (ROOT / "Makefile").read_text())) == benchmarks
