@@ -16,7 +16,7 @@ INSTALL := packaging/install-missing
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup compiled check test test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup compiled check test test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 help:
 	@echo 'make demo           the main job, shown in a lab on this machine'
@@ -30,6 +30,7 @@ help:
 	echo 'make check          ruff, mypy, import-linter, stubs current, links of the docs, alert rules'
 	echo 'make bench-cluster  the figures of a cluster, then bench-scale, JSON lines;   ARGS="--beside COMMIT"   an earlier release as well'
 	echo 'make bench-cli      how long commands take to answer, JSON lines'
+	echo 'make bench-docker-api  what a waiting docker client costs a manager, JSON lines'
 	echo 'make bench-scale    10,000 tasks on 500 workers, and a drained node, JSON lines'
 	echo 'make bench-raft     Raft beside etcd, JSON lines;   ARGS=--quick   in a minute'
 	echo 'make bench-gossip   gossip beside memberlist, which it installs, JSON lines;   ARGS=--quick, or "--only update --nodes 50"'
@@ -228,7 +229,6 @@ test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 	export TRAEFIK=$(CURDIR)/$(TOOLS)/conda/bin/traefik
 	$(PYTEST) -m "not kernel" tests/tools tests/e2e/test_docker_client.py $(ARGS)
 	$(RUN_KERNEL) $(PYTEST) -k encrypted tests/{tools/test_beside_tasks,e2e/test_docker_client,engine/test_container_services}.py $(ARGS)
-	$(BIN)/python -m bench.docker_api
 
 # --- the product
 # From the sources, which takes no compiler, unless what was compiled is of these very sources.
@@ -241,8 +241,13 @@ demo: product
 	@$(BIN)/swarmnet demo
 
 bench-cluster: setup
-	@$(BIN)/python -m bench.cluster $(ARGS)
-	[ -n "$(ARGS)" ] || $(BIN)/python -m bench.scale
+	@status=0
+	$(BIN)/python -m bench.cluster $(ARGS) || status=1
+	[ -n "$(ARGS)" ] || $(BIN)/python -m bench.scale || status=1
+	exit $$status
+
+bench-docker-api: setup
+	@$(BIN)/python -m bench.docker_api $(ARGS)
 
 bench-cli: setup
 	@$(BIN)/python -m bench.cli $(ARGS)
