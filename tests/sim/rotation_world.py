@@ -83,7 +83,7 @@ class World:
     def __init__(
         self, folder: Path, names: tuple[str, ...] = ("w1", "w2"), keyless: frozenset[str] = frozenset()
     ) -> None:
-        """`keyless`: workers of the release before, which had no pair keys."""
+        """`keyless`: workers of release 0.1.0, which has no pair keys."""
         self.state, self.now = State(), local.NOW
         self.workers = {name: SimWorker(name, n, folder / name) for n, name in enumerate(names, 1)}
         self.sessions: dict[str, Session] = {}
@@ -101,7 +101,7 @@ class World:
         for name in self.workers.keys() - keyless:
             self.workers[name].replace_pair_key()
         manager = types.Node(
-            meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=types.KEY_DERIVATION_PAIRS
+            meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=types.KEY_DERIVATION_GOSSIP
         )
         keys = {name: worker.public_key for name, worker in self.workers.items()}
         nodes = [manager, *(local.node(name, n, pair_key=keys[name]) for n, name in enumerate(names, 1))]

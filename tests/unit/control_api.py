@@ -18,7 +18,6 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.manager.control.noun import Ask, ControlContext, Talk
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller, set_caller
-from swarmnet.manager.loops.derivations import NEWEST
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage import Sizes
@@ -107,10 +106,10 @@ def make_swarm() -> Store:
         hostname="m1",
         index=8,
         bootstrap_address="192.0.2.11:2378",
-        key_derivation=NEWEST,
+        key_derivation=types.KEY_DERIVATION_GOSSIP,
     )
     gone = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)
-    gone.key_derivation = NEWEST
+    gone.key_derivation = types.KEY_DERIVATION_GOSSIP
     fill(
         made.state,
         node("w1", 1),

@@ -130,8 +130,11 @@ def service(name: str, replicas: int = 1, networks: Iterable[str] = (), **spec: 
     return types.Service(meta=types.Meta(id=f"svc-{name}"), spec=made, spec_version=1)
 
 
-def fill(state: State, *objects: object) -> None:
-    """A cluster with its secrets and the gossip scope, and these objects; networks get their key scopes."""
+def fill(state: State, *objects: object, version: int = 0) -> None:
+    """A cluster with its secrets and the gossip scope, and these objects; networks get their key scopes.
+
+    `version` is the cluster version. The default admits nodes of every release.
+    """
     put(
         state,
         types.Cluster(
@@ -139,6 +142,7 @@ def fill(state: State, *objects: object) -> None:
             endpoint_public_key=bytes(32),
             key_rotation_period=duration(PERIOD_S),
             rotation_deadline=duration(300),
+            cluster_version=version,
         ),
         store.ClusterSecrets(meta=types.Meta(id="cluster"), endpoint_private_key=bytes(range(32))),
         *objects,
@@ -146,6 +150,10 @@ def fill(state: State, *objects: object) -> None:
     scopes = [GOSSIP_SCOPE, *(each.meta.id for each in state.all(types.Network))]
     for scope in scopes:
         commit(state, lambda t, scope=scope: create_scope(t, scope, NOW, PERIOD_S))  # type: ignore[misc]
+
+
+def set_version(state: State, version: int) -> None:
+    edit(state, types.Cluster, "cluster", lambda cluster: setattr(cluster, "cluster_version", version))
 
 
 def tasks(state: State, *, ended: bool = False) -> list[types.Task]:

@@ -50,6 +50,7 @@ def _swarm(session: Session) -> Iterator[Finding]:
         return
     yield from swarm_health.findings(swarm, now_s())
     if swarm.raft.leader_id:
+        yield swarm_health.versions(swarm)
         yield swarm_health.way_out(swarm)
         request = control_pb2.GetHealthRequest()
         health = session.manager.GetHealth(request)

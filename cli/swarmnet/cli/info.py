@@ -11,8 +11,9 @@ from swarmnet.cli import quorum
 from swarmnet.cli.daemons import Kind, find_daemon
 from swarmnet.cli.formatting import write
 from swarmnet.cli.nouns import Verb
-from swarmnet.cli.output import print_pairs
+from swarmnet.cli.output import first_few, print_pairs
 from swarmnet.cli.session import Session
+from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
 
 _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "worker"}
@@ -29,7 +30,7 @@ def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> N
 
     Exit status 1 if the daemon does not answer or reports an error. A daemon outside any swarm is well.
 
-    --format has the fields that docker's has of a host's part in a swarm.
+    --format has the fields that docker's has of a host's part in a swarm, and .Swarm.ClusterVersion.
 
     \b
     Example:
@@ -54,7 +55,12 @@ def _document(info: local_pb2.LocalInfo) -> dict[str, object]:
     from swarmnet.core.docker.cluster import worker_info
 
     controls = info.role == types_pb2.ROLE_MANAGER and info.state == "active"
-    return {"ServerVersion": info.version, "Swarm": worker_info(info) | {"ControlAvailable": controls}}
+    swarm = worker_info(info) | {
+        "ControlAvailable": controls,
+        "ClusterVersion": format_version(info.cluster_version) if info.cluster_version else "",
+        "ClusterVersionHeldBy": list(info.version_held_by),
+    }
+    return {"ServerVersion": info.version, "Swarm": swarm}
 
 
 def _about_managers(session: Session, info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
@@ -86,6 +92,10 @@ def _described(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
         pairs.append(("Error", info.error))
     if info.node_id:
         pairs += [("NodeID", info.node_id), ("ClusterID", info.cluster_id)]
+    if info.cluster_version:
+        pairs.append(("Cluster version", format_version(info.cluster_version)))
+    if info.version_held_by:
+        pairs.append(("Waiting for upgrade of", first_few(info.version_held_by)))
     if info.role == types_pb2.ROLE_WORKER and info.node_id:
         pairs += [("Manager", info.manager_id or "none"), ("Running tasks", info.running_tasks)]
     if info.cluster_store:

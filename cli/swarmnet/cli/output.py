@@ -93,6 +93,11 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
+def first_few(names: Sequence[str], most: int = 5) -> str:
+    """Join the first names, and count the rest."""
+    return ", ".join(names[:most]) + (f", and {len(names) - most} more" if names[most:] else "")
+
+
 def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
     """A protobuf map as inspect shows it: its own order is a different one in every process."""
     return dict(sorted(pairs.items()))

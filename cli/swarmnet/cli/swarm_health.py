@@ -12,7 +12,8 @@ from swarmnet.cli import quorum
 from swarmnet.cli.durations import human_duration, until
 from swarmnet.cli.findings import Finding, judge
 from swarmnet.cli.manager import Manager
-from swarmnet.cli.output import counted
+from swarmnet.cli.output import counted, first_few
+from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import RECONNECT_LIMIT_S
 from swarmnet.core.networks import OPEN_EGRESS, has_open_egress
@@ -72,7 +73,7 @@ def _of_nodes(manager: Manager) -> Iterator[types.Event]:
     while more:
         try:
             answer = manager.ListEvents(request)
-        except SwarmnetError:  # a manager of an earlier release
+        except SwarmnetError:  # 0.1.0 managers lack ListEvents
             return
         yield from answer.events
         more = answer.more
@@ -94,6 +95,23 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield from _unanswered(swarm)
         yield _certificates(swarm, now_s)
         yield from _paths(swarm)
+
+
+def versions(swarm: Swarm) -> Finding:
+    """Report the cluster version, and the nodes that are below it or keep it from rising."""
+    version, nodes = swarm.cluster.cluster_version, [each.node for each in swarm.nodes]
+    subject, text = "cluster version", format_version(version)
+    if not version:
+        return Finding(subject, "none until a manager of 0.3.0 or later leads")
+    fix = "Upgrade swarmnet on these hosts. Remove nodes that are gone: `swarmnet node rm NODE`."
+    if refused := [node for node in nodes_below(nodes, version) if supported_version(node)]:
+        names = first_few([describe_node(node) for node in refused])
+        return Finding(subject, f"{text}; refused as too old: {names}", "problem", fix)
+    newest = max(map(supported_version, nodes), default=version)
+    if newest > version and (waiting := nodes_below(nodes, newest)):
+        names = first_few([describe_node(node) for node in waiting])
+        return Finding(subject, f"{text}; {format_version(newest)} waits for {names}", "warning", fix)
+    return Finding(subject, text)
 
 
 def way_out(swarm: Swarm) -> Finding:

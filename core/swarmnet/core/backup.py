@@ -16,6 +16,8 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1.backup_pb2 import BackupHeader
+from swarmnet.core.compat.features import state_format
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.hkdf import hkdf
 from swarmnet.core.ids import to_base36
@@ -28,7 +30,6 @@ FRAME_BYTES: Final = 1024 * 1024
 MIN_PASSPHRASE_BYTES: Final = 12
 MAX_STATE_BYTES: Final = 512 * 1024 * 1024
 _MAGIC: Final = b"swarmnet backup\n"
-_FORMAT: Final = 1
 _PREAMBLE: Final = struct.Struct("!16sII")
 _LENGTH: Final = struct.Struct("!I")
 _TAG_BYTES: Final = 16
@@ -73,7 +74,7 @@ def seal(header: BackupHeader, state: bytes, key: SecretBytes) -> Iterator[bytes
     key = _own_key(header, key)
     header.key_check = _expand(key, b"check", _CHECK_BYTES)
     encoded = header.SerializeToString()
-    start = _PREAMBLE.pack(_MAGIC, _FORMAT, len(encoded)) + encoded
+    start = _PREAMBLE.pack(_MAGIC, state_format(header.cluster_version), len(encoded)) + encoded
     cipher = AESGCM(_expand(key, b"seal", KEY_BYTES))
     yield start
     count = max(1, -(-len(state) // FRAME_BYTES))
@@ -106,9 +107,9 @@ def _start_of(raw: bytes) -> tuple[BackupHeader, bytes]:
     if len(raw) < _PREAMBLE.size or not raw.startswith(_MAGIC):
         raise InvalidArgument("this file is no backup of a swarm", hint="`swarmnet swarm backup` makes one.")
     _, number, length = _PREAMBLE.unpack_from(raw)
-    if number != _FORMAT:
+    if not 1 <= number <= (newest := state_format(CURRENT)):
         raise InvalidArgument(
-            f"the backup has format {number}, and this version of swarmnet reads format {_FORMAT}",
+            f"the backup has format {number}, and this version of swarmnet reads up to format {newest}",
             hint="Restore it with the version of swarmnet that made it, or a later one that reads it.",
         )
     start = raw[: _PREAMBLE.size + length]
@@ -153,7 +154,7 @@ def _nonce(number: int, *, last: bool) -> bytes:
 
 
 def _own_key(header: BackupHeader, key: SecretBytes) -> SecretBytes:
-    """The key of this one file. Files of earlier releases have no random bytes, and are sealed under the
+    """The key of this one file. Files of release 0.1.0 have no random bytes, and are sealed under the
     caller's key."""
     if not header.random:
         return key

@@ -8,14 +8,16 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from swarmnet.core.compat.features import state_format
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.files import replace_file
 from swarmnet.host.manual import page
 
-STATE_FORMAT: Final = 1
-"""Counted up by a release whose files or replicated state earlier ones would misread."""
+STATE_FORMAT: Final = state_format(CURRENT)
+"""The newest format that this release reads. A directory has format 1 until `set_format` changes it."""
 RELEASE_FILE: Final = "release.json"
-"""A file in a state directory that names the release that used it last."""
+"""A file in a state directory that names its format and the release that used it last."""
 
 
 def prepare(directory: Path, what: str, mode: int, daemon: str) -> None:
@@ -35,19 +37,9 @@ def prepare(directory: Path, what: str, mode: int, daemon: str) -> None:
 
 
 def claim(state_dir: Path, daemon: str) -> None:
-    """Write down that this release uses the state from now on. FailedPrecondition if a later one did, in a
-    format that this one does not know; nothing has changed then."""
-    stamp = state_dir / RELEASE_FILE
-    try:
-        last = json.loads(stamp.read_text())
-        written, release = int(last["format"]), str(last["release"])
-    except FileNotFoundError:
-        written, release = 0, ""
-    except (ValueError, KeyError, TypeError) as error:
-        raise FailedPrecondition(
-            f"{stamp} is damaged: {error}",
-            hint="Remove it if no later release was here.",
-        ) from error
+    """Record that this release uses the directory. Raise FailedPrecondition, without a change, if the
+    directory has a newer format."""
+    written, release = _read_stamp(state_dir)
     if written > STATE_FORMAT:
         raise FailedPrecondition(
             f"{state_dir} was used by {daemon} {release}, whose format {written} this release "
@@ -55,5 +47,30 @@ def claim(state_dir: Path, daemon: str) -> None:
             hint=f"Install {release} or later: it goes on with this state. If you have to go back: "
             f'{page("installing.md")}, "Downgrading".',
         )
-    if (written, release) != (STATE_FORMAT, version("swarmnet")):
-        replace_file(stamp, json.dumps({"format": STATE_FORMAT, "release": version("swarmnet")}).encode())
+    if release != version("swarmnet"):
+        _write_stamp(state_dir, written)
+
+
+def set_format(state_dir: Path, number: int) -> None:
+    """Record the directory's format. Releases that do not know that format refuse to start on it."""
+    if _read_stamp(state_dir)[0] != number:
+        _write_stamp(state_dir, number)
+
+
+def _read_stamp(state_dir: Path) -> tuple[int, str]:
+    stamp = state_dir / RELEASE_FILE
+    try:
+        last = json.loads(stamp.read_text())
+        return int(last["format"]), str(last["release"])
+    except FileNotFoundError:
+        return 1, ""
+    except (ValueError, KeyError, TypeError) as error:
+        raise FailedPrecondition(
+            f"{stamp} is damaged: {error}",
+            hint="Remove it, unless a newer release has used this directory.",
+        ) from error
+
+
+def _write_stamp(state_dir: Path, number: int) -> None:
+    stamp = {"format": number, "release": version("swarmnet")}
+    replace_file(state_dir / RELEASE_FILE, json.dumps(stamp).encode())

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import grpc.aio
 import structlog
@@ -16,6 +16,7 @@ import structlog
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
+from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
 from swarmnet.core.errors import NoLeader
 from swarmnet.host import disk
 from swarmnet.host.manual import page
@@ -50,7 +51,7 @@ from swarmnet.manager.doors.server import (
     most_of_an_address,
 )
 from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.loops.derivations import NEWEST
+from swarmnet.manager.loops.cluster_version import VersionMonitor
 from swarmnet.manager.loops.leader import Leader
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.loops.role_manager import RoleManager
@@ -66,10 +67,9 @@ from swarmnet.manager.swarm.addresses import follow_addresses, reconnect
 from swarmnet.manager.swarm.encryption_at_rest import Locking, keep_forgetting, report_lock
 from swarmnet.manager.swarm.host_worker import HostWorker, report_worker
 from swarmnet.manager.swarm.notices import ManagerNotices
+from swarmnet.manager.swarm.version_follower import follow_version
 
 log = structlog.get_logger()
-_DESCRIBED_S: Final = 10.0
-"""How often a manager says what its release understands, until the swarm has noted it."""
 Join: TypeAlias = Callable[[], Awaitable[Joined]]
 """Asks the leader to add this manager; returns the members."""
 
@@ -85,7 +85,7 @@ class ActiveManager:
             files,
             lambda: [self._settings.address],  # our own port asks the leader, wherever that is
             random.Random(),  # noqa: S311 - spreads load, keeps no secret
-            key_derivation=NEWEST,
+            key_derivation=types.KEY_DERIVATION_GOSSIP,  # a 0.2.0 leader would take us for 0.1.0 without
         )
         self.node_id, self.cluster_id = credentials.node_id, credentials.cluster_id
         self.store = Store()
@@ -116,7 +116,11 @@ class ActiveManager:
         return self._renewal.identity
 
     def _make_leader(self) -> Leader:
-        return Leader(self.store, self._dispatcher, RoleManager(self.store, self.peers, self.node_id))
+        roles = RoleManager(self.store, self.peers, self.node_id)
+        return Leader(self.store, self._dispatcher, roles, VersionMonitor(self._version_of))
+
+    def _version_of(self, manager_id: str) -> int | None:
+        return CURRENT if manager_id == self.node_id else self._wire.version_of(manager_id)
 
     def _make_servicers(self) -> dict[str, object]:
         acks = self._dispatcher.acks
@@ -180,9 +184,10 @@ class ActiveManager:
     def serving(self, service: str) -> AbstractContextManager[None]:
         return self._streams.serving(service)
 
-    async def _admit_member(self, node_id: str) -> None:
+    async def _admit_member(self, node_id: str, version: int) -> None:
         await self.store.read_barrier()
         check_may_join(self.store.state, node_id)
+        check_supported(self.store.state, requested_version(version), f"the manager of node {node_id}")
 
     async def _tell_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
         if self.leads():
@@ -228,6 +233,7 @@ class ActiveManager:
         except BaseException:
             await self.stop()
             raise
+        self._run(follow_version(self.store, self._wire, settings.state_dir))
         self._run(self._leadership.run())
         self._run(self._refusals.run())
         self._run(self._notices.run())
@@ -367,16 +373,7 @@ class ActiveManager:
             while True:
                 if (cluster := self.store.state.cluster()) is not None:
                     self._renewal.hear_of_roots(trusted_roots(cluster))
-                if self._is_described():
-                    await changes.next()
-                else:
-                    await changes.within(_DESCRIBED_S)
-                    self._renewal.ask_soon()
-
-    def _is_described(self) -> bool:
-        """Whether the swarm knows what this release understands. A leader of the one before noted nothing."""
-        me = self.store.state.get(types.Node, self.node_id)
-        return me is not None and me.key_derivation == NEWEST
+                await changes.next()
 
     def _manager_addresses(self) -> list[dispatcher_pb2.ManagerAddress]:
         return [

@@ -14,6 +14,7 @@ import structlog
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import unseal
+from swarmnet.core.compat.version import CURRENT, cluster_version, describe_node, nodes_below
 from swarmnet.core.errors import (
     BadUnlockKey,
     FailedPrecondition,
@@ -183,6 +184,10 @@ class Daemon:
             info.error = self._active.trouble()
             info.managers.extend(each.address for each in self._active.peers.members().values())
             info.refused.update(self._active.refused)
+            state = self._active.store.state
+            info.cluster_version = cluster_version(state)
+            if 0 < info.cluster_version < CURRENT:
+                info.version_held_by.extend(map(describe_node, nodes_below(state.all(types.Node), CURRENT)))
         return info
 
     def _locked_subject(self) -> Subject | None:

@@ -96,11 +96,20 @@ def test_frames_moved_repeated_or_left_over_are_refused() -> None:
 
 
 def test_another_format_is_named() -> None:
-    other = sealed()[:19] + b"\x02" + sealed()[20:]
-    with pytest.raises(InvalidArgument, match="has format 2, and this version of swarmnet reads format 1"):
+    other = sealed()[:19] + b"\x03" + sealed()[20:]
+    with pytest.raises(InvalidArgument, match=r"has format 3, .* reads up to format 2"):
         backup.unseal(other, KEY)
     with pytest.raises(InvalidArgument, match="no backup of a swarm"):
         backup.read_header(b"#!/bin/sh\necho this is something else entirely\n")
+
+
+@pytest.mark.parametrize(("cluster_version", "number"), [(0, 1), (2, 1), (3, 2)])
+def test_the_format_follows_the_cluster_version(cluster_version: int, number: int) -> None:
+    """Releases 0.1.0 and 0.2.0 restore only format 1."""
+    versioned = header()
+    versioned.cluster_version = cluster_version
+    raw = b"".join(backup.seal(versioned, b"state", KEY))
+    assert (raw[19], backup.unseal(raw, KEY).state) == (number, b"state")
 
 
 def test_a_key_comes_of_passphrase_and_salt(monkeypatch: pytest.MonkeyPatch) -> None:

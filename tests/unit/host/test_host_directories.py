@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -20,12 +21,12 @@ def stamp(folder: Path, **content: object) -> str:
     return text
 
 
-def test_a_state_goes_on_with_the_same_and_with_a_later_release(tmp_path: Path) -> None:
-    claim(tmp_path, "swarmnet-worker")
-    claim(tmp_path, "swarmnet-worker")
-    stamp(tmp_path, format=STATE_FORMAT - 1, release="0.0.1")
-    claim(tmp_path, "swarmnet-worker")
-    assert json.loads((tmp_path / RELEASE_FILE).read_text())["format"] == STATE_FORMAT
+@pytest.mark.parametrize("number", [1, 2])
+def test_an_upgrade_keeps_the_format(tmp_path: Path, number: int) -> None:
+    stamp(tmp_path, format=number, release="0.0.1")
+    claim(tmp_path, "swarmnet-manager")
+    expected = {"format": number, "release": version("swarmnet")}
+    assert json.loads((tmp_path / RELEASE_FILE).read_text()) == expected
 
 
 def test_a_state_of_a_later_format_is_refused_and_left_alone(tmp_path: Path) -> None:
@@ -44,11 +45,12 @@ def test_a_damaged_stamp_is_told(tmp_path: Path, content: str) -> None:
         claim(tmp_path, "swarmnet-manager")
 
 
-def test_a_manager_that_leaves_its_swarm_keeps_the_stamp(tmp_path: Path) -> None:
-    claim(tmp_path, "swarmnet-manager")
+def test_a_manager_that_leaves_its_swarm_can_be_downgraded(tmp_path: Path) -> None:
+    stamp(tmp_path, format=2, release="0.3.0")
     (tmp_path / "certificates").mkdir()
     ManagerFiles(tmp_path).erase()
     assert [each.name for each in tmp_path.iterdir()] == [RELEASE_FILE]
+    assert json.loads((tmp_path / RELEASE_FILE).read_text())["format"] == 1
 
 
 def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:

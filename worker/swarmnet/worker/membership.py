@@ -17,6 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT, UNKNOWN
 from swarmnet.core.datapath.desired import Desired
 from swarmnet.core.dns_names import View
 from swarmnet.core.features import FEATURES
@@ -119,6 +120,7 @@ class Membership:
         self._make_gossip = make_gossip
         self._gossip = self._gossip_of(config)
         self._home = Home(config, self._move, self._note_address)
+        self.cluster_version = UNKNOWN
         self._homeless = ""
         """Why nobody reaches this node, if so."""
         self.executor = make_executors(config, self._task_changed)
@@ -355,6 +357,7 @@ class Membership:
             unreachable=self._homeless,
             disk_low=self._disk.trouble,
             features=FEATURES,
+            cluster_version=CURRENT,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
         )
@@ -390,6 +393,7 @@ class Membership:
         return await read_health(self._config.state_dir, self._gossip.members())
 
     def _assigned(self, assignment: dispatcher.Assignment) -> None:
+        self.cluster_version = assignment.cluster_version
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
         self.attachments.assigned(assignment.tasks)

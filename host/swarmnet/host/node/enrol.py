@@ -21,6 +21,7 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import hostport
 from swarmnet.core.certificates import is_anchored, pinned_root
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import BadToken, Internal, InvalidArgument, Unavailable
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.tokens import JoinToken
@@ -75,8 +76,8 @@ async def enrol(
 ) -> Enrolment:
     """Ask the managers' bootstrap ports for a certificate; the first that can be reached decides.
 
-    `request` says what the node is; its token and key are filled in. BadToken, InvalidArgument and what else
-    that manager says; Unavailable when none can be reached.
+    `request` says what the node is; its token, key and version are filled in. BadToken, InvalidArgument and
+    what else that manager says; Unavailable when none can be reached.
     """
     if not addresses:
         raise InvalidArgument(
@@ -104,6 +105,7 @@ async def _enrol_at(
     full = ca_pb2.IssueCertificateRequest()
     full.CopyFrom(request)
     full.token, full.csr_pem = token.text(), prepared.request.pem.decode()
+    full.cluster_version = CURRENT
     async with bootstrap_channel(root_pem, place) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         answer = await answer_of(stub.IssueCertificate(full, timeout=CALL_S), place)

@@ -15,6 +15,7 @@ from cryptography.exceptions import InvalidTag
 
 from swarmnet.core.certificates import parsed
 from swarmnet.core.secret import SecretBytes
+from swarmnet.host.directories import set_format
 from swarmnet.host.files import replace_file, sync_folder
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
@@ -128,6 +129,7 @@ class ManagerFiles:
                 elif entry.name != _ERASING:
                     entry.unlink()
             sync_folder(self._state_dir)
+            set_format(self._state_dir, 1)  # any release may use the empty directory
             (self._state_dir / _ERASING).unlink()
             sync_folder(self._state_dir)
 

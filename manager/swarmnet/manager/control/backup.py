@@ -50,6 +50,7 @@ class BackupNoun(Noun):
             index=self._store.state.index,
             created_at=self._store.now(),
             software=version("swarmnet"),
+            cluster_version=cluster.cluster_version,
         )
 
 

@@ -1,4 +1,4 @@
-"""What a manager of an earlier release would take for something else: refused while there is one."""
+"""Refuses options of services and networks that a 0.1.0 manager would misread, while there is one."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import contents
+from swarmnet.core.compat.features import Feature, is_enabled, managers_without
+from swarmnet.core.compat.version import describe_node, format_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.features import needed
 from swarmnet.core.ipam import given_out
@@ -14,11 +16,9 @@ from swarmnet.core.modes import is_job
 from swarmnet.core.state import Transaction
 from swarmnet.core.templates import has_templates
 from swarmnet.manager.loops.constraints import parse_constraints
-from swarmnet.manager.loops.derivations import NEWEST
 
 _KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
-"""The keys that constraints always had. With another one the loops of an earlier release fail, for all
-services."""
+"""The constraint keys of 0.1.0. Any other key makes its control loops fail for all services."""
 
 
 def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
@@ -32,17 +32,13 @@ def check_managers_of_network(transaction: Transaction, network: types.Network) 
         _check(transaction, ["reserved addresses"])
 
 
-def earlier_manager(transaction: Transaction) -> types.Node | None:
-    """A manager of an earlier release, if there is one: what it understands of keys tells that."""
-    managers = (node for node in transaction.scan(types.Node) if node.role == types.ROLE_MANAGER)
-    return next((node for node in managers if node.key_derivation < NEWEST), None)
-
-
 def _check(transaction: Transaction, new: Iterable[str]) -> None:
-    if (asked := sorted(set(new))) and (node := earlier_manager(transaction)) is not None:
+    if not is_enabled(transaction, Feature.SPEC_OPTIONS) and (asked := sorted(set(new))):
+        node = managers_without(transaction, Feature.SPEC_OPTIONS)[0]
         raise FailedPrecondition(
-            f"manager {node.hostname} is of an earlier release and does not know {', '.join(asked)}",
-            hint="Upgrade it first; or remove it, if it is gone: `swarmnet node rm`.",
+            f"manager {describe_node(node)} does not support {', '.join(asked)}",
+            hint=f"Upgrade it to {format_version(Feature.SPEC_OPTIONS.since)}.0 or later. If it is gone, "
+            "remove it: `swarmnet node rm`.",
         )
 
 

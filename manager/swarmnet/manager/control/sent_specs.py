@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.state import Transaction
-from swarmnet.manager.control.releases import earlier_manager
 
 _OWN: Final = ("sent", "as_given")
 """Fields that no client says by the spec itself."""
@@ -17,9 +17,9 @@ _NAMES: Final[Mapping[int, Any]] = {each.number: each.name for each in types.Ser
 
 
 def note_service(transaction: Transaction, spec: types.ServiceSpec, sent: types.ServiceSpec) -> None:
-    """Have the spec, which is all settled, know how it was sent. Not beside a manager of an earlier release:
-    it would take what it does not know for a change, and replace all tasks with the next update."""
-    if earlier_manager(transaction) is not None:
+    """Record in the completed spec how the client sent it. Skipped while there is a 0.1.0 manager, which
+    would take the unknown fields for a change and replace all tasks at the next update."""
+    if not is_enabled(transaction, Feature.SENT_SPECS):
         for name in _OWN:
             spec.ClearField(name)
         return
@@ -76,9 +76,9 @@ def _fields(spec: types.ServiceSpec) -> dict[int, Any]:
 def note_network(
     transaction: Transaction, network: types.Network, request: control.CreateNetworkRequest
 ) -> None:
-    """Have the network know how it was sent, as far as it does not have it just so. Not beside a manager
-    of an earlier release either: clients that ask that one would get the difference only."""
-    if earlier_manager(transaction) is None:
+    """Record the fields of the request that the network does not keep as sent. Skipped while there is a
+    0.1.0 manager, which would return only these fields to clients."""
+    if is_enabled(transaction, Feature.SENT_SPECS):
         sent = types.NetworkSpec(driver=request.driver, subnets=request.subnets, details=request.details)
         network.sent_spec.CopyFrom(sent)
 

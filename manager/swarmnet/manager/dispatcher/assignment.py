@@ -64,6 +64,7 @@ class _Common(NamedTuple):
     heartbeat_period_ms: int = round(HEARTBEAT_PERIOD_S * 1000)
     root_certificates_pem: str = ""
     more_endpoint_public_keys: tuple[bytes, ...] = ()
+    cluster_version: int = 0
 
 
 class _Cached(NamedTuple):
@@ -250,6 +251,7 @@ class Assignments:
             heartbeat_period_ms=self._common.heartbeat_period_ms,
             become_manager=is_leaving_work(node) and not tasks,
             root_certificate_pem=self._common.root_certificates_pem,
+            cluster_version=self._common.cluster_version,
         )
         if not is_lost(node):
             base.MergeFromString(self._tasks.encoded(node_id))
@@ -358,4 +360,5 @@ def _common(cluster: types.Cluster | None) -> _Common:
     roots = trusted_roots(cluster).decode()
     keys = cluster.endpoint_keys
     more = tuple(filter(None, (keys.next_public_key, keys.former_public_key)))
-    return _Common(cluster.endpoint_public_key, round(heartbeat_period_s(cluster) * 1000), roots, more)
+    heartbeat_ms = round(heartbeat_period_s(cluster) * 1000)
+    return _Common(cluster.endpoint_public_key, heartbeat_ms, roots, more, cluster.cluster_version)

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import digest_of, digests_of, expires_at, issuer_among, parsed
+from swarmnet.core.compat.version import V0_1, check_supported, requested_version, supported_version
 from swarmnet.core.errors import Internal, InvalidArgument, PermissionDenied
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.state import Transaction
@@ -20,6 +21,7 @@ from swarmnet.manager.control.noun import new_id
 from swarmnet.manager.doors.client_certificates import ClientIssuer
 from swarmnet.manager.doors.identity import CallerRole, current_caller
 from swarmnet.manager.loops.allocator import next_node_index
+from swarmnet.manager.loops.cluster_version import guard_admission
 from swarmnet.manager.loops.node_names import claim_name
 from swarmnet.manager.loops.roles import check_role, wanted_role
 from swarmnet.manager.store import Store
@@ -89,6 +91,7 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
         def decide(transaction: Transaction) -> None:
             self._role(transaction, token, request.role)
             node = joined_node(node_id, role, request)
+            _check_version(transaction, node, request)
             node.index = next_node_index(transaction)
             node.certificate_root = digest_of(answer.root_certificate_pem.encode())
             if role == types.ROLE_WORKER:
@@ -120,7 +123,21 @@ def joined_node(
     if role == types.ROLE_MANAGER:
         node.address, node.bootstrap_address = request.address, request.bootstrap_address
         node.key_derivation = request.key_derivation
+    if request.cluster_version:
+        node.capabilities.cluster_version = request.cluster_version
     return node
+
+
+def _check_version(
+    transaction: Transaction, node: types.Node, request: ca_pb2.IssueCertificateRequest
+) -> None:
+    """Refuse a joining node below the cluster version. A 0.1.0 worker is recognized when it registers."""
+    if node.role == types.ROLE_MANAGER:
+        supported = supported_version(node) or V0_1
+    else:
+        supported = requested_version(request.cluster_version)
+    guard_admission(transaction, supported)
+    check_supported(transaction, supported, f"{_NAMES[node.role]} {node.hostname}")
 
 
 class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):

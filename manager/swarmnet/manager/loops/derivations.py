@@ -1,12 +1,11 @@
-"""What the keys of each epoch are made of (core/keys.py): chosen when it is made, and kept.
+"""The key scheme of each epoch (core/keys.py), which is chosen when the epoch is created.
 
-Pair secrets count from the first epoch on that is made when every manager understands them and every holder
-has a pair key. From then on they count in all epochs of the scope, whoever comes to hold it: a node without
-a pair key, of the release before, has the former keys with everybody, and weakens nobody's but its own.
+From cluster version 0.2 on, every new epoch has per-pair keys. Below it, a scope gets them once all managers
+support them and all of its holders have a pair key. A scope that has them keeps them: a 0.1.0 worker that
+comes later uses the common keys with its peers, and weakens only its own traffic.
 
-The epochs of the scope "gossip" say the same of gossip in all scopes. There nobody can tell by himself who
-has no keys of his own, so each epoch names these nodes. And it takes managers that vouch for keys: beside one
-of a release that does not, the next epoch is as before.
+The epochs of the scope "gossip" decide the scheme of gossip in all scopes. Each of them lists the workers
+without a signing key, because their peers cannot tell.
 """
 
 from __future__ import annotations
@@ -14,12 +13,11 @@ from __future__ import annotations
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.entitlement import may_gossip, may_hold_networks
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.state import State, Transaction
 
-NEWEST: Final = types.KEY_DERIVATION_GOSSIP
-"""The newest derivation that this release understands."""
 _PAIRS: Final = types.KEY_DERIVATION_PAIRS
 _NOTED_AT_ONCE: Final = 500
 """Networks that one command notes for a node; on others it loses packets until peers hear of its key."""
@@ -31,41 +29,32 @@ def name_derivation(
 ) -> None:
     """Names how the keys of the scope's new epoch are derived. `before` is the scope as it was, if the epoch
     replaces all that it had."""
-    if scope.meta.id == GOSSIP_SCOPE:
-        _name_of_gossip(transaction, scope, number, before or scope)
-        return
-    known = (scope if before is None else before).epochs
-    if any(epoch.derivation == _PAIRS for epoch in known) or _all_ready(transaction, scope.meta.id):
+    is_gossip = scope.meta.id == GOSSIP_SCOPE
+    unpaired = _workers_without_signing_key(transaction) if is_gossip else []
+    if (
+        is_enabled(transaction, Feature.PAIR_KEYS_REQUIRED)
+        or any(epoch.derivation == _PAIRS for epoch in (before or scope).epochs)
+        or (
+            is_enabled(transaction, Feature.PAIR_KEYS)
+            and (not unpaired if is_gossip else _holders_have_pair_keys(transaction, scope.meta.id))
+        )
+    ):
         (new,) = (epoch for epoch in scope.epochs if epoch.number == number)
         new.derivation = _PAIRS
+        new.unpaired.extend(unpaired)
 
 
-def _all_ready(transaction: Transaction, network_id: str) -> bool:
+def _holders_have_pair_keys(transaction: Transaction, network_id: str) -> bool:
     found = (transaction.peek(types.Node, each) for each in transaction.placement.nodes_on(network_id))
-    if not all(node.pair_key for node in found if node is not None and may_hold_networks(node)):
-        return False
-    return _all_managers_know(transaction, _PAIRS)
+    return all(node.pair_key for node in found if node is not None and may_hold_networks(node))
 
 
-def _all_managers_know(transaction: Transaction, derivation: types.KeyDerivation.ValueType) -> bool:
-    managers = [each for each in transaction.scan(types.Node) if each.role == types.ROLE_MANAGER]
-    return bool(managers) and all(each.key_derivation >= derivation for each in managers)
+def _workers_without_signing_key(transaction: Transaction) -> list[str]:
+    nodes = transaction.scan(types.Node)
+    return sorted(node.meta.id for node in nodes if may_gossip(node) and _lacks_signing_key(node))
 
 
-def _name_of_gossip(
-    transaction: Transaction, scope: types.KeyScope, number: int, before: types.KeyScope
-) -> None:
-    """Once an epoch of gossip has pair secrets the next ones have them, too, whichever workers come."""
-    if not _all_managers_know(transaction, types.KEY_DERIVATION_GOSSIP):
-        return
-    mute = [each.meta.id for each in transaction.scan(types.Node) if may_gossip(each) and _has_no_word(each)]
-    if not mute or any(epoch.derivation == _PAIRS for epoch in before.epochs):
-        (new,) = (epoch for epoch in scope.epochs if epoch.number == number)
-        new.derivation = _PAIRS
-        new.unpaired.extend(sorted(mute))
-
-
-def _has_no_word(node: types.Node) -> bool:
+def _lacks_signing_key(node: types.Node) -> bool:
     """Whether the node has registered without a key to sign with."""
     return bool(node.address) and not node.signing_key
 
@@ -73,7 +62,7 @@ def _has_no_word(node: types.Node) -> bool:
 def note_mute(transaction: Transaction, node: types.Node) -> None:
     """Called when a node has registered, with the node as it is to be: if it has no key to sign with, the
     others are to know it."""
-    scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _has_no_word(node) else None
+    scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _lacks_signing_key(node) else None
     if scope is None or all(
         epoch.derivation != _PAIRS or node.meta.id in epoch.unpaired for epoch in scope.epochs
     ):

@@ -14,6 +14,7 @@ from swarmnet.host.tracing import TRACING
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops import (
     allocator,
+    cluster_version,
     endpoint_keys,
     keymanager,
     orchestrator,
@@ -52,9 +53,11 @@ class Leader:
         store: Store,
         dispatcher: DispatcherService,
         roles: RoleManager,
+        versions: cluster_version.VersionMonitor,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._roles = roles
+        self._versions = versions
         self._store = store
         self._dispatcher = dispatcher
         self._clock = clock
@@ -89,6 +92,7 @@ class Leader:
             Loop("reaper", self._store, reaper.KINDS, reaper.Reaper().plan, self._clock),
             Loop("endpoint keys", self._store, endpoint_keys.KINDS, EndpointKeys().plan, self._clock),
             Loop("root rotation", self._store, root_rotation.KINDS, root_rotation.plan, self._clock),
+            Loop("cluster version", self._store, cluster_version.KINDS, self._versions.plan, self._clock),
         )
         return (*planned, key_loop, self._roles, *self._dispatcher.begin(), *self._tracers())
 

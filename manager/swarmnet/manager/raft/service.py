@@ -30,17 +30,18 @@ class Part(Protocol):
     async def remove_member(self, node_id: str) -> None: ...
 
 
-async def _whoever_has_a_certificate(node_id: str) -> None:
-    del node_id
+async def _whoever_has_a_certificate(node_id: str, version: int) -> None:
+    del node_id, version
 
 
 class RaftService(raft_pb2_grpc.RaftServicer):
     """Answers for `part` once there is one; UNAVAILABLE until then.
 
-    `may_join` is asked, on the leader, before a node is added: PermissionDenied for one that is not wanted.
+    `may_join` is asked, on the leader, before a node is added, with the node's id and version. It raises to
+    refuse the node.
     """
 
-    def __init__(self, may_join: Callable[[str], Awaitable[None]] = _whoever_has_a_certificate) -> None:
+    def __init__(self, may_join: Callable[[str, int], Awaitable[None]] = _whoever_has_a_certificate) -> None:
         self.part: Part | None = None
         self._may_join = may_join
 
@@ -49,7 +50,7 @@ class RaftService(raft_pb2_grpc.RaftServicer):
         self._check_self(request.member.node_id)
         if not request.member.address or not request.member.raft_address:
             raise InvalidArgument("a member needs its addresses", hint="Start it with --advertise-addr.")
-        await self._may_join(request.member.node_id)
+        await self._may_join(request.member.node_id, request.cluster_version)
         joined = await part.admit(member_of(request.member))
         return raft.RaftJoinResponse(members=to_proto(joined.members), at=end_message(joined.at))
 

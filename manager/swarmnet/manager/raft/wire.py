@@ -19,6 +19,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import raft_pb2 as raft
+from swarmnet.core.compat.version import CURRENT, UNKNOWN, requested_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.events import DUPLICATE, OUTDATED
 from swarmnet.manager.raft import codec
@@ -104,6 +105,9 @@ class Wire:
         self._speakers: dict[str, bytes] = {}
         """Who was each manager before the one that is it now."""
         self._cloned_managers = ClonedManagers()
+        self._versions: dict[str, int] = {}
+        self.min_version = UNKNOWN
+        """The cluster version: managers below it are refused. May be set from any thread."""
 
     # On the event loop
 
@@ -191,7 +195,15 @@ class Wire:
     def is_connected(self, node_id: str) -> bool:
         """May be called from any thread."""
         link = self._links.get(node_id)
-        return link is not None and link.connected
+        return link is not None and link.connected and not self._is_too_old(node_id)
+
+    def version_of(self, node_id: str) -> int | None:
+        """Return the version in that manager's last hello, or None if there was none. Any thread."""
+        return self._versions.get(node_id)
+
+    def _is_too_old(self, node_id: str) -> bool:
+        reported = self._versions.get(node_id)
+        return reported is not None and requested_version(reported) < self.min_version
 
     def absence(self, node_id: str) -> Absence:
         """Why it is not connected; from any thread."""
@@ -209,6 +221,7 @@ class Wire:
             speaker=self._speaker,
             recalls=self._recalls,
             known=self._known(),
+            cluster_version=CURRENT,
         )
 
     def _known(self) -> list[raft.RaftMember]:
@@ -301,6 +314,8 @@ class Wire:
             connection.end(f"manager {node_id} is another host, at {rival}")
             self._tell_of_double(node_id, hello.member.raft_address)
             return
+        if not self._admit_version(connection, node_id, hello.cluster_version):
+            return
         before, self._hellos[node_id] = self._hellos.get(node_id), hello
         if before is not None and before.speaker != hello.speaker:
             self._speakers[node_id] = before.speaker
@@ -319,6 +334,19 @@ class Wire:
         if is_elsewhere:
             self._events.announced(member)
         self._events.heard_of(from_messages(hello.known))
+
+    def _admit_version(self, connection: Connection, node_id: str, version: int) -> bool:
+        """Record the manager's version. Close the connection and return False if the version is too low."""
+        was_too_old = self._is_too_old(node_id)
+        self._versions[node_id] = version
+        if not self._is_too_old(node_id):
+            return True
+        if not was_too_old:
+            log.warning("refused a manager below the cluster version", node=node_id)
+        self._refused["FAILED_PRECONDITION"] += 1
+        connection.write(raft.RaftWelcome(wait=True))  # `refused` would mean that it was removed
+        connection.end(f"manager {node_id} is below the cluster version")
+        return False
 
     def _rival_of(self, node_id: str, hello: raft.RaftHello) -> str:
         """Where that manager is instead, if two hosts have its directory, of which one is a copy: the one

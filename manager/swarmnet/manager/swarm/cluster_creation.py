@@ -14,6 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.endpoints import public_key
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.keys import GOSSIP_SCOPE
@@ -116,6 +117,7 @@ def create_cluster(
             rotation_deadline=wishes.rotation_deadline,
             certificate_lifetime=wishes.certificate_lifetime,
             encrypt_by_default=wishes.encrypt_by_default,
+            cluster_version=CURRENT,
             autolock=locked,
             lock_generation=FIRST_LOCK if locked else 0,
         )

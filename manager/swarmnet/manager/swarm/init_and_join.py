@@ -11,6 +11,7 @@ from typing import Final
 
 from swarmnet.api.v1 import ca_pb2, raft_pb2, raft_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import Internal, Unavailable
 from swarmnet.core.ids import make_id
 from swarmnet.core.timestamps import seconds
@@ -23,7 +24,6 @@ from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import Issuing
 from swarmnet.manager.doors.identity import CallerRole
-from swarmnet.manager.loops.derivations import NEWEST
 from swarmnet.manager.raft.member import Joined, Member, end_of, member_of, message_of
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.swarm.cluster_creation import FIRST_LOCK, Wishes, create_cluster
@@ -49,7 +49,7 @@ async def found_swarm(settings: Settings, files: ManagerFiles, wishes: Wishes) -
         hostname=socket.gethostname(),
         address=settings.address,
         bootstrap_address=settings.bootstrap_address,
-        key_derivation=NEWEST,
+        capabilities=types.NodeCapabilities(cluster_version=CURRENT),
     )
     active = ActiveManager(settings, files, credentials)
     await active.start(bootstrap=True)
@@ -86,7 +86,7 @@ async def join_swarm(
         role=types.ROLE_MANAGER,
         address=settings.address,
         bootstrap_address=settings.bootstrap_address,
-        key_derivation=NEWEST,
+        key_derivation=types.KEY_DERIVATION_GOSSIP,
     )
     enrolment = await enrol(token, addresses, request, await asyncio.to_thread(prepare))
     active = ActiveManager(settings, files, enrolment.identity)
@@ -107,7 +107,7 @@ async def join_swarm(
 async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
     """Ask the managers, in rounds, until the leader among them has added us."""
     others = [each for each in enrolment.managers if each != me.address]  # who know our own by now
-    request = raft_pb2.RaftJoinRequest(member=message_of(me))
+    request = raft_pb2.RaftJoinRequest(member=message_of(me), cluster_version=CURRENT)
     deadline = asyncio.get_running_loop().time() + _JOIN_S
     while True:
         try:

@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import Backup
 from swarmnet.core.clients import remove_all_clients
+from swarmnet.core.compat.version import CURRENT, check_supported
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import make_id
 from swarmnet.core.secret import SecretBytes
@@ -31,7 +32,6 @@ from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import issuing
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
 from swarmnet.manager.loops.allocator import next_node_index
-from swarmnet.manager.loops.derivations import NEWEST
 from swarmnet.manager.loops.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.loops.keymanager import replace_keys, terms_of
 from swarmnet.manager.loops.stranding import strand_workers
@@ -96,7 +96,7 @@ def _take_over(transaction: Transaction, me: types.Node) -> None:
     if known is None:
         changed.index = next_node_index(transaction)
     changed.address, changed.bootstrap_address = me.address, me.bootstrap_address
-    changed.key_derivation = NEWEST
+    changed.capabilities.cluster_version = CURRENT
     changed.role, changed.desired_role = me.role, types.ROLE_UNSPECIFIED  # whatever was on its way
     transaction.put(changed)
 
@@ -263,4 +263,5 @@ def _state_in(backup: Backup) -> State:
             "the backup opens, but holds no swarm",
             hint="Restore it with the version of swarmnet that made it, or take another backup.",
         )
+    check_supported(state, CURRENT, "this manager")
     return state

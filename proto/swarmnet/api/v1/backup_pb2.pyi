@@ -30,7 +30,7 @@ class BackupHeader(_message.Message):
 
     The caller's key is scrypt (N = 2^17, r = 8, p = 1, 32 bytes) of the passphrase with the header's salt. The key K of
     the one file is HKDF-SHA256 of it (32 bytes, info "swarmnet/1 backup file" and the header's random bytes), so that a
-    caller who asks twice with one key gets two files under two; without random bytes, as earlier releases wrote it, K is
+    caller who asks twice with one key gets two files under two; without random bytes, as 0.1.0 wrote it, K is
     the caller's key. HKDF-SHA256 makes of K the frames' key (info "swarmnet/1 backup seal") and the header's key_check
     (16 bytes, info "swarmnet/1 backup check"), by which a wrong passphrase is told from a damaged file.
     """
@@ -44,6 +44,7 @@ class BackupHeader(_message.Message):
     SOFTWARE_FIELD_NUMBER: _builtins.int
     KEY_CHECK_FIELD_NUMBER: _builtins.int
     RANDOM_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     salt: _builtins.bytes
     """32 bytes"""
@@ -54,6 +55,8 @@ class BackupHeader(_message.Message):
     key_check: _builtins.bytes
     random: _builtins.bytes
     """32 bytes of the manager's own, new for each file"""
+    cluster_version: _builtins.int
+    """as in Cluster; from 0.3 on the format version is 2, else 1; nothing else differs"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -66,10 +69,11 @@ class BackupHeader(_message.Message):
         software: _builtins.str = ...,
         key_check: _builtins.bytes = ...,
         random: _builtins.bytes = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "created_at", b"created_at", "index", b"index", "key_check", b"key_check", "random", b"random", "salt", b"salt", "software", b"software"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "created_at", b"created_at", "index", b"index", "key_check", b"key_check", "random", b"random", "salt", b"salt", "software", b"software"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

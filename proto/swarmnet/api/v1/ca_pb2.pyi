@@ -64,6 +64,7 @@ class IssueCertificateRequest(_message.Message):
     ADDRESS_FIELD_NUMBER: _builtins.int
     BOOTSTRAP_ADDRESS_FIELD_NUMBER: _builtins.int
     KEY_DERIVATION_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     csr_pem: _builtins.str
     """only its public key is used; proof of possession is checked"""
@@ -75,7 +76,9 @@ class IssueCertificateRequest(_message.Message):
     bootstrap_address: _builtins.str
     """a manager's: host:port of its bootstrap port"""
     key_derivation: _types_pb2.KeyDerivation.ValueType
-    """a manager's: the newest that its release understands"""
+    """a manager's: as in Node"""
+    cluster_version: _builtins.int
+    """as in NodeCapabilities"""
     def __init__(
         self,
         *,
@@ -86,10 +89,11 @@ class IssueCertificateRequest(_message.Message):
         address: _builtins.str = ...,
         bootstrap_address: _builtins.str = ...,
         key_derivation: _types_pb2.KeyDerivation.ValueType = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bootstrap_address", b"bootstrap_address", "csr_pem", b"csr_pem", "hostname", b"hostname", "key_derivation", b"key_derivation", "role", b"role", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bootstrap_address", b"bootstrap_address", "cluster_version", b"cluster_version", "csr_pem", b"csr_pem", "hostname", b"hostname", "key_derivation", b"key_derivation", "role", b"role", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -186,7 +190,7 @@ class ReportCertificateRequest(_message.Message):
     root_certificate_pem: _builtins.str
     """the roots that it believes"""
     key_derivation: _types_pb2.KeyDerivation.ValueType
-    """a manager's: the newest that its release understands"""
+    """a manager's: as in Node"""
     def __init__(
         self,
         *,

@@ -63,6 +63,7 @@ class BootstrapServicer:
 
     def IssueCertificate(self, request, context):
         """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
+        FAILED_PRECONDITION for a node below the cluster version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -38,7 +38,9 @@ class BootstrapStub:
     def __new__(cls, channel: _aio.Channel) -> BootstrapAsyncStub: ...
     GetRootCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]
     IssueCertificate: _grpc.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]
-    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role."""
+    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
+    FAILED_PRECONDITION for a node below the cluster version.
+    """
 
 @_typing.type_check_only
 class BootstrapAsyncStub(BootstrapStub):
@@ -50,7 +52,9 @@ class BootstrapAsyncStub(BootstrapStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetRootCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.GetRootCertificateRequest, _ca_pb2.GetRootCertificateResponse]  # type: ignore[assignment]
     IssueCertificate: _aio.UnaryUnaryMultiCallable[_ca_pb2.IssueCertificateRequest, _ca_pb2.IssueCertificateResponse]  # type: ignore[assignment]
-    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role."""
+    """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
+    FAILED_PRECONDITION for a node below the cluster version.
+    """
 
 class BootstrapServicer(metaclass=_abc_1.ABCMeta):
     """The only service without client certificates, on a port of its own (2378), rate-limited. A joining node reads
@@ -71,7 +75,9 @@ class BootstrapServicer(metaclass=_abc_1.ABCMeta):
         request: _ca_pb2.IssueCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ca_pb2.IssueCertificateResponse, _abc.Awaitable[_ca_pb2.IssueCertificateResponse]]:
-        """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role."""
+        """UNAUTHENTICATED, reason BAD_TOKEN, for a token that is not this cluster's current one of either role.
+        FAILED_PRECONDITION for a node below the cluster version.
+        """
 
 def add_BootstrapServicer_to_server(servicer: BootstrapServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -72,7 +72,8 @@ class DispatcherServicer:
     def Session(self, request_iterator, context):
         """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
         whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-        does no harm.
+        does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
+        key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,7 +89,7 @@ class DispatcherServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a manager of an earlier release, which would
+        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
         pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -39,7 +39,8 @@ class DispatcherStub:
     Session: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]
     """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
     whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-    does no harm.
+    does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
+    key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
     """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
@@ -47,7 +48,7 @@ class DispatcherStub:
     attachable; FAILED_PRECONDITION when the node cannot have the task.
     """
     AttachWith: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a manager of an earlier release, which would
+    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
     pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
     """
     Detach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]
@@ -68,7 +69,8 @@ class DispatcherAsyncStub(DispatcherStub):
     Session: _aio.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]  # type: ignore[assignment]
     """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
     whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-    does no harm.
+    does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
+    key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
     """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
@@ -76,7 +78,7 @@ class DispatcherAsyncStub(DispatcherStub):
     attachable; FAILED_PRECONDITION when the node cannot have the task.
     """
     AttachWith: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a manager of an earlier release, which would
+    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
     pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
     """
     Detach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]  # type: ignore[assignment]
@@ -100,7 +102,8 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.ManagerMessage], _abc.AsyncIterator[_dispatcher_pb2.ManagerMessage]]:
         """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
         whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-        does no harm.
+        does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
+        key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
 
     @_abc_1.abstractmethod
@@ -120,7 +123,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.AttachTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.AttachTaskResponse, _abc.Awaitable[_dispatcher_pb2.AttachTaskResponse]]:
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a manager of an earlier release, which would
+        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
         pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
         """
 

@@ -74,6 +74,8 @@ class LocalInfo(_message.Message):
     CLUSTER_STORE_FIELD_NUMBER: _builtins.int
     ADVERTISED_FIELD_NUMBER: _builtins.int
     DATA_PATH_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
     """what this daemon is"""
     state: _builtins.str
@@ -94,6 +96,8 @@ class LocalInfo(_message.Message):
     """the IP address at which others reach it"""
     data_path: _builtins.str
     """worker: the IP address of this host that its tunnels have"""
+    cluster_version: _builtins.int
+    """as in Cluster; 0 while this daemon does not know it"""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """worker: addresses it knows"""
@@ -103,6 +107,10 @@ class LocalInfo(_message.Message):
         """What came in at its ports from other hosts and was refused or dropped, since its start: of a worker's gossip by
         the cause, of a manager's calls by the reason of the error. What TLS itself turns away is not among it.
         """
+
+    @_builtins.property
+    def version_held_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """manager: the nodes that keep it below this release's, as in "w2 (0.2, down)" """
 
     def __init__(
         self,
@@ -120,10 +128,12 @@ class LocalInfo(_message.Message):
         cluster_store: _builtins.str = ...,
         advertised: _builtins.str = ...,
         data_path: _builtins.str = ...,
+        cluster_version: _builtins.int = ...,
+        version_held_by: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "data_path", b"data_path", "error", b"error", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertised", b"advertised", "cluster_id", b"cluster_id", "cluster_store", b"cluster_store", "cluster_version", b"cluster_version", "data_path", b"data_path", "error", b"error", "manager_id", b"manager_id", "managers", b"managers", "node_id", b"node_id", "refused", b"refused", "role", b"role", "running_tasks", b"running_tasks", "state", b"state", "version", b"version", "version_held_by", b"version_held_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -182,7 +182,7 @@ class LocalServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: an earlier release, which would pass that
+        """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
         over, answers UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

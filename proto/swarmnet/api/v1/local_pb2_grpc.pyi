@@ -72,7 +72,7 @@ class LocalStub:
     listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
     """
     AttachWith: _grpc.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: an earlier release, which would pass that
+    """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
     over, answers UNIMPLEMENTED.
     """
     Monitor: _grpc.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]
@@ -121,7 +121,7 @@ class LocalAsyncStub(LocalStub):
     listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
     """
     AttachWith: _aio.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]  # type: ignore[assignment]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: an earlier release, which would pass that
+    """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
     over, answers UNIMPLEMENTED.
     """
     Monitor: _aio.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]  # type: ignore[assignment]
@@ -233,7 +233,7 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AttachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.AttachEvent], _abc.AsyncIterator[_local_pb2.AttachEvent]]:
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: an earlier release, which would pass that
+        """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
         over, answers UNIMPLEMENTED.
         """
 

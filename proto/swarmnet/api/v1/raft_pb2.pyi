@@ -50,16 +50,20 @@ class RaftJoinRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MEMBER_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    cluster_version: _builtins.int
+    """as in NodeCapabilities"""
     @_builtins.property
     def member(self) -> Global___RaftMember: ...
     def __init__(
         self,
         *,
         member: Global___RaftMember | None = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_version", b"cluster_version", "member", b"member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -197,12 +201,15 @@ class RaftHello(_message.Message):
     RECALLS_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
     DOUBLE_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     speaker: _builtins.bytes
-    """random, the same as long as the process lives; empty from an earlier release"""
+    """random, the same as long as the process lives; empty from 0.1.0"""
     recalls: _builtins.bool
     """it takes no part before others told what its directory may lack"""
     double: _builtins.str
     """another host, with its Raft at this address, is refused as the receiver"""
+    cluster_version: _builtins.int
+    """as in NodeCapabilities"""
     @_builtins.property
     def member(self) -> Global___RaftMember:
         """who connects, at its addresses as of now"""
@@ -219,10 +226,11 @@ class RaftHello(_message.Message):
         recalls: _builtins.bool = ...,
         known: _abc.Iterable[Global___RaftMember] | None = ...,
         double: _builtins.str = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["double", b"double", "known", b"known", "member", b"member", "recalls", b"recalls", "speaker", b"speaker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_version", b"cluster_version", "double", b"double", "known", b"known", "member", b"member", "recalls", b"recalls", "speaker", b"speaker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -239,7 +247,7 @@ class RaftWelcome(_message.Message):
     refused: _builtins.bool
     """the other end is no member; may come at any time"""
     wait: _builtins.bool
-    """this end has no part in a swarm yet"""
+    """this end has no part in a swarm yet, or the other is below the cluster version"""
     rival: _builtins.str
     """with `refused`: another host is that manager, at this address of its Raft"""
     @_builtins.property
@@ -335,7 +343,7 @@ class RaftMessage(_message.Message):
     def introduction(self) -> Global___RaftIntroduction: ...
     @_builtins.property
     def age(self) -> Global___RaftAge:
-        """With a pre_vote for term 0, which means nothing to an earlier release: how far the sender's directory is. It is
+        """With a pre_vote for term 0, which means nothing to 0.1.0: how far the sender's directory is. It is
         the first message on each connection, and comes again while that grows.
         """
 

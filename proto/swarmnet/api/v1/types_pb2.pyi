@@ -473,6 +473,7 @@ class Cluster(_message.Message):
     RECONNECT_LIMIT_FIELD_NUMBER: _builtins.int
     STRANDED_FIELD_NUMBER: _builtins.int
     ENDPOINT_KEYS_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
     """ECDSA P-256"""
     root_digest: _builtins.str
@@ -494,6 +495,10 @@ class Cluster(_message.Message):
     """ended tasks that are kept of each place; default 5"""
     stranded: _builtins.bool
     """workers that are not heard of now are to be marked so"""
+    cluster_version: _builtins.int
+    """The newest release that every node supports, as 1000 * major + minor: 3 is 0.3. It rises when all managers and workers
+    support a higher one, and never falls. Older nodes are refused. 0 until a manager of 0.3.0 or later has led.
+    """
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -557,10 +562,11 @@ class Cluster(_message.Message):
         reconnect_limit: _duration_pb2.Duration | None = ...,
         stranded: _builtins.bool = ...,
         endpoint_keys: Global___EndpointKeys | None = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__task_history: _TypeAlias = _typing.Literal["task_history"]  # noqa: Y015
     _WhichOneofArgType__task_history: _TypeAlias = _typing.Literal["_task_history", b"_task_history"]  # noqa: Y015
@@ -699,12 +705,12 @@ class Client(_message.Message):
     read_only: _builtins.bool
     """its role is swarmnet-reader"""
     made_by: _builtins.str
-    """the client or host that asked for it; empty: an earlier release made it"""
+    """the client or host that asked for it; empty: 0.1.0 made it"""
     removed: _builtins.bool
     """whatever certificate it has is refused"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
-        """of one that an earlier release made: when it first called"""
+        """of one that 0.1.0 made: when it first called"""
 
     @_builtins.property
     def renewed_at(self) -> _timestamp_pb2.Timestamp:
@@ -803,6 +809,7 @@ class NodeCapabilities(_message.Message):
     FEATURES_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     ENGINE_LABELS_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
     """the kernel can do AES-GCM ESP, tried by really adding an SA"""
     esp_reason: _builtins.str
@@ -824,6 +831,10 @@ class NodeCapabilities(_message.Message):
     """why other nodes do not reach its tasks, as its worker sees it"""
     disk_low: _builtins.str
     """the disk of its state directory is nearly full: which, and the limit"""
+    cluster_version: _builtins.int
+    """The highest Cluster.cluster_version that the node supports; 0 from 0.1.0 and 0.2.0. The only capability of a manager.
+    It is a capability because leaders of those releases, too, store what a worker sends here.
+    """
     @_builtins.property
     def images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """names in the worker's image store; "host" is always there"""
@@ -863,10 +874,11 @@ class NodeCapabilities(_message.Message):
         features: _abc.Iterable[_builtins.str] | None = ...,
         generic_resources: _abc.Iterable[Global___GenericResource] | None = ...,
         engine_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "os", b"os", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "cluster_version", b"cluster_version", "disk_low", b"disk_low", "engine_labels", b"engine_labels", "esp", b"esp", "esp_reason", b"esp_reason", "executors", b"executors", "features", b"features", "generic_resources", b"generic_resources", "images", b"images", "kernel", b"kernel", "manager", b"manager", "manager_reason", b"manager_reason", "memory_bytes", b"memory_bytes", "nano_cpus", b"nano_cpus", "os", b"os", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -968,11 +980,11 @@ class Node(_message.Message):
     lock_generation: _builtins.int
     """manager: the one of the cluster that its disk follows"""
     pair_key: _builtins.bytes
-    """worker: X25519 public key, beside its certificate's; empty: its release has none"""
+    """worker: X25519 public key, beside its certificate's; empty from 0.1.0"""
     key_derivation: Global___KeyDerivation.ValueType
-    """manager: the newest that its release understands"""
+    """manager: GOSSIP from 0.2.0 on, which tells it from 0.1.0"""
     signing_key: _builtins.bytes
-    """worker: Ed25519 public key, of what others pass on of it by gossip; empty: its release has none"""
+    """worker: Ed25519 public key, of what others pass on of it by gossip; empty from 0.1.0"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2304,7 +2316,7 @@ class Service(_message.Message):
     def sent_spec(self) -> Global___ServiceSpec:
         """`spec` exactly as its client sent it: without the managers' defaults, with names where it gave names. A rollback brings
         back the one of that spec, and ScaleService changes the replicas in both. Without `as_given`. Unset: the managers made the
-        service, or its spec came while there was a manager of an earlier release.
+        service, or its spec came while there was a 0.1.0 manager.
         """
 
     def __init__(
@@ -2610,7 +2622,7 @@ class KeyScope(_message.Message):
     again: _builtins.bool
     """asked for once more while one was in progress"""
     again_reason: _builtins.str
-    """why; empty if a manager of an earlier release was asked"""
+    """why; empty if a 0.1.0 manager was asked"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property

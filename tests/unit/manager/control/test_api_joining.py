@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
+import pytest
 from tests.unit import local_raft as local
 from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
 
 from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3, supported_version
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.timestamps import stamp
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority
@@ -19,6 +23,7 @@ from swarmnet.manager.loops.constraints import allowed
 from swarmnet.manager.store import Store
 
 CROWD = 50
+OF_0_2 = {"key_derivation": types.KEY_DERIVATION_GOSSIP}
 
 
 class SlowRaft(local.LocalRaft):
@@ -47,7 +52,11 @@ def swarm() -> Store:
         store.ClusterSecrets,
         "cluster",
         lambda s: s.MergeFrom(
-            store.ClusterSecrets(root_key_pem=root.key_pem.reveal(), worker_token_secret=bytes(range(16)))
+            store.ClusterSecrets(
+                root_key_pem=root.key_pem.reveal(),
+                worker_token_secret=bytes(range(16)),
+                manager_token_secret=bytes(16),
+            )
         ),
     )
     return made
@@ -69,21 +78,41 @@ async def test_a_crowd_joins_at_once_each_with_an_index_of_its_own() -> None:
     assert {each.index for each in made.state.all(types.Node)} == set(range(1, CROWD + 1))
 
 
-async def joined(made: Store, hostname: str) -> types.Node:
-    """A worker that comes with a valid token."""
+async def joined(made: Store, hostname: str, **fields: Any) -> types.Node:
+    """A node that comes with a valid token; by default a worker."""
     secrets, cluster = made.state.get(store.ClusterSecrets, "cluster"), made.state.cluster()
     assert secrets is not None
     assert cluster is not None
     request = ca_pb2.IssueCertificateRequest(
-        token=token_of(types.ROLE_WORKER, cluster, secrets).text(),
+        token=token_of(fields.get("role", types.ROLE_WORKER), cluster, secrets).text(),
         csr_pem=signing_request(new_key()).decode(),
         hostname=hostname,
+        **fields,
     )
     service = BootstrapService(made, Issuer(made, list), lambda: b"")
     answer = await service.IssueCertificate(request, NO_CONTEXT)
     node = made.state.get(types.Node, answer.node_id)
     assert node is not None
     return node
+
+
+@pytest.mark.parametrize(
+    ("version", "too_old", "accepted"),
+    [
+        (V0_3, {}, {"cluster_version": V0_3}),
+        (V0_3, {"role": types.ROLE_MANAGER, **OF_0_2}, {"role": types.ROLE_MANAGER, "cluster_version": V0_3}),
+        (V0_2, {"role": types.ROLE_MANAGER}, {"role": types.ROLE_MANAGER, **OF_0_2}),
+    ],
+)
+async def test_a_node_below_the_cluster_version_cannot_join(
+    version: int, too_old: dict[str, Any], accepted: dict[str, Any]
+) -> None:
+    made = swarm()
+    local.set_version(made.state, version)
+    with pytest.raises(FailedPrecondition, match=f"n1 is too old .* install swarmnet 0.{version}.0 or later"):
+        await joined(made, "n1", **too_old)
+    assert not list(made.state.all(types.Node))
+    assert supported_version(await joined(made, "n1", **accepted)) == version
 
 
 async def test_who_joins_with_another_workers_name_gets_nothing_that_is_meant_for_that() -> None:

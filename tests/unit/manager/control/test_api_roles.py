@@ -369,7 +369,7 @@ async def test_raft_takes_in_whom_the_state_wants(what: str) -> None:
     """A manager's certificate lives for months: by itself it opens nothing."""
     state, asked = state_with(STATES[what]), []
 
-    async def may_join(node_id: str) -> None:
+    async def may_join(node_id: str, version: int) -> None:
         asked.append(node_id)
         check_may_join(state, node_id)
 

@@ -6,17 +6,19 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.state import State, Transaction
 from swarmnet.manager.dispatcher.acks import Acknowledgements
-from swarmnet.manager.loops.derivations import NEWEST, note_mute
+from swarmnet.manager.loops.derivations import note_mute
 from swarmnet.manager.loops.keymanager import KeyManager, create_scope, replace_keys, request_rotation
 
 EPOCH, PAIRS = types.KEY_DERIVATION_EPOCH, types.KEY_DERIVATION_PAIRS
+GOSSIP = types.KEY_DERIVATION_GOSSIP
 KEY = bytes(range(32))
 
 
-def manager(name: str, derivation: types.KeyDerivation.ValueType = NEWEST) -> types.Node:
+def manager(name: str, derivation: types.KeyDerivation.ValueType = GOSSIP) -> types.Node:
     return types.Node(meta=types.Meta(id=f"node-{name}"), role=types.ROLE_MANAGER, key_derivation=derivation)
 
 
@@ -57,7 +59,7 @@ def rotate(state: State, *scopes: str) -> None:
         ((manager("m1"), manager("m2")), (KEY, b""), EPOCH),
         ((manager("m1"), manager("m2", EPOCH)), (KEY, KEY), EPOCH),
     ],
-    ids=["all have keys", "nobody holds it", "a worker of the release before", "a manager of it"],
+    ids=["all have keys", "nobody holds it", "a 0.1.0 worker", "a 0.1.0 manager"],
 )
 def test_the_first_epoch_has_pair_secrets_when_all_are_ready(
     managers: tuple[types.Node, ...], keys: tuple[bytes, ...], derivation: int
@@ -126,7 +128,7 @@ def test_gossip_has_pairs_from_the_first_epoch_on_in_which_all_workers_and_manag
     speaks(state, "w2", KEY)
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(EPOCH, [])]
-    local.edit(state, types.Node, "node-m2", lambda n: setattr(n, "key_derivation", NEWEST))
+    local.edit(state, types.Node, "node-m2", lambda n: setattr(n, "key_derivation", GOSSIP))
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(PAIRS, [])]
 
@@ -146,11 +148,20 @@ def test_a_worker_that_cannot_sign_is_named_and_weakens_nobody_else() -> None:
     assert gossip(state) == [(PAIRS, [])]
 
 
-def test_beside_a_manager_that_vouches_for_nobody_gossip_goes_back() -> None:
-    """A worker that starts there could not say who it is."""
+def test_gossip_keeps_pairs_while_a_promoted_manager_has_not_reported() -> None:
     state = swarm(manager("m1"), keys=(KEY,))
     speaks(state, "w1", KEY)
     rotate(state, GOSSIP_SCOPE)
-    local.put(state, manager("m2", PAIRS))
+    local.put(state, manager("m2", EPOCH))
     rotate(state, GOSSIP_SCOPE)
-    assert gossip(state) == [(EPOCH, [])]
+    assert gossip(state) == [(PAIRS, [])]
+
+
+def test_from_cluster_version_0_2_on_every_new_epoch_has_pairs() -> None:
+    """Neither manager nor worker has reported anything."""
+    state = swarm(manager("m1", EPOCH), keys=(b"",))
+    assert derivations(state) == derivations(state, GOSSIP_SCOPE) == [EPOCH]
+    local.set_version(state, V0_2)
+    local.commit(state, lambda t: create_scope(t, "new", local.NOW, local.PERIOD_S))
+    rotate(state, "net-net", GOSSIP_SCOPE)
+    assert derivations(state) == derivations(state, GOSSIP_SCOPE) == derivations(state, "new") == [PAIRS]

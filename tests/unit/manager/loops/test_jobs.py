@@ -155,9 +155,7 @@ async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
 ) -> None:
     local.edit(store.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
     await create_service(name="plain")(api)
-    with pytest.raises(
-        FailedPrecondition, match="manager m2 is of an earlier release and does not know jobs"
-    ):
+    with pytest.raises(FailedPrecondition, match=r"manager m2 .* does not support jobs"):
         await create_service(mode=JOB)(api)
     for key in ("engine.labels.disk", "node.platform.os"):
         with pytest.raises(FailedPrecondition, match=f"does not know constraints by {key}"):

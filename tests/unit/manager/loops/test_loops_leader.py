@@ -17,6 +17,7 @@ from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.state import Transaction
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops import loop as loop_module
+from swarmnet.manager.loops.cluster_version import VersionMonitor
 from swarmnet.manager.loops.keymanager import request_rotation
 from swarmnet.manager.loops.leader import Leader, keep_running
 from swarmnet.manager.loops.loop import AGAIN, Loop
@@ -220,7 +221,9 @@ class Swarm:
         self.now = local.NOW
         self.service = DispatcherService(self.store, lambda: ())
         roles = RoleManager(self.store, NoManagers(), "node-m1")
-        self.leader = Leader(self.store, self.service, roles, lambda: self.now)
+        self.leader = Leader(
+            self.store, self.service, roles, VersionMonitor(lambda _: None), lambda: self.now
+        )
         nodes = [
             types.Node(meta=types.Meta(id=f"node-w{n}"), role=types.ROLE_WORKER, index=n) for n in (1, 2, 3)
         ]

@@ -20,6 +20,7 @@ from tests.unit.raft_cluster import CLUSTER, certificate, name_of
 from tests.unit.raft_peer import Peer
 
 from swarmnet.api.v1 import raft_pb2 as raft
+from swarmnet.core.compat.version import V0_3
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.authority import Authority
@@ -172,6 +173,17 @@ async def test_two_hosts_at_one_address_take_no_turns() -> None:
         assert await heard.next() == ("duplicate", PEER, here_too.raft_address)
         assert here.double(PEER) == here_too.raft_address
         for peer in peers:
+            peer.close()
+
+
+async def test_a_manager_below_the_cluster_version_is_refused_until_it_is_upgraded() -> None:
+    async with wire_of(HERE, member(PEER)) as (here, _):
+        here.min_version = V0_3
+        for version, welcome in ((0, raft.RaftWelcome(wait=True)), (V0_3, raft.RaftWelcome())):
+            peer = await Peer.connect(CERTIFICATES[PEER], here.me)
+            peer.send(raft.RaftHello(member=message_of(member(PEER)), cluster_version=version))
+            assert await peer.welcome() == welcome
+            assert here.version_of(PEER) == version
             peer.close()
 
 

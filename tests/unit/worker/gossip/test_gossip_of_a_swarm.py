@@ -18,7 +18,6 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.session import message_of
-from swarmnet.manager.loops.derivations import NEWEST
 from swarmnet.worker.assignment import keys_of
 
 KEYS = {name: PairKey(SecretBytes(name.encode() * 16)) for name in ("w1", "w2", "w3")}
@@ -30,7 +29,9 @@ def address(name: str) -> str:
 
 def swarm() -> State:
     state = State()
-    manager = types.Node(meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=NEWEST)
+    manager = types.Node(
+        meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=types.KEY_DERIVATION_GOSSIP
+    )
     workers = [
         local.node(
             name,

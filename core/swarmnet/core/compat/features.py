@@ -1,0 +1,58 @@
+"""The feature table: which cluster version each feature, key scheme and format needs.
+
+To add behaviour that older nodes cannot follow, add a row to `Feature` and ask `is_enabled`. Workers get the
+cluster version in their assignment and compare it with `Feature.since`.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto, unique
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3, cluster_version, nodes_below
+from swarmnet.core.state import State, Transaction
+
+
+class Needs(Enum):
+    """The nodes that must support a feature."""
+
+    ALL_NODES = auto()
+    """The feature is enabled by the cluster version alone, and so stays enabled."""
+    MANAGERS = auto()
+    """The feature is also enabled earlier, while all managers support it."""
+
+
+@unique
+class Feature(Enum):
+    SPEC_OPTIONS = V0_2, Needs.MANAGERS, "the service and network options that 0.2.0 added"
+    SENT_SPECS = V0_2, Needs.MANAGERS, "specs are kept as clients sent them"
+    PAIR_KEYS = V0_2, Needs.MANAGERS, "per-pair keys for a scope whose holders all have a pair key"
+    PAIR_KEYS_REQUIRED = V0_2, Needs.ALL_NODES, "every new epoch has per-pair keys"
+    STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
+
+    def __init__(self, since: int, needs: Needs, summary: str) -> None:
+        self.since = since
+        self.needs = needs
+        self.summary = summary
+
+
+def is_enabled(view: State | Transaction, feature: Feature) -> bool:
+    """Report whether the swarm may use the feature."""
+    if cluster_version(view) >= feature.since:
+        return True
+    return feature.needs is Needs.MANAGERS and not managers_without(view, feature)
+
+
+def managers_without(view: State | Transaction, feature: Feature) -> list[types.Node]:
+    """Return the managers that are not known to support the feature."""
+    nodes = view.all(types.Node) if isinstance(view, State) else view.scan(types.Node)
+    return nodes_below((node for node in nodes if node.role == types.ROLE_MANAGER), feature.since)
+
+
+def state_format(version: int) -> int:
+    """Return the format number of a manager's state directory and of a backup at this cluster version.
+
+    Formats 1 and 2 have the same encoding. The number stops older releases, which would ignore the cluster
+    version and the guarantees that depend on it.
+    """
+    return 2 if version >= Feature.STATE_FORMAT_2.since else 1
