@@ -19,7 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli import host_checks
 from swarmnet.cli.connectivity import verdict
 from swarmnet.cli.findings import Finding
-from swarmnet.cli.swarm_health import Swarm, findings, host_findings, way_out
+from swarmnet.cli.swarm_health import Swarm, findings, host_findings, versions, way_out
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.secrecy import redact
 
@@ -85,6 +85,25 @@ def test_nobody_is_told_to_give_up_workers_that_wait_for_a_word() -> None:
     cluster.reconnect_limit.FromSeconds(2 * 3600)
     assert "run on for 120 min" in told(stranded)[1]
     assert "swarmnet node rm" in told(types.Node(hostname="w3", message="no heartbeat for 15 s"))[1]
+
+
+@pytest.mark.parametrize(
+    ("version", "others", "state", "message"),
+    [
+        (3, 3, "ok", "0.3"),
+        (2, 0, "warning", "0.2; 0.3 waits for w1 (0.2, down)"),
+        (3, 0, "problem", "0.3; refused as too old: w1 (0.2, down)"),
+    ],
+)
+def test_doctor_names_the_nodes_that_need_an_upgrade(
+    version: int, others: int, state: str, message: str
+) -> None:
+    manager = types.Node(hostname="m1", role=types.ROLE_MANAGER, capabilities={"cluster_version": 3})
+    worker = types.Node(hostname="w1", state=types.NODE_STATE_DOWN, data_path_address="::1", pair_key=b"key")
+    worker.capabilities.cluster_version = others
+    nodes = [control.NodeView(node=each) for each in (manager, worker)]
+    finding = versions(made(cluster=types.Cluster(cluster_version=version), nodes=nodes))
+    assert (finding.state, finding.message) == (state, message)
 
 
 def test_that_a_worker_cannot_encrypt_matters_with_encrypted_networks() -> None:

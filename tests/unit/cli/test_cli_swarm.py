@@ -328,6 +328,16 @@ def test_info_has_the_fields_that_scripts_ask_docker_for(
     assert json.loads(host.swarmnet("info", "--format", "json").out)["ServerVersion"] == "1.2.3"
 
 
+def test_info_shows_the_cluster_version_and_what_holds_it_back(host: Host) -> None:
+    held_by = [f"w{n} (0.2)" for n in range(1, 8)]
+    info = local_pb2.LocalInfo(state="active", cluster_version=2, version_held_by=held_by)
+    host.worker().answers["GetInfo"] = [info]
+    text = " ".join(host.swarmnet("info").out.split())
+    assert f"Cluster version: 0.2 Waiting for upgrade of: {', '.join(held_by[:5])}, and 2 more" in text
+    swarm = json.loads(host.swarmnet("info", "--format", "json").out)["Swarm"]
+    assert (swarm["ClusterVersion"], swarm["ClusterVersionHeldBy"]) == ("0.2", held_by)
+
+
 def test_info_of_a_manager_tells_what_keeps_it_from_its_work(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetInfo"] = [local_pb2.LocalInfo(version="1.2.3", role=types.ROLE_MANAGER, state="active")]

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT, UNKNOWN
+from swarmnet.core.compat.version import UNKNOWN
 from swarmnet.core.datapath.desired import Desired
 from swarmnet.core.dns_names import View
 from swarmnet.core.features import FEATURES
@@ -357,7 +357,6 @@ class Membership:
             unreachable=self._homeless,
             disk_low=self._disk.trouble,
             features=FEATURES,
-            cluster_version=CURRENT,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
         )

@@ -320,5 +320,5 @@ def register(transaction: Transaction, node_id: str, hello: dispatcher.Hello) ->
 
 
 def gets_first_key(node: types.Node | None, hello: dispatcher.Hello) -> bool:
-    """Whether the node was a worker of the release before until now, which had no pair key."""
+    """Report whether the worker was just upgraded from 0.1.0, which has no pair key."""
     return node is not None and bool(hello.pair_key and not node.pair_key and node.data_path_address)

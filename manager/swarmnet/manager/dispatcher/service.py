@@ -19,13 +19,21 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput
-from swarmnet.core.errors import AlreadyExists, InvalidArgument, SwarmnetError, Unavailable
+from swarmnet.core.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    SwarmnetError,
+    Unavailable,
+)
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.placement import is_on_node
 from swarmnet.core.state import State, Transaction
 from swarmnet.core.timestamps import stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
 from swarmnet.manager.dispatcher.acks import Acknowledgements
+from swarmnet.manager.dispatcher.admission import check_admission
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.dispatcher.attachments import Attachments, Refused
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
@@ -146,6 +154,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             hello = await _first_message(incoming)
             with self._telling_refusal(node_id):
                 check_hello(hello)
+                check_admission(Transaction(self._store.state), node_id, hello)
         check_confirmed(self._store.state.get(types.Node, node_id))
         with self._speaking(node_id, hello):
             session = WorkerSession(node_id, hello.key_offer)
@@ -180,7 +189,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         """Has operators see why a node is not let in, rather than that it is silent."""
         try:
             yield
-        except (AlreadyExists, InvalidArgument) as refusal:
+        except (AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied) as refusal:
             self._liveness.refused(node_id, f"refused: {refusal.message}")
             self._watch.wake()
             raise
@@ -194,6 +203,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         """Returns False if the cluster has no such worker (any more)."""
 
         def decide(transaction: Transaction) -> bool:
+            check_admission(transaction, node_id, hello)  # again: the cluster version may have risen
             node = transaction.get(types.Node, node_id)
             if node is not None and node.role == types.ROLE_WORKER:
                 self._addresses.claim(transaction, node_id, hello.data_path_address)
@@ -312,9 +322,12 @@ async def _first_message(incoming: AsyncIterator[dispatcher.WorkerMessage]) -> d
 
 def _describe(transaction: Transaction, node_id: str, capabilities: types.NodeCapabilities) -> None:
     node = transaction.get(types.Node, node_id)
-    if node is not None and node.role == types.ROLE_WORKER and node.capabilities != capabilities:
-        changed = transaction.edit(node)
-        changed.capabilities.CopyFrom(capabilities)
+    if node is None or node.role != types.ROLE_WORKER:
+        return
+    changed = transaction.edit(node)
+    changed.capabilities.CopyFrom(capabilities)
+    changed.capabilities.cluster_version = node.capabilities.cluster_version  # only a hello is checked
+    if changed != node:
         transaction.put(changed)
 
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from tests.unit.dispatcher_bench import Bench, assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.endpoints import public_key
-from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmnet.core.gossip.signatures import Verifier
 from swarmnet.core.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -42,9 +44,9 @@ async def test_peers_are_told_the_public_half_and_whenever_it_is_another(bench: 
     assert bench.node(1).pair_key == public(3)
 
 
-async def test_a_worker_of_the_release_before_has_none(bench: Bench) -> None:
-    await bench.worker(1).until(lambda a: peers(a) == {"node-w2": b""})
-    assert bench.node(1).pair_key == b""
+async def test_a_0_1_0_worker_has_none(bench: Bench) -> None:
+    assignment = await bench.worker(1).until(lambda a: peers(a) == {"node-w2": b""})
+    assert bench.node(1).pair_key == assignment.voucher == b""
 
 
 @pytest.mark.parametrize("key", [bytes(31), bytes(32)])
@@ -52,6 +54,60 @@ async def test_what_is_no_key_is_refused(bench: Bench, key: bytes) -> None:
     with pytest.raises(InvalidArgument, match="bad pair key"):
         await bench.worker(1, pair_key=key).ended()
     assert bench.node(1).pair_key == b""
+
+
+def keys_of(seed: int) -> dict[str, Any]:
+    key = PairKey(SecretBytes(bytes([seed]) * 32))
+    return {"pair_key": key.public, "signing_key": key.signing_key}
+
+
+async def set_version(bench: Bench, version: int) -> None:
+    def decide(transaction: Transaction) -> None:
+        cluster = transaction.edit(transaction.cluster())
+        cluster.cluster_version = version
+        transaction.put(cluster)
+
+    await bench.change(decide)
+
+
+def of_release(version: int) -> dict[str, Any]:
+    return {"capabilities": types.NodeCapabilities(esp=True, cluster_version=version)}
+
+
+@pytest.mark.parametrize("omitted", ["pair_key", "signing_key"])
+async def test_a_worker_cannot_drop_a_key_that_it_had(bench: Bench, omitted: str) -> None:
+    await bench.worker(1, **keys_of(1)).until(bool)
+    before = bench.node(1)
+    with pytest.raises(PermissionDenied, match=f"sent no {omitted.replace('_', ' ')}"):
+        await bench.worker(1, **keys_of(1) | {omitted: b""}).ended()
+    assert bench.node(1) == before
+
+
+@pytest.mark.parametrize("omitted", ["pair_key", "signing_key"])
+async def test_from_cluster_version_0_2_on_every_worker_needs_both_keys(bench: Bench, omitted: str) -> None:
+    await set_version(bench, V0_2)
+    with pytest.raises(PermissionDenied, match=f"sent no {omitted.replace('_', ' ')}"):
+        await bench.worker(1, **of_release(V0_3) | keys_of(1) | {omitted: b""}).ended()
+
+
+@pytest.mark.parametrize(("version", "old"), [(V0_2, {}), (V0_3, keys_of(1))], ids=["0.1.0", "0.2.0"])
+async def test_a_worker_below_the_cluster_version_is_refused(
+    bench: Bench, version: int, old: dict[str, Any]
+) -> None:
+    await set_version(bench, version)
+    with pytest.raises(FailedPrecondition, match=f"worker w1 is too old .* cluster version is 0.{version}"):
+        await bench.worker(1, **old).ended()
+    assignment = await bench.worker(1, **of_release(V0_3) | keys_of(1)).until(bool)
+    assert assignment.cluster_version == version
+
+
+async def test_a_session_cannot_lower_the_version_that_it_registered_with(bench: Bench) -> None:
+    worker = bench.worker(1, **of_release(V0_3) | keys_of(1))
+    await worker.until(bool)
+    worker.say(capabilities=types.NodeCapabilities(kernel="other"))
+    worker.hang_up()
+    await worker.ended()
+    assert bench.node(1).capabilities == types.NodeCapabilities(kernel="other", cluster_version=V0_3)
 
 
 def epochs(assignment: dispatcher.Assignment) -> list[tuple[int, list[str]]]:
@@ -91,7 +147,6 @@ async def test_a_worker_gets_the_managers_word_on_its_keys_and_its_seeds_pair_ke
     verifier.set_key(public_key(SecretBytes(bytes(range(32)))))
     assert verifier.vouched("node-w2", told.voucher)
     assert told.voucher[:64] == keys[1].public + keys[1].signing_key
-    assert (await bench.worker(1).until(lambda a: bool(a.gossip_peers))).voucher == b""
 
 
 async def test_what_cannot_sign_is_refused(bench: Bench) -> None:

@@ -158,7 +158,7 @@ async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
     with pytest.raises(FailedPrecondition, match=r"manager m2 .* does not support jobs"):
         await create_service(mode=JOB)(api)
     for key in ("engine.labels.disk", "node.platform.os"):
-        with pytest.raises(FailedPrecondition, match=f"does not know constraints by {key}"):
+        with pytest.raises(FailedPrecondition, match=f"does not support constraints by {key}"):
             await create_service(constraints=["node.role==worker", f"{key}==x"])(api)
     await create_service(constraints=["node.labels.disk==x"])(api)
     said = types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")
@@ -167,7 +167,7 @@ async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
         NO_CONTEXT,
     )
     said = types.Subnet(cidr="10.8.0.0/24", aux_addresses={"printer": "10.8.0.9"})
-    with pytest.raises(FailedPrecondition, match="does not know reserved addresses"):
+    with pytest.raises(FailedPrecondition, match="does not support reserved addresses"):
         await api.CreateNetwork(
             control.CreateNetworkRequest(name="new", subnets=[said.cidr], details=[said]), NO_CONTEXT
         )

@@ -26,6 +26,7 @@ import structlog
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.key_chain import Opener
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
@@ -131,6 +132,7 @@ class Session:
 
     def describe(self, capabilities: types.NodeCapabilities) -> None:
         """What this node can do has changed."""
+        capabilities.cluster_version = CURRENT
         self._news.capabilities = capabilities
         self._tell()
 
@@ -226,6 +228,7 @@ class Session:
             opener, stream = Opener(secrets.token_bytes(32)), Outgoing(self._news, self._answer)
             hello = self._hello()
             hello.key_offer = opener.public
+            hello.capabilities.cluster_version = CURRENT
             hello.life, hello.spoken = self._life, self._news.spoken
             call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello)))
             self._stream, limit_s = stream, self._patience_s
