@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from swarmnet.core.keys import EpochSecret
-from swarmnet.core.limits import MAX_LIVE_EPOCHS
+from swarmnet.core.limits import EPOCH_BITS, MAX_LIVE_EPOCHS
 
 
 class Role(Enum):
@@ -58,3 +58,24 @@ class Epochs:
 def epochs(scope: str, live: Iterable[Epoch]) -> Epochs:
     """The epochs of one scope, given in any order."""
     return Epochs(scope, tuple(sorted(live, key=lambda each: each.number)))
+
+
+def without_retired(offered: Epochs, held: Epochs | None, retired: int) -> Epochs:
+    """Return the epochs to use: `offered` itself, unless it has one numbered `retired` or lower.
+
+    Retired epochs come from a state that was rolled back. The `held` epochs stand in for them, so that
+    traffic continues while the managers rotate to a number that is not retired.
+    """
+    fresh = [each for each in offered.live if each.number > retired]
+    if len(fresh) == len(offered.live):
+        return offered
+    spi_bits = {each.number % (1 << EPOCH_BITS) for each in fresh}
+    kept = [each for each in (held.live if held else ()) if each.number % (1 << EPOCH_BITS) not in spi_bits]
+    secrets = {each.number: each.secret for each in [*kept, *fresh][-MAX_LIVE_EPOCHS:]}
+    senders = (each.current for each in (offered, held) if each is not None)
+    current = next((each.number for each in senders if each is not None and each.number in secrets), 0)
+
+    def role(number: int) -> Role:
+        return Role.CURRENT if number == current else Role.NEXT if number > current else Role.PREVIOUS
+
+    return epochs(offered.scope, (Epoch(secret, role(number)) for number, secret in secrets.items()))

@@ -1,7 +1,7 @@
 """How a scope's key changes without a packet lost: make before break, each step gated on acknowledgement.
 
     STABLE   n current
-      |  by time, on request, or when an SA wears out
+      |  by time, on request, when an SA wears out, or when a holder has already retired n
     PREPARE  n current, n+1 next          until every holder has n+1 installed
       |
     SWITCH   n previous, n+1 current      until every holder sends with n+1
@@ -11,27 +11,36 @@
       |
     STABLE   n+1 current
 
-The state is a KeyScope; the acks are the holders' latest reports, which may be lost and told again. So a new
-leader that knows the state and no acks yet goes on where the old one stopped. A holder that is silent until
-the deadline of a step is to be fenced: one node cannot keep a leaked key in use. But a holder that had no
-time to report is not: the leader may be new, or the holder's worker was just started again.
+The state is a KeyScope; the acks are the holders' latest reports, which may be lost and sent again. So a new
+leader that knows the state and no acks yet goes on where the old one stopped.
 
-The state says by a wall clock when a step began; that may be set, and the next leader has another one. So a
-leader measures how long the step lasts by a clock that nobody can set (moment.py): no step takes longer
-because a clock was set back, and nobody is fenced because one was set forward.
+Phases only move forward, and a rotation has one deadline, counted from its start. A step that still waits
+near the deadline gets one hearing of fixed length. When the hearing ends, holders that never acknowledged
+during it are fenced, and the step is taken whatever the others report.
+
+The state has wall-clock times, and clocks get set. So a leader measures by a monotonic clock (moment.py).
 
 Invariants: epochs ascend, at most three, exactly one current. An epoch becomes current only when every
-holder that is up can receive it; it is dropped only when every such holder sends with a newer one.
+holder that stayed up can receive it; it is dropped only when every such holder sends with a newer one.
+tests/sim/rotation.pml is a model of this module.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.limits import EPOCHS_A_MILLISECOND, EPOCHS_SKIPPED, HURRIED_GRACE_S, RETIRE_GRACE_S
+from swarmnet.core import rotation_budget
+from swarmnet.core.limits import (
+    EPOCH_BITS,
+    EPOCHS_A_MILLISECOND,
+    EPOCHS_SKIPPED,
+    HURRIED_GRACE_S,
+    MAX_LIVE_EPOCHS,
+    RETIRE_GRACE_S,
+)
 from swarmnet.core.moment import steady
 from swarmnet.core.timestamps import seconds, stamp
 
@@ -49,22 +58,46 @@ class Ack:
     sending: int = 0
     exhausted: bool = False
     error: str = ""
+    retired: int = 0
+    """The holder refuses every epoch up to this one."""
 
 
 HEARING_S: Final = 60.0
-"""A holder is fenced once the same leader has waited for it this long without a break, or for the time of the
-deadline if that is shorter."""
+"""The length of a hearing, unless the deadline is shorter."""
+ROLLED_BACK: Final = "state was rolled back"
+_MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
+"""Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
 _SILENT: Final = Ack()
 """What is known of a holder that has not reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How often to rotate; how long a holder may keep a step waiting; how long an old epoch is received."""
+    """How often to rotate; how long a rotation waits for holders; how long an old epoch is received."""
 
     period_s: float
     deadline_s: float
     grace_s: float = RETIRE_GRACE_S
+
+
+class Hearing(NamedTuple):
+    """The last wait of a step. `silent` has the holders that have been waited for ever since it began."""
+
+    ends_at: float
+    silent: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Timers:
+    """A leader's memory of the phase in progress. Times are by the monotonic clock; None: not known yet."""
+
+    rotation_began: float | None = None
+    phase_began: float | None = None
+    hearing: Hearing | None = None
+    lagging: bool = False
+    """In RETIRE: a holder reports that it still sends with the old epoch."""
+    drained_at: float | None = None
+    """In RETIRE: when the last packets of a holder that lagged will have arrived."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,42 +109,42 @@ class Step:
     create: int = 0
     """This epoch of `scope` needs a new secret; 0 = none does."""
     fence: frozenset[str] = frozenset()
-    awaited: Mapping[str, float] = field(default_factory=dict)
-    """Shortly before the deadline: the holders that are waited for, and since when by the steady clock. The
-    caller gives it to the next `advance`, together with `began`."""
-    began: float | None = field(default=None, compare=False)
-    """When the phase began, by the steady clock."""
+    timers: Timers = field(default=Timers(), compare=False)
+    """For the next `advance` in the same phase."""
     decisive: str | None = None
-    """The holder without whose ack there is nothing to do before `wake_at`, unless another one is exhausted;
-    empty: no ack leads on; None: any may."""
+    """The holder without whose ack there is nothing to do before `wake_at`, unless another one asks for a
+    rotation; empty: no ack leads on; None: any may."""
+    cause: str = ""
+    """The holder whose report starts this rotation, if any."""
 
 
 class LastSteps:
-    """What the last look at each scope said. The next look in the same phase goes on from there."""
+    """The timers of each scope. The next look in the same phase goes on from them."""
 
     def __init__(self) -> None:
-        self._steps: dict[str, tuple[object, Step]] = {}
+        self._timers: dict[str, tuple[tuple[int, int, int], Timers]] = {}
 
-    def of(self, scope: types.KeyScope, now: float) -> Step:
-        """An empty step for a phase that was not looked at yet."""
-        phase, step = self._steps.get(scope.meta.id, (None, Step(now)))
-        return step if phase == _phase_id(scope) else Step(now)
+    def of(self, scope: types.KeyScope) -> Timers:
+        known, timers = self._timers.get(scope.meta.id, ((0, 0, 0), Timers()))
+        if known == (phase := _phase_id(scope)):
+            return timers
+        return Timers(timers.rotation_began if known[0] == phase[0] else None)
 
-    def note(self, scope: types.KeyScope, step: Step) -> None:
-        self._steps[scope.meta.id] = _phase_id(scope), step
+    def note(self, scope: types.KeyScope, timers: Timers) -> None:
+        """Call this for committed scopes only: a step that fails to commit must not restart a hearing."""
+        self._timers[scope.meta.id] = _phase_id(scope), timers
 
     def keep_only(self, scope_ids: Collection[str]) -> None:
         """Forget the others."""
-        for gone in self._steps.keys() - set(scope_ids):
-            del self._steps[gone]
+        for gone in self._timers.keys() - set(scope_ids):
+            del self._timers[gone]
 
     def forget(self, scope_id: str) -> None:
-        self._steps.pop(scope_id, None)
+        self._timers.pop(scope_id, None)
 
 
-def _phase_id(scope: types.KeyScope) -> tuple[int, int]:
-    """The phase, and when it began by the state."""
-    return scope.phase, scope.phase_started_at.ToMicroseconds()
+def _phase_id(scope: types.KeyScope) -> tuple[int, int, int]:
+    return _newest(scope), scope.phase, scope.phase_started_at.ToMicroseconds()
 
 
 def first_epoch(scope_id: str, now: float, period_s: float) -> types.KeyScope:
@@ -132,9 +165,12 @@ def fresh_epoch(scope: types.KeyScope, now: float, period_s: float) -> types.Key
     """
     fresh = first_epoch(scope.meta.id, now, period_s)
     fresh.meta.CopyFrom(scope.meta)
-    known = max((epoch.number for epoch in scope.epochs), default=0)
-    fresh.epochs[0].number = max(known + EPOCHS_SKIPPED, int(now * 1000) * EPOCHS_A_MILLISECOND)
+    fresh.epochs[0].number = max(_newest(scope) + EPOCHS_SKIPPED, _epoch_by_clock(now))
     return fresh
+
+
+def _epoch_by_clock(now: float) -> int:
+    return int(now * 1000) * EPOCHS_A_MILLISECOND
 
 
 def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
@@ -144,8 +180,12 @@ def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
 
 def progress(scope: types.KeyScope) -> tuple[int, int]:
     """How far the scope's rotations are: it never gets lower."""
-    last = max((epoch.number for epoch in scope.epochs), default=0)
-    return last, {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)  # from RETIRE it may go back
+    # A leader of an earlier release may go back from RETIRE to SWITCH.
+    return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
+
+
+def _newest(scope: types.KeyScope) -> int:
+    return max((epoch.number for epoch in scope.epochs), default=0)
 
 
 def kept_secrets(
@@ -158,14 +198,18 @@ def kept_secrets(
 
 
 def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
-    """The holders in `up` that have not acknowledged the step in progress."""
+    """Return the holders in `up` that have not acknowledged the step in progress.
+
+    A holder that has retired all epochs of the scope cannot acknowledge any; the next rotation serves it.
+    """
     if scope.phase == STABLE:
         return frozenset()
+    newest = _newest(scope)
     if scope.phase == PREPARE:
-        coming = number_of(scope, types.EPOCH_ROLE_NEXT)
-        return frozenset(n for n in up if coming not in acks.get(n, _SILENT).installed)
-    current = number_of(scope, types.EPOCH_ROLE_CURRENT)
-    return frozenset(n for n in up if acks.get(n, _SILENT).sending != current)
+        waiting = (n for n in up if newest not in acks.get(n, _SILENT).installed)
+    else:
+        waiting = (n for n in up if acks.get(n, _SILENT).sending != newest)
+    return frozenset(n for n in waiting if acks.get(n, _SILENT).retired < newest)
 
 
 def advance(
@@ -175,85 +219,107 @@ def advance(
     now: float,
     terms: Terms,
     *,
-    awaited: Mapping[str, float] | None = None,
-    began: float | None = None,
+    timers: Timers | None = None,
 ) -> Step:
-    """At most one step of the scope's rotation. `up`: its holders that are not down.
+    """Take at most one step of the scope's rotation. `up` has its holders that are not down.
 
-    `awaited` and `began`: what this leader's last Step in the same phase said; None at first.
+    `timers` are those of this leader's last Step in the same phase (LastSteps).
     """
     if scope.phase == STABLE:
         return _start(scope, up, acks, now, terms)
+    timers = timers or Timers()
+    rotation_began = _began(timers.rotation_began, seconds(scope.epochs[-1].created_at), now)
+    phase_began = _began(timers.phase_began, seconds(scope.phase_started_at), now)
+    timers = replace(timers, rotation_began=rotation_began, phase_began=phase_began)
     waiting = waiting_for(scope, up, acks)
-    phase = _Phase(scope, now, began)
     if scope.phase == RETIRE:
-        if any(node in acks for node in waiting):
-            return Step(now, _in_phase(scope, SWITCH, now))  # it was down, and still sends with the old one
-        if up and (left_s := _grace_s(scope, up, acks, terms) - phase.longest_s) > 0:
-            return Step(now + left_s, began=phase.began)
-    if waiting:
-        step = _wait(waiting, awaited or {}, phase, now, terms.deadline_s)
-        each_counts = step.awaited or scope.phase == RETIRE
+        timers = _note_lag(timers, now, lagging=not waiting.isdisjoint(acks))
+        # The grace may end early when the clock is set forward, but never late.
+        lasted_s = max(steady(now) - phase_began, now - seconds(scope.phase_started_at))
+        if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
+            return Step(now + left_s, timers=timers)
+    step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(HEARING_S, terms.deadline_s))
+    if step is not None:
+        each_counts = step.timers.hearing is not None or scope.phase == RETIRE
         return step if each_counts else replace(step, decisive=max(waiting))
     if scope.phase == PREPARE:
         return _switch(scope, now)
     return Step(now, _in_phase(scope, RETIRE, now)) if scope.phase == SWITCH else _retire(scope, now)
 
 
-class _Phase:
-    """How long the phase in progress has lasted."""
+def _began(known: float | None, by_state: float, now: float) -> float:
+    """Return when something began by the monotonic clock; `by_state` is that time by a wall clock."""
+    return steady(now) - max(0.0, now - by_state) if known is None else min(known, steady(now))
 
-    def __init__(self, scope: types.KeyScope, now: float, began: float | None) -> None:
-        by_state_s = max(0.0, now - seconds(scope.phase_started_at))
-        self.began = steady(now) - by_state_s if began is None else min(began, steady(now))
-        self.lasted_s = steady(now) - self.began
-        self.longest_s = max(self.lasted_s, by_state_s)
-        """The longer of the times by the two clocks, for a phase that may as well end too early as on
-        time."""
+
+def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
+    caught_up = timers.lagging and not lagging
+    drained_at = steady(now) + HURRIED_GRACE_S if caught_up else timers.drained_at
+    return replace(timers, lagging=lagging, drained_at=drained_at)
 
 
 def _wait(
-    waiting: frozenset[str], awaited: Mapping[str, float], phase: _Phase, now: float, deadline_s: float
-) -> Step:
-    """Waits until the deadline. Then fences the holders that were waited for without a break for the time of
-    a hearing."""
-    hearing_s = min(HEARING_S, deadline_s)
-    left_s = deadline_s - phase.lasted_s
-    if left_s > hearing_s and not awaited:
-        return Step(now + left_s - hearing_s, began=phase.began)
-    since = {node: awaited.get(node, steady(now)) for node in waiting}
-    lefts = {node: begun + hearing_s - steady(now) for node, begun in since.items()}
-    late = frozenset(node for node, left in lefts.items() if left <= 0)
-    next_s = min((left for left in lefts.values() if left > 0), default=hearing_s)
-    return Step(now + next_s, fence=late, awaited=since, began=phase.began)
+    waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, hearing_s: float
+) -> Step | None:
+    """Wait for holders, or fence them. Return None when the step is to be taken."""
+    clock, hearing = steady(now), timers.hearing
+    if hearing is None and waiting and clock >= deadline_at - hearing_s:
+        hearing = Hearing(clock + hearing_s, waiting)
+    elif hearing is not None:
+        hearing = Hearing(hearing.ends_at, hearing.silent & waiting)
+    timers = replace(timers, hearing=hearing)
+    if hearing is not None and clock >= hearing.ends_at:
+        return Step(now, fence=hearing.silent, timers=timers) if hearing.silent else None
+    if waiting:
+        until = deadline_at - hearing_s if hearing is None else hearing.ends_at
+    elif timers.drained_at is not None and clock < timers.drained_at:
+        until = timers.drained_at if hearing is None else min(timers.drained_at, hearing.ends_at)
+    else:
+        return None
+    return Step(now + (until - clock), timers=timers)
 
 
 def _start(
     scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float, terms: Terms
 ) -> Step:
-    reason = _reason_to_rotate(scope, up, acks, now)
-    if not reason:
+    current, cause = _newest(scope), ""
+    if scope.again:
+        reason = scope.reason or scope.again_reason or "requested"
+    elif now >= seconds(scope.due_at):
+        reason = scope.again_reason or "scheduled"
+    elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _SILENT), current)), default="")):
         return _keep_due(scope, now, terms)
-    coming = number_of(scope, types.EPOCH_ROLE_CURRENT) + 1
+    elif (available_at := rotation_budget.available_at(scope, now)) > now:
+        return Step(min(available_at, seconds(scope.due_at)), decisive="")
+    else:
+        reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached"
+    retired = max((acks[node].retired for node in up & acks.keys()), default=0)
+    coming = current + 1 if retired < current else _epoch_past(retired, current, now)
     changed = _in_phase(scope, PREPARE, now)
     changed.epochs.add(number=coming, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
     changed.due_at.CopyFrom(stamp(now + terms.period_s))
     changed.reason, changed.again, changed.again_reason = reason, False, ""
-    return Step(now, changed, create=coming)
+    if cause or (scope.again_reason and not scope.again):  # the latter: a request that the limit delayed
+        rotation_budget.spend(changed, now)
+    return Step(now, changed, create=coming, cause=cause)
 
 
-def _reason_to_rotate(scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float) -> str:
-    if scope.again:
-        return scope.reason or scope.again_reason or "requested"
-    if now >= seconds(scope.due_at):
-        return "scheduled"
-    current = number_of(scope, types.EPOCH_ROLE_CURRENT)
-    for node in sorted(up):
-        ack = acks.get(node, _SILENT)
-        # An ack with another epoch in it may complain of the one that has just been dropped.
-        if ack.exhausted and ack.installed == {current}:
-            return "soft limit reached"
-    return ""
+def _asks_to_rotate(ack: Ack, current: int) -> bool:
+    # An ack with another epoch in it may complain of the one that has just been dropped.
+    return ack.retired >= current or (ack.exhausted and ack.installed == {current})
+
+
+def _epoch_past(retired: int, current: int, now: float) -> int:
+    """Return a number above all epochs that holders can have seen before the state was rolled back.
+
+    Its low bits, which are in the SPI, differ from those of `current` and of the epochs after `retired`.
+    Holders use these until the switch.
+    """
+    modulus = 1 << EPOCH_BITS
+    plausible = min(retired, _epoch_by_clock(now + _MAX_CLOCK_ERROR_S))
+    above = (max(current, plausible, _epoch_by_clock(now)) // modulus + 2) * modulus
+    number = above + (retired + MAX_LIVE_EPOCHS + 1) % modulus
+    return number + 1 if number % modulus == current % modulus else number
 
 
 def _keep_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
@@ -277,8 +343,12 @@ def _switch(scope: types.KeyScope, now: float) -> Step:
     return Step(now, changed)
 
 
-def _grace_s(scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], terms: Terms) -> float:
-    hurried = scope.again or any(acks[node].exhausted for node in up & acks.keys())
+def _grace_s(
+    scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float, terms: Terms
+) -> float:
+    newest = _newest(scope)
+    asked = any(acks[node].exhausted or acks[node].retired >= newest for node in up & acks.keys())
+    hurried = scope.again or (asked and rotation_budget.available_at(scope, now) <= now)
     return min(terms.grace_s, HURRIED_GRACE_S) if hurried else terms.grace_s
 
 

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import cycle
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
-from swarmnet.core.limits import HURRIED_GRACE_S, MAX_LIVE_EPOCHS, RETIRE_GRACE_S
+from swarmnet.core import rotation, rotation_budget
+from swarmnet.core.limits import (
+    HURRIED_GRACE_S,
+    MAX_LIVE_EPOCHS,
+    RETIRE_GRACE_S,
+    WORKER_ROTATION_BURST,
+    WORKER_ROTATION_INTERVAL_S,
+)
 from swarmnet.core.moment import Moment
-from swarmnet.core.rotation import HEARING_S, PREPARE, RETIRE, STABLE, SWITCH, Ack, Step, Terms
+from swarmnet.core.rotation import HEARING_S, PREPARE, RETIRE, STABLE, SWITCH, Ack, LastSteps, Step, Terms
 from swarmnet.core.timestamps import seconds
 
 PERIOD_S, DEADLINE_S = 1000.0, 300.0
@@ -41,14 +48,18 @@ class World:
     now: float = START
     told: dict[str, Ack] = field(default_factory=dict)
     scope: types.KeyScope = field(default_factory=lambda: rotation.first_epoch("net", START, PERIOD_S))
-    awaited: Mapping[str, float] = field(default_factory=dict)
+    memory: LastSteps = field(default_factory=LastSteps)
+    excused: set[str] = field(default_factory=set)
+    """Holders that are hostile, or came back during a hearing: no step has to wait for them."""
 
     def up(self) -> frozenset[str]:
         return frozenset(name for name, holder in self.holders.items() if holder.is_up)
 
     def step(self) -> Step:
-        step = rotation.advance(self.scope, self.up(), self.told, self.now, TERMS, awaited=self.awaited)
-        self.awaited = step.awaited
+        step = rotation.advance(
+            self.scope, self.up(), self.told, self.now, TERMS, timers=self.memory.of(self.scope)
+        )
+        self.memory.note(self.scope, step.timers)
         if step.scope is not None:
             self.check(self.scope, step.scope)
             self.scope = step.scope
@@ -64,7 +75,7 @@ class World:
         assert numbers == sorted(set(numbers))
         assert len(numbers) <= MAX_LIVE_EPOCHS
         assert [e.role for e in new.epochs].count(types.EPOCH_ROLE_CURRENT) == 1
-        up = [self.holders[name] for name in self.up()]
+        up = [self.holders[name] for name in self.up() - self.excused]
         current = rotation.number_of(new, types.EPOCH_ROLE_CURRENT)
         if current != rotation.number_of(old, types.EPOCH_ROLE_CURRENT):
             assert all(current in holder.report.installed for holder in up)
@@ -78,7 +89,9 @@ class World:
         for holder in holders.values():
             holder.obey(self.scope)
         for acks in told, told | {name: holder.report for name, holder in holders.items()}:
-            step = rotation.advance(self.scope, self.up(), acks, self.now, TERMS)
+            step = rotation.advance(
+                self.scope, self.up(), acks, self.now, TERMS, timers=self.memory.of(self.scope)
+            )
             assert (step.scope, step.fence) == (None, frozenset())
 
     def report(self, *names: str) -> None:
@@ -195,7 +208,7 @@ def test_who_is_silent_until_the_deadline_is_fenced(phase: int) -> None:
         w.step()
     w.report("a")
     w.now = w.step().wake_at
-    assert w.step() == Step(START + DEADLINE_S, awaited={"b": w.now})
+    assert w.step() == Step(START + DEADLINE_S)
     w.now = START + DEADLINE_S
     assert w.step().fence == {"b"}
     assert w.step().scope is not None
@@ -224,8 +237,7 @@ def test_who_was_started_again_shortly_before_the_deadline_is_heard_out_too() ->
     del w.told["a"]  # its session broke, and another straggler keeps the step waiting
     w.now = START + DEADLINE_S + HEARING_S - 1
     assert w.step().fence == {"b"}
-    w.report("a")
-    assert w.step().fence == frozenset()
+    assert w.step().scope is not None  # `a` has acknowledged once, and is neither fenced nor waited for
 
 
 def test_who_comes_back_while_retiring_and_sends_with_the_old_epoch_is_waited_for() -> None:
@@ -240,11 +252,12 @@ def test_who_comes_back_while_retiring_and_sends_with_the_old_epoch_is_waited_fo
     assert w.scope.phase == RETIRE
     w.holders["b"].is_up = True
     w.now += RETIRE_GRACE_S
-    w.step()
-    assert w.scope.phase == SWITCH
+    assert w.step().scope is None
     w.report()
+    assert w.step() == Step(w.now + HURRIED_GRACE_S)  # its last packets are under way
+    w.now += HURRIED_GRACE_S
     w.step()
-    assert (w.scope.phase, seconds(w.scope.phase_started_at)) == (RETIRE, w.now)
+    assert w.scope.phase == STABLE
 
 
 def test_a_new_leader_without_reports_drops_nothing() -> None:
@@ -295,9 +308,7 @@ def test_no_step_depends_on_what_the_clock_is_set_to(phase: int, set_by_s: float
     memory, passed_s = w.step(), 1.0
     while not memory.fence:
         now = Moment(START + set_by_s + passed_s, START + passed_s)
-        memory = rotation.advance(
-            w.scope, w.up(), w.told, now, TERMS, awaited=memory.awaited, began=memory.began
-        )
+        memory = rotation.advance(w.scope, w.up(), w.told, now, TERMS, timers=memory.timers)
         passed_s += 0 if memory.fence else memory.wake_at - now
     assert passed_s == pytest.approx(DEADLINE_S)
 
@@ -328,6 +339,112 @@ def test_of_many_acks_few_can_lead_on() -> None:
     assert w.step().decisive is None
 
 
+def _lie(w: World, liar: str, lie: str) -> None:
+    numbers = frozenset(each.number for each in w.scope.epochs)
+    w.holders[liar].is_up = lie != "down"  # a fenced worker registers again
+    w.told[liar] = {
+        "acknowledge": Ack(numbers, max(numbers)),
+        "old epoch": Ack(numbers, min(numbers)),
+        "exhausted": Ack(numbers, max(numbers), exhausted=True),
+        "retired": Ack(retired=(1 << 64) - 1),
+    }.get(lie, Ack())
+    if lie == "omit":
+        del w.told[liar]
+
+
+_LIES = st.sampled_from(["acknowledge", "old epoch", "nothing", "omit", "exhausted", "retired", "down"])
+
+
+@given(st.lists(st.tuples(_LIES, _LIES), min_size=1, max_size=4))
+@settings(max_examples=60, deadline=None, derandomize=True)
+def test_a_rotation_ends_in_time_whatever_two_workers_report(lies: list[tuple[str, str]]) -> None:
+    """The lies repeat for as long as the rotation lasts."""
+    w = world("honest", "x", "y")
+    w.excused, w.scope.again = {"x", "y"}, True
+    w.step()
+    for x, y in cycle(lies):
+        w.report("honest")
+        _lie(w, "x", x)
+        _lie(w, "y", y)
+        if w.step().fence:
+            w.step()
+        if w.scope.phase == STABLE:
+            break
+        w.now += 5
+        assert w.now <= START + DEADLINE_S + 2 * HEARING_S + RETIRE_GRACE_S + 15
+    assert w.holders["honest"].is_up
+
+
+def test_the_deadline_is_that_of_the_whole_rotation() -> None:
+    w = world("a")
+    w.scope.again = True
+    w.step()
+    w.step()
+    w.now += 200
+    w.report()
+    w.step()
+    assert w.scope.phase == SWITCH
+    while not (step := w.step()).fence:
+        w.now = step.wake_at
+    assert w.now == START + DEADLINE_S
+
+
+def _starts(w: World, duration_s: int, each_second: Callable[[], None]) -> list[float]:
+    """Return the times, from now, at which rotations start."""
+    starts, began = [], w.now
+    for _ in range(duration_s):
+        each_second()
+        if w.step().create:
+            starts.append(w.now - began)
+        w.now += 1
+    return starts
+
+
+@pytest.mark.parametrize("lie", ["exhausted", "retired", "leave"])
+def test_rotations_that_a_worker_causes_are_rate_limited(lie: str) -> None:
+    w = world("x")
+    w.excused = {"x"}
+
+    def hostile() -> None:
+        _lie(w, "x", "acknowledge" if lie == "leave" else lie)
+        if lie == "leave":
+            rotation_budget.request(w.scope, "node left", w.now)
+
+    starts = _starts(w, 10 * WORKER_ROTATION_INTERVAL_S, hostile)
+    assert len(starts) == WORKER_ROTATION_BURST + 9
+    assert w.scope.epochs[-1].number < 1 << 53
+
+
+def test_a_request_over_the_limit_is_delayed_and_an_operators_is_not() -> None:
+    w = world("a")
+    for _ in range(WORKER_ROTATION_BURST):
+        rotation_budget.spend(w.scope, w.now)
+    w.scope.again = True
+    assert w.step().create == 2
+    rotation_budget.request(w.scope, "node left", w.now)
+    assert _starts(w, WORKER_ROTATION_INTERVAL_S + 1, w.report) == [WORKER_ROTATION_INTERVAL_S]
+    assert w.scope.reason == "node left"
+
+
+def test_an_empty_budget_does_not_last_longer_when_the_clock_is_set_back() -> None:
+    scope = rotation.first_epoch("net", START, PERIOD_S)
+    for _ in range(WORKER_ROTATION_BURST):
+        rotation_budget.spend(scope, START)
+    assert rotation_budget.available_at(scope, START - 3600) == START - 3600
+
+
+@pytest.mark.parametrize("retired", [1, 13, 29, int(START + 86400) * 16_000])
+def test_a_rotation_passes_the_epochs_that_a_holder_has_retired(retired: int) -> None:
+    """The last case: the clock was rolled back, too, after an earlier recovery."""
+    w = world("a")
+    w.told["a"] = Ack(frozenset({retired + 1}), retired + 1, retired=retired)
+    step = w.step()
+    assert (step.cause, w.scope.reason) == ("a", rotation.ROLLED_BACK)
+    assert step.create > retired + MAX_LIVE_EPOCHS
+    assert step.create % 16 not in {1, (retired + 1) % 16, (retired + 2) % 16}
+    assert w.step().decisive == "a"
+
+
 def test_a_shorter_period_counts_from_now() -> None:
     w = world("a")
     step = rotation.advance(w.scope, w.up(), w.told, START, Terms(60, DEADLINE_S))
@@ -353,8 +470,11 @@ def act(w: World, action: str, what: str) -> None:
     elif action == "back":  # its session starts anew: what it told before is forgotten
         w.holders[what].is_up = True
         w.told.pop(what, None)
+        if w.memory.of(w.scope).hearing is not None:
+            w.excused.add(what)
     elif action == "leader dies":
         w.told.clear()
+        w.memory = LastSteps()
     elif action == "asked again":
         w.scope.again = True
     else:

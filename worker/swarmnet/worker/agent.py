@@ -45,6 +45,7 @@ from swarmnet.worker.assignment import (
 )
 from swarmnet.worker.datapath.report import NetworkReport, Report
 from swarmnet.worker.resolver.naming import views, zone_of, zones_of
+from swarmnet.worker.retired_epochs import RetiredEpochs
 from swarmnet.worker.tasks.executor import TaskSpec, has_ended, task_spec
 
 log = structlog.get_logger()
@@ -111,7 +112,8 @@ class Agent:
     """`address` is the data-path address, `encap`: its ESP goes in UDP; `pair_key` is this node's; `report`
     takes the whole of what to tell the managers, `notice` what operators should know of, `name` what each
     task can look up; `dropped` is called when the keys of a network are; `memory` is a file for the endpoints
-    of other nodes, which goes with the host as its kernel's state does."""
+    of other nodes, which goes with the host as its kernel's state does; `retired` is the file of
+    RetiredEpochs."""
 
     def __init__(
         self,
@@ -122,6 +124,7 @@ class Agent:
         report: Tell,
         *,
         memory: Path,
+        retired: Path | None = None,
         encap: bool = False,
         pair_key: PairKey | None = None,
         notice: Notice = lambda _: None,
@@ -140,6 +143,7 @@ class Agent:
         self._moved: tuple[str, Rumours] | None = None
         self._wake = asyncio.Event()
         self._keys: dict[str, Epochs] = {}
+        self._retired = RetiredEpochs(retired)
         self._joined: dict[str, tuple[frozenset[str], list[tuple[Endpoint, bytes]]]] = {}
         self._seeds: list[tuple[str, str]] = []
         self._vouched: tuple[bytes, dict[str, bytes]] = b"", {}
@@ -237,7 +241,7 @@ class Agent:
         if assignment.put_back and await self._kernel.doubt(assignment.put_back):
             log.warning("this host was put back to an earlier moment: its keys are replaced")
             self._gossip.begin_anew()
-        self._tell_keys(assignment)
+        await self._tell_keys(assignment)
         self._take_blobs(assignment)
         running = self._forget_unassigned(assignment)
         alive = frozenset(each for each in running if self._tasks.is_alive(each))
@@ -262,7 +266,7 @@ class Agent:
         self._tell_networks(assignment, self._connected)
         self._tell_managers(assignment, report)
         self._memory.keep(self._remote_endpoints.everything())
-        return failure or next(filter(None, _troubles(report, self._senseless)), "")
+        return failure or self._retired.error or next(filter(None, _troubles(report, self._senseless)), "")
 
     async def _program(self, wish: Desired, assignment: dispatcher.Assignment) -> tuple[Report, str]:
         """The kernel's difference; now and then, all of it. And why it could not be programmed, if so."""
@@ -305,9 +309,10 @@ class Agent:
             {id_: reason for id_ in tasks if not self._tasks.is_alive(id_)},
         )
 
-    def _tell_keys(self, assignment: dispatcher.Assignment) -> None:
+    async def _tell_keys(self, assignment: dispatcher.Assignment) -> None:
         """Gossip first: a peer that has the next epoch already can be heard at once."""
-        keys, self._senseless = keys_of(assignment)
+        offered, self._senseless = keys_of(assignment)
+        keys = await self._retired.admit(assignment.node_id, offered, self._keys)
         keys |= {scope: self._keys[scope] for scope in self._senseless.keys() & self._keys.keys()}
         more = assignment.more_endpoint_public_keys
         self._gossip.set_endpoint_key(assignment.endpoint_public_key, *more)
@@ -404,7 +409,9 @@ class Agent:
         }
         encrypted = {each.network.meta.id for each in assignment.networks if each.network.encrypted}
         held = self._gossip.installed
-        keys = key_report(self._keys, encrypted, report.networks, held, self._senseless)
+        keys = key_report(
+            self._keys, encrypted, report.networks, held, self._senseless, retired=self._retired.refused
+        )
         self._told = statuses, keys
         self._report(statuses, keys)
 

@@ -233,9 +233,12 @@ def key_report(
     networks: Mapping[str, NetworkReport],
     gossip: Callable[[str], Held],
     senseless: Mapping[str, str] = _NONE,
+    *,
+    retired: Mapping[str, int] = MappingProxyType({}),
 ) -> dispatcher.KeyReport:
     """What this node really has of each scope. An encrypted network's epoch counts once both the kernel and
-    gossip have it, and as sent with once both send with it. `senseless`: as `keys_of` found them."""
+    gossip have it, and as sent with once both send with it. `senseless`: as `keys_of` found them.
+    `retired`: as RetiredEpochs.refused."""
     report = dispatcher.KeyReport()
     for scope in sorted({*keys, *senseless}):
         installed, sending = gossip(scope)
@@ -250,5 +253,6 @@ def key_report(
             sending=sending,
             error=senseless.get(scope) or (network.error if network is not None else ""),
             exhausted=network is not None and network.exhausted,
+            retired=retired.get(scope, 0),
         )
     return report

@@ -71,6 +71,11 @@ class Config:
         return self.run_dir / "endpoints.json"
 
     @property
+    def retired_epochs(self) -> Path:
+        """The record of the key epochs that this node must never install again."""
+        return self.state_dir / "retired-epochs.json"
+
+    @property
     def names(self) -> Path:
         """What tasks could look up last, for the next process on this host."""
         return self.run_dir / "names.json"

@@ -49,6 +49,8 @@ class Pairing:
         self._pair_key = pair_key
         self._live: tuple[EpochSecret, ...] = ()
         self._current: EpochSecret | None = None
+        self._suspended = False
+        """No epoch of "gossip" is current, so it is unknown who is paired: the common form is refused."""
         self._names: dict[bytes, str] = {}
         self._publics: dict[str, bytes] = {}
 
@@ -58,6 +60,7 @@ class Pairing:
         """Takes the epochs of the scope "gossip"."""
         self._live = tuple(each.secret for each in epochs.live)
         self._current = epochs.current.secret if epochs.current else None
+        self._suspended = self._pair_key is not None and self._current is None
 
     @property
     def expected(self) -> bool:
@@ -96,6 +99,8 @@ class Pairing:
     def outbound(self, secret: EpochSecret, to: bytes) -> tuple[int, Cipher]:
         """The form, and the cipher, for the node with that handle. Unpaired if there is none."""
         node_id = self._names.get(to, "")
+        if self._suspended:
+            raise Unpaired(node_id)
         if not self.with_(node_id):
             return COMMON, self._derive(secret, self._me)
         return PAIRED, self._cipher(secret, self._me, node_id, self._publics.get(node_id, b""))
@@ -105,7 +110,7 @@ class Pairing:
         cannot."""
         if form == PAIRED:
             return self._cipher(secret, sender, self._me, public or self._publics.get(sender, b""))
-        if self.only(self._me, sender):
+        if self._suspended or self.only(self._me, sender):
             raise Unpaired(sender)
         return self._derive(secret, sender)
 

@@ -11,18 +11,27 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import rotation
 from swarmnet.core.entitlement import entitled
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS
 from swarmnet.core.rotation import Ack
 from swarmnet.core.state import State
 from swarmnet.manager.loops.slices import SLICE_S
 
 _NONE: Final[Mapping[str, Ack]] = {}
 _SILENT: Final = Ack()
+_INVALID: Final = Ack(error=f"it reported more than {MAX_LIVE_EPOCHS} installed epochs")
+_MAX_ERROR_CHARS: Final = 300
+_MAX_SCOPES: Final = MAX_NETWORKS + 1
+_shared_ack: Final = lru_cache(maxsize=256)(Ack)
+"""Most holders of most scopes say the same, so few reports are kept."""
 
 
-@lru_cache(maxsize=256)
-def _ack(installed: tuple[int, ...], sending: int, exhausted: bool, error: str) -> Ack:
-    """Most holders of most scopes say the same, so few reports are kept."""
-    return Ack(frozenset(installed), sending, exhausted, error)
+def _ack(report: dispatcher.ScopeReport) -> Ack:
+    """Return the part of a report that the leader keeps. Its size is bounded, whatever the worker sent."""
+    if len(report.installed) > MAX_LIVE_EPOCHS:
+        return _INVALID
+    error = report.error[:_MAX_ERROR_CHARS]
+    return _shared_ack(frozenset(report.installed), report.sending, report.exhausted, error, report.retired)
 
 
 class Acknowledgements:
@@ -42,7 +51,12 @@ class Acknowledgements:
 
     def offer(self, node_id: str, report: dispatcher.KeyReport) -> None:
         """Put the report soon, in a slice of the event loop: after a step of a rotation all nodes report at
-        once. Only the latest report of a node counts, as each has all that the node has."""
+        once. Only the latest report of a node counts, as each has all that the node has.
+
+        Raises InvalidArgument for a report on more scopes than a swarm can have.
+        """
+        if len(report.scopes) > _MAX_SCOPES:
+            raise InvalidArgument(f"a key report has {len(report.scopes)} scopes; the limit is {_MAX_SCOPES}")
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._put_some)
         self._waiting[node_id] = report
@@ -59,7 +73,7 @@ class Acknowledgements:
     def put(self, node_id: str, report: dispatcher.KeyReport) -> None:
         """Replace the node's report. Scopes that do not exist are left out: it cannot grow at will."""
         reports = {
-            scope.scope: _ack(tuple(scope.installed), scope.sending, scope.exhausted, scope.error)
+            scope.scope: _ack(scope)
             for scope in report.scopes
             if self._state.get(types.KeyScope, scope.scope) is not None
         }
@@ -115,7 +129,7 @@ class Acknowledgements:
         return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
 
     def _note(self, scope_id: str, node_id: str, latest: Ack = _SILENT) -> None:
-        if latest.exhausted or self._decisive.get(scope_id, node_id) == node_id:
+        if latest.exhausted or latest.retired or self._decisive.get(scope_id, node_id) == node_id:
             self._changed.add(scope_id)
 
     def _drop(self, scope_id: str, node_id: str) -> None:

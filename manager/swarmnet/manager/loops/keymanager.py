@@ -12,7 +12,7 @@ import structlog
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
+from swarmnet.core import rotation, rotation_budget
 from swarmnet.core.entitlement import may_gossip, may_hold_networks
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import (
@@ -33,7 +33,6 @@ from swarmnet.manager.loops.workqueue import WorkQueue
 log = structlog.get_logger()
 
 KINDS = (types.Cluster, types.Node, types.Task, types.KeyScope)
-_LONGEST_ERROR: Final = 300
 _SCOPES_AT_ONCE: Final = 16
 """Scopes that one pass takes a step further: it holds up everything else on the leader for as long as it
 plans."""
@@ -76,12 +75,45 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
     return tuple(asked)
 
 
+def request_limited_rotation(
+    transaction: Transaction, scope_ids: Iterable[str], reason: str, now: float
+) -> None:
+    """Rotate these scopes because of something that a worker did, as soon as their rate limits allow."""
+    for scope_id in scope_ids:
+        if (scope := transaction.get(types.KeyScope, scope_id)) is not None:
+            changed = transaction.edit(scope)
+            rotation_budget.request(changed, reason, now)
+            if changed != scope:
+                transaction.put(changed)
+
+
+def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> bool:
+    """Rotate the scopes that a worker holds, within their rate limits.
+
+    Returns False if they are too many for one command; then only the first ones rotate, gossip among them.
+    """
+    held = sorted(_held_by(transaction, node_id), key=lambda each: (each != GOSSIP_SCOPE, each))
+    room = max(1, _ASKED_AT_ONCE - len(transaction.put_objects(types.KeyScope)))
+    request_limited_rotation(transaction, held[:room], reason, now)
+    return len(held) <= room
+
+
+def _held_by(transaction: Transaction, node_id: str) -> set[str]:
+    """Return the scopes that a worker holds. The command fails if the worker gains another meanwhile."""
+    transaction.rest_on_keys(node_id)
+    node = transaction.get(types.Node, node_id)
+    held = {GOSSIP_SCOPE} if node is not None and may_gossip(node) else set()
+    if node is not None and may_hold_networks(node):
+        held |= transaction.placement.networks_on(node_id)
+    return held
+
+
 def rekey_without(
     transaction: Transaction, node_id: str, reason: str, *, stays: bool = False
 ) -> tuple[str, ...]:
     """Rotate every scope that the node has keys of, a manager those of all. One that `stays` keeps gossip's.
 
-    For when it is removed, fenced, drained by force or gets another role; call it before that. A task that is
+    For when it is removed, drained by force or gets another role; call it before that. A task that is
     placed there meanwhile, and gives it another key, has it all decided anew. Returns the scopes that were
     asked; a manager's are asked by the key manager's next passes.
     """
@@ -89,10 +121,7 @@ def rekey_without(
     if node is not None and node.role == types.ROLE_MANAGER:
         _rekey_all(transaction, reason, keep_gossip=stays)
         return ()
-    transaction.rest_on_keys(node_id)
-    held = {GOSSIP_SCOPE} if node is not None and may_gossip(node) else set()
-    if node is not None and may_hold_networks(node):
-        held |= transaction.placement.networks_on(node_id)
+    held = _held_by(transaction, node_id)
     if len(held) + len(transaction.put_objects(types.KeyScope)) > _ASKED_AT_ONCE:  # too much for one command
         _rekey_all(transaction, reason, keep_gossip=stays)
         return ()
@@ -167,7 +196,7 @@ class KeyManager:
             if batch.full:
                 break
         for node_id, scope_id in late.items():
-            self._fence(transaction, node_id, scope_id, terms)
+            self._fence(transaction, node_id, scope_id, now, terms)
 
     def _advance(
         self,
@@ -184,16 +213,17 @@ class KeyManager:
         reports = self._acks.of(scope_id)
         taken = 0
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
-            before = self._last_steps.of(scope, now)
-            step = rotation.advance(
-                scope, waited_on, reports, now, terms, awaited=before.awaited, began=before.began
-            )
+            step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._last_steps.of(scope))
             if step.scope is None:
-                self._last_steps.note(scope, step)
                 self._acks.expect(scope_id, step.decisive)
                 if not taken:
+                    self._last_steps.note(scope, step.timers)
                     self._queue.settle(scope_id, step.wake_at)
                 return step
+            if step.cause:
+                log.warning(
+                    "worker caused a rotation", node=step.cause, scope=scope_id, reason=step.scope.reason
+                )
             _put_scope(transaction, step.scope, step.create)
             batch.add(step.scope)
             taken += 1
@@ -202,15 +232,16 @@ class KeyManager:
         self._queue.settle(scope_id)
         return None
 
-    def _fence(self, transaction: Transaction, node_id: str, scope_id: str, terms: Terms) -> None:
+    def _fence(self, transaction: Transaction, node_id: str, scope_id: str, now: float, terms: Terms) -> None:
         node = transaction.get(types.Node, node_id)
         if node is None:
             return
-        rekey_without(transaction, node_id, "node fenced")
+        if not rekey_for_worker(transaction, node_id, "node fenced", now):
+            _rekey_all(transaction, "node fenced", keep_gossip=False)
         changed = transaction.edit(node)
         changed.fenced, changed.state = True, types.NODE_STATE_DOWN
         report = self._acks.of(scope_id).get(node_id, Ack())
-        error = report.error[:_LONGEST_ERROR] or "it did not say why"
+        error = report.error or "it did not say why"
         changed.message = (
             f"fenced: no acknowledgement of the key rotation of {_name(transaction, scope_id)} "
             f"within {terms.deadline_s:g} s: {error}"

@@ -28,7 +28,7 @@ from swarmnet.core.state import Event, Transaction
 from swarmnet.core.timestamps import seconds, stamp
 from swarmnet.manager.loops import jobs, updates
 from swarmnet.manager.loops.constraints import allowed
-from swarmnet.manager.loops.keymanager import request_rotation
+from swarmnet.manager.loops.keymanager import request_limited_rotation
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.returns import settle_return
 from swarmnet.manager.loops.roles import is_leaving_work, is_on_managers_host
@@ -154,7 +154,7 @@ class _Pass:
             self._orphan(task, node)
             if node is not None and not (node.fenced or node.drained_by_force):
                 silent.update(task.spec.networks)
-        request_rotation(self._transaction, sorted(silent), "node down")
+        request_limited_rotation(self._transaction, sorted(silent), "node down", self._now)
 
     def stop_the_unwanted(self) -> None:
         """Tasks of removed services go; those on nodes that are drained, or that their constraints no longer

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 
+import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.keys import GOSSIP_SCOPE
+from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.state import State
 from swarmnet.manager.dispatcher.acks import Acknowledgements
 from swarmnet.manager.loops.slices import SLICE_S
@@ -100,3 +103,16 @@ def test_a_report_that_leads_to_nothing_is_no_change() -> None:
     acks.put("a", sending(2))
     assert woken == [{GOSSIP_SCOPE}] * 3
     assert acks.of(GOSSIP_SCOPE).keys() == {"a", "c"}
+
+
+def test_what_the_leader_keeps_of_a_report_is_bounded() -> None:
+    acks = slow()
+    long_error = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, error="x" * 100_000)
+    acks.put("a", dispatcher.KeyReport(scopes=[long_error, dispatcher.ScopeReport(scope="no such scope")]))
+    assert acks.of(GOSSIP_SCOPE)["a"].error == "x" * 300
+    assert acks.of("no such scope") == {}
+    many_epochs = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, installed=range(4), sending=1)
+    acks.put("a", dispatcher.KeyReport(scopes=[many_epochs]))
+    assert (acks.of(GOSSIP_SCOPE)["a"].installed, acks.of(GOSSIP_SCOPE)["a"].sending) == (frozenset(), 0)
+    with pytest.raises(InvalidArgument, match="scopes"):
+        acks.offer("a", dispatcher.KeyReport(scopes=[dispatcher.ScopeReport()] * (MAX_NETWORKS + 2)))

@@ -13,10 +13,17 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import rotation
 from swarmnet.core.entitlement import entitled
 from swarmnet.core.keys import GOSSIP_SCOPE
+from swarmnet.core.limits import WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL_S
 from swarmnet.core.state import Applied, Rejected, State, Transaction
 from swarmnet.core.timestamps import duration, stamp
 from swarmnet.manager.dispatcher.acks import Acknowledgements
-from swarmnet.manager.loops.keymanager import KeyManager, create_scope, rekey_without, request_rotation
+from swarmnet.manager.loops.keymanager import (
+    KeyManager,
+    create_scope,
+    rekey_for_worker,
+    rekey_without,
+    request_rotation,
+)
 from swarmnet.manager.loops.loop import AGAIN
 
 NET = "net-net"
@@ -392,3 +399,38 @@ def test_nothing_is_remembered_of_a_network_that_is_gone() -> None:
         local.remove(swarm.state, kind, "net-short")
     swarm.settle()
     assert "net-short" not in swarm.keys._queue._due
+
+
+def test_a_worker_cannot_force_rotations_but_its_removal_does() -> None:
+    swarm = Swarm()
+
+    def rotates() -> bool:
+        swarm.settle()
+        started = swarm.scope(NET).phase == rotation.PREPARE
+        for after_s in (0, 0, 1):
+            for worker in ("node-w1", "node-w2"):
+                swarm.acknowledge(worker)
+            swarm.settle(after_s)
+        return started
+
+    local.edit(
+        swarm.state, types.Cluster, swarm.state.cluster().meta.id, lambda c: c.retire_grace.FromSeconds(1)
+    )
+    started = []
+    for _ in range(WORKER_ROTATION_BURST + 2):
+        local.commit(swarm.state, lambda t: rekey_for_worker(t, "node-w1", "put back", swarm.now))
+        started.append(rotates())
+    assert started == [True] * WORKER_ROTATION_BURST + [False] * 2
+    assert swarm.settle() == local.NOW + WORKER_ROTATION_INTERVAL_S
+    local.commit(swarm.state, lambda t: rekey_without(t, "node-w1", "node removed"))
+    assert rotates()
+
+
+def test_a_fence_that_fails_to_commit_does_not_restart_the_hearing() -> None:
+    swarm = Swarm()
+    swarm.ask(NET)
+    swarm.settle()
+    swarm.settle(after_s=240)
+    swarm.keys.plan(Transaction(swarm.state), swarm.now + 60)
+    swarm.settle(after_s=60)
+    assert entitled(swarm.state, NET) == frozenset()

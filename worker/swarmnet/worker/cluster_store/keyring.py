@@ -150,15 +150,8 @@ class Keyring:
         while (stored := self._registry.picture.keys.get(network_id)) is not None:
             scope, now = read_scope(stored), Moment(time.time(), time.monotonic())
             up, reports = self.holders(network_id)
-            before = self._last_steps.of(scope, now)
             step = rotation.advance(
-                scope,
-                up - left_behind,
-                reports,
-                now,
-                _TERMS,
-                awaited=before.awaited,
-                began=before.began,
+                scope, up - left_behind, reports, now, _TERMS, timers=self._last_steps.of(scope)
             )
             if step.fence:
                 log.warning(
@@ -167,7 +160,7 @@ class Keyring:
                 left_behind |= step.fence
                 continue
             if step.scope is None:
-                self._last_steps.note(scope, step)
+                self._last_steps.note(scope, step.timers)
                 return max(step.wake_at - now, 0.05)
             version = self._registry.picture.rows[KEYS + network_id][1]
             if not await self._put(
@@ -184,8 +177,9 @@ class Keyring:
         for host in picture.present.values():
             for report in host.scopes:
                 if report.scope == network_id:
-                    installed = frozenset(report.installed)
-                    reports[host.host_id] = Ack(installed, report.sending, report.exhausted, report.error)
+                    reports[host.host_id] = Ack(
+                        frozenset(report.installed), report.sending, report.exhausted, retired=report.retired
+                    )
         return frozenset(each.host_id for each in picture.present.values() if each.host_id in on), reports
 
     async def _put(

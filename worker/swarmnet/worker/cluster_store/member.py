@@ -79,6 +79,7 @@ class SharedMember:
             self._tasks,
             self._report,
             memory=config.endpoints,
+            retired=config.retired_epochs,
             encap=config.data_path_udp,
             name=self._resolvers.serve,
             dropped=Sweeper().soon,
