@@ -53,7 +53,7 @@ help:
 	echo 'make chaos-raft     MINUTES=10 SEED=7   managers as processes under random faults, histories checked'
 	echo 'make hitless        ROTATIONS=1000 SEED=1   keys rotate under streams and faults: nothing may be lost; JSON lines'
 	echo 'make drills         disasters, with what an operator types; JSON lines;   ARGS="--only lost-majority"'
-	echo 'make upgrade        FROM=COMMIT   a swarm of that release is upgraded node by node under streams: nothing may be lost; JSON lines'
+	echo 'make upgrade        FROM=0.2.0, or a commit   a swarm of that release is upgraded node by node under streams: nothing may be lost; JSON lines'
 	echo 'make attack         COUNT=50   packets of each sort of attack on the data path: nothing may be delivered or leak; JSON lines'
 	echo 'make soak           MINUTES=60 SEED="1 2 3"   a swarm with the churn of a real one: nothing may be given up, replaced or left over; JSON lines'
 	echo 'make bench-loops    what one more change costs the control loops, beside a tenth of everything, JSON lines'
@@ -311,15 +311,9 @@ hitless: setup
 attack: setup
 	@$(RUN_KERNEL) $(BIN)/python -m tests.attack.run --count $(or $(COUNT),50) $(ARGS)
 
-# The earlier release runs from its sources, not compiled: that is quicker than building it.
 upgrade: setup
-	@commit=$$(git rev-parse --short "$(or $(FROM),$(error FROM=COMMIT, the release to begin with))")
-	earlier=$(CURDIR)/out/upgrade/$$commit
-	if [ ! -x $$earlier/.venv/bin/swarmnet ]; then
-	  mkdir -p $$earlier
-	  git archive $$commit | tar -x -C $$earlier
-	  (cd $$earlier; HATCH_BUILD_NO_HOOKS=1 $(CURDIR)/$(BIN)/uv sync --frozen --quiet --no-dev --compile-bytecode --python /usr/bin/python3)
-	fi
+	@earlier=$$($(BIN)/python -c 'import sys, bench.earlier; print(bench.earlier.prepared(sys.argv[1]).parents[2])' \
+	  "$(or $(FROM),$(error FROM=RELEASE, a number such as 0.2.0 or a commit))")
 	$(RUN_KERNEL) $$earlier/.venv/bin/swarmnet lab run --kernel host --managers 3 --workers 3 --logs $$earlier/logs -- \
 	  $(CURDIR)/$(BIN)/python -m tests.hitless.upgrade $$earlier/.venv/bin
 

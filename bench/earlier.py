@@ -1,8 +1,9 @@
-"""An earlier release beside this one, made as `make upgrade` makes it: from its sources, and not compiled."""
+"""Installs an older release under out/upgrade, from its sources and not compiled, which is quicker."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,8 +13,16 @@ ROOT: Final = Path(__file__).parents[1]
 _SYNC: Final = "sync --frozen --quiet --no-dev --compile-bytecode --python /usr/bin/python3"
 
 
-def prepared(commit: str) -> Path:
-    """Its command `swarmnet`. To make it takes half a minute, once."""
+def commit_of(release: str) -> str:
+    """Return the commit that CHANGELOG.md names for a release number. Anything else is taken for a commit."""
+    heading = rf"^## {re.escape(release)} .*\n+Commit `(\w+)`"
+    found = re.search(heading, (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    return found[1] if found else release
+
+
+def prepared(release: str) -> Path:
+    """Return the `swarmnet` command of a release or commit. The first call takes half a minute."""
+    commit = commit_of(release)
     name = subprocess.check_output(["git", "rev-parse", "--short", commit], cwd=ROOT, text=True).strip()
     folder = ROOT / "out/upgrade" / name
     command = folder / ".venv/bin/swarmnet"

@@ -1,14 +1,13 @@
 """A running swarm is upgraded node by node, under streams between tasks on encrypted networks.
 
-    make upgrade FROM=COMMIT
+    make upgrade FROM=RELEASE
 
-The lab and its daemons are of that commit, this process and the daemons that replace them are not. Tells what
-happens on standard error, and on standard output one JSON object a figure. 1 if anything did not hold.
+The lab and its daemons are of that release; this process and the daemons that replace them are not. Logs to
+standard error, and prints one JSON object per figure. The exit status is 1 if a check fails.
 """
 
 from __future__ import annotations
 
-import json
 import signal
 import sys
 import tempfile
@@ -23,7 +22,10 @@ from tests.hitless.rotations import Rotations
 from tests.hitless.stage import NETWORKS, Stage
 from tests.hitless.swarm import Broken, Swarm, eventually
 
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.place import HOSTS, Host, Lab
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.host.directories import RELEASE_FILE
 
 _RATE_PER_S: Final = 100.0
@@ -31,6 +33,12 @@ _PATIENCE_S: Final = 180.0
 _GRACE_S: Final = 1
 _HEARTBEAT_S: Final = 20
 """A worker may be away for three: all hosts of the lab share one CPU, which takes up to 20 s to start one."""
+_UNTIL_REFUSED: Final = """
+"$1" >"$2" 2>&1 &
+until grep 'too old' "$2"; do kill -0 $! || exit 1; sleep 0.5; done
+kill $!; wait
+"""
+"""Runs a daemon, with its log in a file, until the managers refuse it."""
 _LATE: Final = "late"
 """A network and its service, made when the managers are upgraded and the workers are not."""
 
@@ -69,9 +77,12 @@ class Upgrade:
         self.figure("packets that the lab's CPU had no room for", "packets", [stretch.crowded_out])
         self.figure("key rotations meanwhile", "rotations", [stretch.rotations])
         self.figure("a daemon replaced, until all nodes are well", "s", self._replaced_s)
+        self.figure("cluster versions below this release's", "versions", [CURRENT - self._version()], 0)
+        self.figure("epochs without per-pair keys", "epochs", [self._weak_epochs()], 0)
         self.figure("daemons left of the earlier release", "daemons", [len(self._left())], 0)
         self.figure("networks whose tasks did not live through it", "networks", [len(self._stage.moved())], 0)
-        self._refuse_the_way_back(self._managers[-1])
+        self._start_old_manager(self._managers[-1])
+        self._start_old_worker(self._workers[-1])
 
     def _replace_all(self, streams: Streams, stretch: Stretch) -> None:
         """Managers first. After each node, whoever is of either release takes part in a key rotation."""
@@ -79,17 +90,28 @@ class Upgrade:
         for host in (*self._managers, *self._workers):
             if host is self._workers[0]:
                 self._make_late_network()
+            if self._version() >= CURRENT:
+                raise Broken(f"the cluster version rose before {host.name} was upgraded")
             streams.note(f"{host.name} is replaced")
             begun = time.monotonic()
             self._replace(host)
             self._replaced_s.append(time.monotonic() - begun)
+            if host is self._workers[-1]:
+                eventually(lambda: self._version() == CURRENT, "the cluster version rises", _PATIENCE_S)
             stretch.rotations += rotations.run(len(NETWORKS))
             print(f"{host.name}: replaced, and all keys rotated", file=sys.stderr, flush=True)
 
-    def _replace(self, host: Host) -> None:
+    def _version(self) -> int:
+        cluster: types.Cluster = self._swarm.call("GetCluster", control.GetClusterRequest()).cluster
+        return cluster.cluster_version
+
+    def _stop(self, host: Host) -> None:
         pid = self._pid(host)
         self._lab.kill_daemon(host.name, signal.SIGTERM)
         eventually(lambda: not Path("/proc", pid).exists(), f"the daemon of {host.name} ends")
+
+    def _replace(self, host: Host) -> None:
+        self._stop(host)
         self._lab.start_daemon(host)
         eventually(self._swarm.all_managers_there, "all managers are reached")
         eventually(self._swarm.all_workers_ready, "all workers are ready")
@@ -109,21 +131,36 @@ class Upgrade:
         }
         return [name for name, command in commands.items() if str(self._earlier) in command]
 
-    def _refuse_the_way_back(self, host: Host) -> None:
-        """The earlier release finds state of a later format, refuses it, and has changed nothing."""
+    def _weak_epochs(self) -> int:
+        """Count the epochs in use that have common keys, for all nodes or for some."""
+        epochs = (epoch for scope in self._swarm.keys().values() for epoch in scope.epochs)
+        return sum(
+            epoch.derivation != types.KEY_DERIVATION_PAIRS or bool(epoch.unpaired)
+            for epoch in epochs
+            if epoch.role == types.EPOCH_ROLE_CURRENT
+        )
+
+    def _start_old_manager(self, host: Host) -> None:
+        """The old release refuses the manager's directory, and changes nothing."""
         stamp = HOSTS / host.name / "state/manager" / RELEASE_FILE
-        ours = stamp.read_text()
-        self._lab.kill_daemon(host.name, signal.SIGTERM)
-        later = json.dumps({"format": 99, "release": "9.0.0"})
-        eventually(lambda: not Path("/proc", self._pid(host)).exists(), f"the daemon of {host.name} ends")
-        stamp.write_text(later)
-        refused = self._lab.run(host.name, [str(self._earlier / "swarmnet-manager")])
-        print(refused.stderr, file=sys.stderr)
-        wrong = refused.returncode == 0 or "9.0.0" not in refused.stderr or stamp.read_text() != later
+        self._stop(host)
+        before = stamp.read_text()
+        old = self._lab.run(host.name, [str(self._earlier / "swarmnet-manager")])
+        print(old.stderr, file=sys.stderr)
+        wrong = old.returncode == 0 or "cannot read" not in old.stderr or stamp.read_text() != before
         self.figure("downgrades not refused", "daemons", [int(wrong)], 0)
-        stamp.write_text(ours)
         self._lab.start_daemon(host)
         eventually(self._swarm.all_managers_there, "the manager is back")
+
+    def _start_old_worker(self, host: Host) -> None:
+        """The managers refuse a worker of the old release, and accept it again once it is upgraded."""
+        self._stop(host)
+        files = [str(self._earlier / "swarmnet-worker"), str(self._lab.logs / "downgraded.log")]
+        old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_PATIENCE_S)
+        print(old.stdout, file=sys.stderr)
+        self.figure("downgraded workers not refused", "daemons", [int(old.returncode != 0)], 0)
+        self._lab.start_daemon(host)
+        eventually(self._swarm.all_workers_ready, "the worker is back")
 
 
 def main() -> int:
