@@ -83,7 +83,7 @@ class Worker:
 
 @cache
 def pair_key(number: int) -> PairKey:
-    """A worker's own. One without is of an earlier release, and the managers name it in each epoch."""
+    """A worker's own. The managers refuse a worker without one."""
     return PairKey(SecretBytes(random.Random(number).randbytes(PAIR_KEY_BYTES)))
 
 

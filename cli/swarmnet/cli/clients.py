@@ -68,7 +68,7 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
     answer = session.manager.certify(mine.pem.decode(), another=True, name=name, read_only=read_only)
     if read_only and not reads_only(answer.certificate_pem):
         raise FailedPrecondition(
-            "the leading manager is of an earlier release, which makes no certificates that only read",
+            "the leading manager runs 0.1.0, which cannot issue read-only certificates",
             hint="Upgrade all managers first. No file was written.",
         )
     folder = os.path.abspath(os.path.expanduser(folder))

@@ -88,7 +88,7 @@ class Daemon:
             except grpc.RpcError as error:
                 if cast("grpc.Call", error).code() is grpc.StatusCode.UNIMPLEMENTED:
                     raise FailedPrecondition(
-                        f"swarmnet-{self.kind} of this host is an earlier release, which cannot do this",
+                        f"swarmnet-{self.kind} on this host is older than this command, and cannot do this",
                         hint="Restart it; tasks run on meanwhile.",
                     ) from None
                 raise to_error(error, self._endpoint, None) from None

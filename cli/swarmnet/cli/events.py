@@ -81,8 +81,7 @@ def _kinds(filters: Iterable[str]) -> list[types.EventType.ValueType]:
 
 def _kept(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[types.Event]:
     """The events that there are, many at a time: a message for each costs ten times as much. After an error
-    `_followed` goes on, and tells what is wrong, if anything is: managers of an earlier release know only its
-    call."""
+    `_followed` goes on, and tells what is wrong, if anything is: 0.1.0 managers support only its call."""
     more = True
     while more:
         try:

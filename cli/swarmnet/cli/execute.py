@@ -73,14 +73,14 @@ def execute(session: Session, *, interactive: bool, tty: bool, detach: bool, env
 
 
 def _as_before(session: Session, spec: ExecSpec, refusal: SwarmnetError) -> int:
-    """Runs the command by managers of an earlier release, which give it a few seconds. `refusal` is why it is
-    not done otherwise, which may be that there is no swarm."""
+    """Runs the command through 0.1.0 managers, which allow it a few seconds. `refusal` is the error of the
+    newer call; it may also mean that there is no swarm."""
     if spec != ExecSpec(ref=spec.ref, command=spec.command):
         if isinstance(refusal, NotSupportedHere):
             raise refusal
         session.manager.GetCluster(control_pb2.GetClusterRequest())
         raise NotSupportedHere(
-            "the managers are of an earlier release, which runs commands in tasks without any options",
+            "the managers run 0.1.0, which supports no options for commands in tasks",
             hint="Upgrade all managers.",
         )
     done = session.manager.ExecTask(control_pb2.ExecTaskRequest(ref=spec.ref, command=spec.command))

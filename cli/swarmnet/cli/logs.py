@@ -38,7 +38,7 @@ def logs(session: Session, /, *, refs: tuple[str, ...], follow: bool, tail: str,
         if not error.message.endswith(": "):
             raise
         raise NotSupportedHere(
-            "the managers are of an earlier release, which shows one service at a time",
+            "the managers run 0.1.0, which shows one service at a time",
             hint="Upgrade all managers, or use `swarmnet service logs SERVICE`.",
         ) from None
 

@@ -80,7 +80,7 @@ def _find(session: Session, ref: str) -> Document:
             document = look_up(session, ref)
         except (NotFound, InvalidArgument) as error:
             errors.append(error)
-        except NotAManager:  # or a cluster store, or an earlier release: neither has objects of all kinds
+        except NotAManager:  # or a cluster store, or release 0.1.0: neither has objects of all kinds
             if not errors and not similar:
                 raise
         else:

@@ -110,7 +110,7 @@ class Place:
 
 class Pages(Generic[Q, A]):
     """`request` is the next one to make, until `take` has returned the whole answer; or the one page that the
-    caller asks for. A manager of an earlier release gives all of it at once."""
+    caller asks for. 0.1.0 managers return everything in one page."""
 
     def __init__(self, rpc: Rpc[Q, A], request: Q) -> None:
         self._rpc = rpc

@@ -7,8 +7,8 @@ something to an entry changes its version; a command that needs the entry empty 
 precondition.
 
 Entries share a few rows, chosen by a hash, so that there are never many. If two entries share a row, a
-command may have to be decided twice. The rows are in a table that the previous release knows, under ids that
-no scope has, because managers of both releases must apply every command the same way.
+command may have to be decided twice. The rows are in a table that release 0.1.0 knows, under ids that
+no scope has, because managers of all releases must apply every command the same way.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 
 
 def sums_in(network: encryption.NetworkEncryption) -> encryption.TunnelSums:
-    """The sums of a network. Managers of an earlier release answer with tunnels when they are asked for
-    sums."""
+    """The sums of a network. 0.1.0 managers return tunnels instead of sums."""
     return network.sums if network.HasField("sums") else sums_of(network.tunnels)
 
 

@@ -21,7 +21,7 @@ where the leaf's first neighbour does, to the right, and is signed with that:
 
     neighbour   "swarmnet no." . number (u64)
 
-Releases that know no numbers verify such a signature like any other. What has none is of number 0.
+Release 0.1.0 ignores the number and verifies such a signature like any other. A missing number is 0.
 """
 
 from __future__ import annotations

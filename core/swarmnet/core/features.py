@@ -1,4 +1,4 @@
-"""What services may ask of their nodes, and workers of earlier releases would silently ignore.
+"""What services may ask of their nodes, and 0.1.0 workers would silently ignore.
 
 A worker says which of these features it knows (NodeCapabilities.features); the scheduler places no task on a
 node that lacks a feature that the task needs.

@@ -15,7 +15,7 @@ gossip key for the same reason, and with pair secrets every (scope, epoch, sende
 
 With pair secrets, other nodes of the network can neither read nor forge what two say to each other, nor can
 managers. All ends of an SA have to agree on its derivation. So the managers name it with the epoch, and it
-stays. The one exception is as fixed: a node of the release before has no pair key, and one that gets its key
+stays. The one exception is as fixed: a 0.1.0 worker has no pair key, and one that gets its key
 while it uses an epoch goes on without it until the next.
 """
 

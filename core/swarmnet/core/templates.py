@@ -167,8 +167,8 @@ def _unknown(whole: str, *, files: bool = False) -> InvalidArgument:
 
 def fill_spec(spec: types.ServiceSpec, subject: Subject) -> None:
     """Fills in, in place, the hostname and the mounts, whose placeholders were checked, and those
-    placeholders of the environment that have a meaning. The others stay as they are, because earlier releases
-    knew no templates. There is one limit for all texts together."""
+    placeholders of the environment that have a meaning. The others stay as they are, because release 0.1.0
+    had no templates. There is one limit for all texts together."""
     left = MAX_FILLED_BYTES
 
     def filled(text: str) -> str:

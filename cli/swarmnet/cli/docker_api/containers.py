@@ -55,7 +55,7 @@ async def _create_on(request: web.Request, network: types.Network, asked: Asked)
     daemon = find_daemon(gateway.worker_dir, "worker")
     try:
         place = (await asyncio.to_thread(daemon.make_place, wanted)).task_id
-    except NotAManager:  # a worker of an earlier release
+    except NotAManager:  # 0.1.0 workers lack this call
         raise not_for_containers(network, await body_of(request)) from None
     holder = await _holder(gateway, place)
     body = json.dumps(asked.placed(place, holder)).encode()

@@ -154,7 +154,7 @@ def _template(barred: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple
 
 @cache
 def former() -> bytes:
-    """The program of the first release, which read only the linear part of a frame's buffer."""
+    """The program of release 0.1.0, which read only the linear part of a frame's buffer."""
     return assembled((*BEGIN, *_translated(frames.lines((), former=True), "")))
 
 

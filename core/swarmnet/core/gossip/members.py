@@ -26,8 +26,8 @@ GONE = (State.DEAD, State.LEFT)
 class Rumor(NamedTuple):
     """What somebody says of a member. `address` is IP:port; `suspected_by` is a node id, or empty.
     `boot`: 32 bits, of the process that the member is now. `meta`: what it says of itself. `voucher`: the
-    managers' of its keys; `signature`: its own, of what it said of itself last (signatures.py); both empty in
-    earlier releases."""
+    managers' of its keys; `signature`: its own, of what it said of itself last (signatures.py); both empty
+    from 0.1.0 workers."""
 
     node_id: str
     address: str

@@ -40,8 +40,7 @@ class Unpaired(Exception):
 
 
 class Pairing:
-    """The ciphers of the node `me`. A node without a pair key is of the release before: nobody is paired with
-    it."""
+    """The ciphers of the node `me`. A 0.1.0 worker has no pair key, and no node is paired with it."""
 
     def __init__(self, me: str, derive: Derive, pair_key: PairKey | None) -> None:
         self._me = me

@@ -55,7 +55,7 @@ class _Chore(Enum):
 
 class Gossip:
     """`boot`: 32 random bits, new at each start. `started_ms`: the wall clock then, in ms since 1970; should
-    it be lower than at the last start, the others tell. `pair_key`: None as in releases that had none."""
+    it be lower than at the last start, the others tell. `pair_key`: None behaves like a 0.1.0 worker."""
 
     def __init__(
         self,

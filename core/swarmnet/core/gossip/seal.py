@@ -1,10 +1,11 @@
 """Sealing: every gossip message is encrypted, its header and its receiver authenticated. The layout stands in
 gossip.proto.
 
-    key    of sender and receiver, whom nobody else can be (pairing.py); with nodes of earlier releases, of
-    the sender nonce  boot (32 random bits, new at each start of the sender) and counter (64 bits): none comes
-    twice for    the receiver and its boot, or the challenge that the receiver has just made: never sent, but
-    authenticated
+    key    of sender and receiver, which no other node can derive (pairing.py); with a 0.1.0 worker, of the
+           sender
+    nonce  boot (32 random bits, new at each start of the sender) and counter (64 bits): none comes twice
+    for    the receiver and its boot, or the challenge that the receiver has just made: never sent, but
+           authenticated
     open   any epoch that is held; seal: the current one only
 
 A message is refused, with nothing changed and after at most one decryption, unless it is of a known scope

@@ -127,7 +127,7 @@ class Statements:
 
     def epochs_changed(self) -> None:
         """With the first one that has pairs, everybody is to know everybody's keys before it is used: what
-        went round until then may have lost its signature with a node of an earlier release."""
+        went round until then may have lost its signature at a 0.1.0 worker."""
         expected = self._sealer.pairing.expected
         self._due = self._due or (expected and not self._expected and bool(self._sealer.voucher))
         self._expected = expected

@@ -18,6 +18,7 @@ from swarmnet.host.reach import Port, in_reach
 
 T = TypeVar("T")
 OF_EARLIER: Final = "is of an earlier release, which cannot do this"
+"""Do not reword: managers recognize this text in the errors of workers, from 0.2.0 on."""
 CHANNEL_OPTIONS: Final = (
     DIRECT,
     ("grpc.keepalive_time_ms", 5_000),

@@ -119,7 +119,7 @@ class EncryptionNoun(Noun):
         async for network in in_slices(view.networks):
             known = self._store.state.get(types.Network, network.network_id)
             network.name = known.name if known is not None else ""
-            if summed:  # a worker of an earlier release tells its tunnels
+            if summed:  # 0.1.0 workers send tunnels instead
                 network.sums.CopyFrom(sums_in(network))
                 network.ClearField("tunnels")
             for tunnel in network.tunnels:

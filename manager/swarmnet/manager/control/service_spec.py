@@ -148,7 +148,7 @@ def check_own_health(spec: types.ServiceSpec) -> None:
 
 def check_host_tasks(spec: types.ServiceSpec, before: types.ServiceSpec | None = None) -> None:
     """InvalidArgument for what tasks of the image `host` cannot have, as these are processes on every node.
-    What the service had `before` stays: an earlier release took it."""
+    What the service had `before` stays: release 0.1.0 accepted it."""
     known = set(obstacles(before)) if before is not None and before.image == HOST_IMAGE else set()
     for why in obstacles(spec) if spec.image == HOST_IMAGE else ():
         if why not in known:

@@ -21,7 +21,7 @@ from swarmnet.host.node.channel import OF_EARLIER
 MessageT = TypeVar("MessageT", ExecInput, ExecOutput)
 _LAST: Final = frozenset({"exit_code", "error"})
 _UNKNOWN_QUESTION: Final = "this node's swarmnet-worker does not know that question"
-"""What workers of earlier releases answer."""
+"""The answer of 0.1.0 workers."""
 
 
 class Asking(Protocol):
@@ -56,7 +56,7 @@ class ExecSessions:
             question = dispatcher.Question(exec=dispatcher.ExecQuestion(session_id=id_, spec=spec))
             answer = (await self._ask([node_id], question))[node_id]
             if answer.error == _UNKNOWN_QUESTION:
-                raise NotSupportedHere("its swarmnet-worker is of an earlier release")
+                raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
             if OF_EARLIER in answer.error:  # the manager that the worker has its session with
                 message, _, hint = answer.error.partition("\n")
                 raise NotSupportedHere(message, hint=hint)

@@ -40,7 +40,7 @@ class RestoredWorkers:
         """Returns 0; or, if the worker was put back, the number from which on its ledger has to count. The
         worker hears that in each session until it does so: this one may fail before anything came of it."""
         if not hello.life:
-            return 0  # of an earlier release
+            return 0  # 0.1.0 workers omit this field
         latest = self._latest.setdefault(node_id, _Moment())
         was_put_back = hello.ledger < latest.ledger or (
             hello.life == latest.life and hello.spoken < latest.spoken

@@ -30,7 +30,7 @@ def fill_task(state: State, task: types.Task) -> None:
     """Changes the task to what its worker is to have."""
     spec = task.spec
     if has_templates(spec) and (node := state.get(types.Node, task.node_id)) is not None:
-        with suppress(SwarmnetError):  # a hostname that a former release took as it is
+        with suppress(SwarmnetError):  # a hostname that release 0.1.0 accepted as plain text
             fill_spec(spec, subject_of(task, node))
     if resources := task.generic_resources:
         spec.env.extend(variables(resources))

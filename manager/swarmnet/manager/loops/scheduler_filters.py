@@ -198,7 +198,7 @@ IMAGE: Final = Filter(
 )
 FEATURES: Final = Filter(
     lambda ask, node: ask.features <= set(node.capabilities.features),
-    lambda ask, nodes: f"{_count(nodes)} of an earlier release: {_named(nodes, partial(_unknown, ask))}",
+    lambda ask, nodes: f"{_count(nodes)} in need of an upgrade: {_named(nodes, partial(_unknown, ask))}",
 )
 CONSTRAINTS: Final = Filter(
     lambda ask, node: all(constraint.allows(node) for constraint in ask.constraints),

@@ -23,7 +23,7 @@ _DOUBTED: Final = b"?"
 
 
 def is_copy(disk: Disk, directory: Path) -> bool:
-    """False also for a directory that earlier releases made: it has no anchor."""
+    """False also for a directory that release 0.1.0 made: it has no anchor."""
     birth, *_ = _noted(disk, directory)
     return birth not in {"", _UNKNOWN} and birth != disk.birth(directory / _NAME)
 

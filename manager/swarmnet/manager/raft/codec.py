@@ -133,7 +133,7 @@ def _decode_own(encoded: raft.RaftMessage) -> Message:
             members = list(from_proto(said.members).values())
             if any(not each.node_id for each in members):
                 raise ValueError("an introduction without a node id")
-            end = end_of(said.end) if said.HasField("end") else None  # an earlier release does not tell it
+            end = end_of(said.end) if said.HasField("end") else None  # 0.1.0 omits this field
             return {"type": INTRODUCTION, "members": members, "end": end, "recalls": said.recalls}
         case _:
             raise ValueError("a message without a body")

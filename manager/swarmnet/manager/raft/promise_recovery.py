@@ -35,7 +35,7 @@ _ALL: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """`end` is None from an earlier release. `recalls`: that manager is on a copy itself."""
+    """`end` is None from a 0.1.0 manager. `recalls`: that manager is on a copy itself."""
 
     term: int
     end: LogEnd | None
@@ -130,7 +130,7 @@ class Recovery:
         return not self.missing or len(sure) >= (len(members) + 1) // 2
 
     def _finish(self, ends: Iterable[LogEnd | None]) -> None:
-        """An earlier release does not tell: then only an entry of a leader since will do."""
+        """0.1.0 managers report no log end. Then only an entry from a later leader ends the recovery."""
         known = [LogEnd(self._term, 0) if end is None else end for end in ends]
         self._journal.join_at(max(known, key=lambda end: (end.term, end.index)))
         self._journal.sync()

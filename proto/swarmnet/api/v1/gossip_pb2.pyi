@@ -47,7 +47,7 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
       ciphertext and 16-byte tag
 
     In the paired form the key is gossip_pair_key(epoch, sender, receiver) of core/keys.py, which only these two can derive,
-    and the cipher AES-256-GCM-SIV (RFC 8452). In the common form, of releases that know no other, it is gossip_key(epoch,
+    and the cipher AES-256-GCM-SIV (RFC 8452). In the common form, the only one of release 0.1.0, it is gossip_key(epoch,
     sender), which every member can derive, and AES-256-GCM. The epochs of the scope "gossip" say who is paired, for all
     scopes (KeyDerivation); once all live ones do, nothing in the common form is heard from these, and no rumor about them
     without its signature.

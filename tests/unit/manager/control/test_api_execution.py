@@ -108,7 +108,7 @@ async def test_a_session_goes_to_the_tasks_node_and_its_event_tells_no_arguments
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
         talked.append((node_id, spec.ref, *spec.command))
         if spec.user == "old":
-            raise NotSupportedHere("its swarmnet-worker is of an earlier release")
+            raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
         if spec.user == "nobody":
             raise FailedPrecondition("cannot run as nobody")
         yield ExecOutput(exit_code=3)
@@ -141,7 +141,7 @@ async def test_a_worker_of_the_release_before_runs_a_plain_command_as_it_did() -
     put(swarm.state, types.Task(meta=meta, service_id="svc-web", slot=1, node_id="node-w1", state=state))
 
     async def talk(node_id: str, spec: ExecSpec, inputs: object) -> AsyncGenerator[ExecOutput]:
-        raise NotSupportedHere("its swarmnet-worker is of an earlier release")
+        raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
         yield
 
     async def requests() -> AsyncGenerator[ExecInput]:

@@ -91,7 +91,7 @@ def test_what_earlier_releases_would_pass_over_needs_a_worker_that_knows_it() ->
     web.spec.mounts.add(type=types.MOUNT_TYPE_BIND, source="/", target="/x", bind_propagation="rslave")
     web.spec.mounts.add(source="data", target="/y", volume_labels={"a": "b"})
     state = swarm(local.node("w1", 1), web)
-    assert "1 node of an earlier release: w1: no bind-propagation, volume-label" in only_message(state)
+    assert "1 node in need of an upgrade: w1: no bind-propagation, volume-label" in only_message(state)
     known = types.NodeCapabilities(features=FEATURES)
     local.edit(state, types.Node, "node-w1", lambda node: node.capabilities.MergeFrom(known))
     local.settle(state, *ALL)

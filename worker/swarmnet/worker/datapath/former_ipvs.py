@@ -1,4 +1,4 @@
-"""What the first release left in tasks' namespaces: IPVS for TCP to virtual addresses, if the kernel had it.
+"""What release 0.1.0 left in tasks' namespaces: IPVS for TCP to virtual addresses, if the kernel had it.
 
 Rules marked such packets and kept the kernel from tracking them. Their connections are handed to the other
 translation, each with the target that it has, so an upgrade ends none. This module goes when nobody upgrades

@@ -233,7 +233,7 @@ class Ledger:
 
 
 def _is_copy(folder: Path) -> bool:
-    """Not what an earlier release left, nor where the file system tells no births."""
+    """False for a ledger of release 0.1.0, and on file systems without birth times."""
     try:
         noted = (folder / _HOME).read_text()
     except FileNotFoundError:

@@ -75,7 +75,7 @@ class Nftables:
         run(rules)
 
     def names(self) -> list[str]:
-        """The names of the chains. The mark comes first: an earlier release may have left its own."""
+        """The names of the chains. The mark comes first: release 0.1.0 may have left its own."""
         netlink = Netlink(NETLINK_NETFILTER)
         try:
             chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]

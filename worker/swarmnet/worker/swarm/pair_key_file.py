@@ -40,7 +40,7 @@ class PairKeyFile:
         private, made_in = known[:PAIR_KEY_BYTES], known[PAIR_KEY_BYTES:]
         if made_in == boot:
             return PairKey(SecretBytes(private))
-        if len(known) != PAIR_KEY_BYTES:  # an earlier release noted no boot: an upgrade interrupts no traffic
+        if len(known) != PAIR_KEY_BYTES:  # builds before 0.2.0 stored no boot id; keep their key
             if self._path.exists() and len(made_in) != _BOOT_BYTES:
                 log.warning("this node's pair key is damaged: it gets another one", file=str(self._path))
             private = os.urandom(PAIR_KEY_BYTES)

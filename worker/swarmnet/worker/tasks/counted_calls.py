@@ -29,7 +29,7 @@ from swarmnet.worker.tasks.restraints import listen
 from swarmnet.worker.tasks.rootfs import has_own_names, put_names_back
 
 _DOOR = "inotify"
-"""The name that earlier releases gave to the socket. It stays, since their tasks still run."""
+"""The socket's name. Tasks that 0.2.0 started use it, so it must not change."""
 _FIRST_USER = 0x70000000
 """systemd lists no use for the ids from here on (https://systemd.io/UIDS-GIDS/). A pid has 22 bits."""
 _RECEIVE, _SEND, _ADD_FILE = 0xC0502100, 0xC0182101, 0x40182103

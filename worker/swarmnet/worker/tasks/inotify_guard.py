@@ -1,7 +1,7 @@
 """Ends a task that has used up root's inotify instances or watches, which the host's daemons need.
 
-It is for tasks whose instances do not count as their own (counted_calls.py): those that began under an
-earlier release, and all where the kernel is older than Linux 5.19. There the kernel counts them for the user.
+It is for tasks whose instances do not count as their own (counted_calls.py): those that began under
+release 0.1.0, and all where the kernel is older than Linux 5.19. There the kernel counts them for the user.
 Whether root has any left is seen by taking one. Only if it has none, the guard looks at what the tasks'
 processes have open.
 

@@ -68,7 +68,7 @@ def decode(raw: bytes) -> dict[str, list[str]]:
         found: dict[str, list[str]] = bencode.decode(raw)
         return found
     fields: dict[str, list[str]] = {}
-    for entry in raw.split(b"\0")[:-1]:  # `name=value` and a NUL: what earlier releases wrote
+    for entry in raw.split(b"\0")[:-1]:  # `name=value` and a NUL: the format of release 0.1.0
         name, _, value = os.fsdecode(entry).partition("=")
         fields.setdefault(name, []).append(value)
     return fields
@@ -114,7 +114,7 @@ class Spec:
 
 
 def _usual_calls(capabilities: list[int]) -> bytes:
-    """The filter for a worker of an earlier release, whose files were replaced while it ran: it made none."""
+    """The filter for a 0.1.0 worker, which passes none, and whose files were upgraded while it ran."""
     from swarmnet.worker.tasks.syscalls import filter_for
 
     return filter_for(tuple(capabilities))

@@ -76,7 +76,7 @@ def _decode(text: str) -> list[Any]:
     if text.startswith("l"):
         found: list[Any] = bencode.decode(os.fsencode(text))
         return found
-    return text.split("\x01")  # by a worker of an earlier release, whose files were replaced while it ran
+    return text.split("\x01")  # by a 0.1.0 worker, whose files were upgraded while it ran
 
 
 class Belongings:
@@ -106,7 +106,7 @@ class Belongings:
 
 class Mount:
     """`kind` is bind, follow for one with what is mounted there later, or that of a file system, which alone
-    has `options`: `size=...,mode=...`. `exact`: see `encode_mount`; earlier releases do not say it."""
+    has `options`: `size=...,mode=...`. `exact`: see `encode_mount`; release 0.1.0 omits it."""
 
     def __init__(
         self, kind: str, source: str, target: str, read_only: int | str, options: str, *exact: int
