@@ -8,7 +8,7 @@ BIN := .venv/bin
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
-TEST_PACKAGES := busybox-static chromium-headless-shell docker.io etcd-server fish gcc nftables python3-dev strongswan-charon tcpdump zookeeper zsh zstd
+TEST_PACKAGES := busybox-static chromium-headless-shell docker.io etcd-server fish gcc nftables python3-dev spin strongswan-charon tcpdump zookeeper zsh zstd
 PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
@@ -27,7 +27,7 @@ help:
 	echo 'make test-vm        the Debian package on two VMs with a stock kernel and systemd;   FROM_DEB=FILE   upgrade from that package'
 	echo 'make test-compose   compose.yaml with a Docker engine that it starts: the image built, the lab tried with Compose 1.29 and v2'
 	echo 'make test-docker-tools  docker clients of three releases, Traefik, Ansible and the SDK on a swarm; encrypted networks in the ESP kernel'
-	echo 'make check          ruff, mypy, import-linter, stubs current, links of the docs, alert rules'
+	echo 'make check          ruff, mypy, import-linter, stubs current, links of the docs, alert rules, the model of key rotation'
 	echo 'make bench-cluster  the figures of a cluster, then bench-scale, JSON lines;   ARGS="--beside COMMIT"   an earlier release as well'
 	echo 'make bench-cli      how long commands take to answer, JSON lines'
 	echo 'make bench-docker-api  what a waiting docker client costs a manager, JSON lines'
@@ -176,6 +176,7 @@ check: .venv/.synced .venv/bin/promtool
 	$(BIN)/python docs/build.py
 	$(BIN)/promtool check rules monitoring/alerts.yml
 	$(BIN)/promtool test rules monitoring/alerts_test.yml
+	$(BIN)/python -m tests.sim.rotation_model
 	$(BIN)/mypy
 
 # All parts at once, so that two CPUs have something to do to the end. The ESP kernel, which has one CPU, takes longest and goes first. Then

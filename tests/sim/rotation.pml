@@ -1,0 +1,237 @@
+/* A model of key rotation in one scope: core/rotation.py, core/epochs.py and worker/retired_epochs.py.
+ *
+ * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each look of the leader it reports
+ * anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
+ * An epoch's number stands for its key. A tick is as long as a hearing; the deadline is two, the grace one.
+ * The rate limit is not modelled: the hostile worker may cause every rotation.
+ *
+ * Each property is an assertion, and each switch restores a fault that violates one:
+ *
+ *   receivable      no honest sender uses a key that an honest receiver lacks    -DSWITCH_EARLY
+ *   never_returns   no worker installs a key that it has retired                 -DACCEPT_RETIRED  (as 0.2.0)
+ *   ends_in_time    every rotation ends within a bounded number of ticks         -DRESTART_STEP    (as 0.2.0)
+ *
+ * rotation_model.py runs the searches. test_rotation_model.py replays the printed lines against the code.
+ */
+#ifndef ROTATIONS
+#define ROTATIONS 2
+#endif
+#ifdef FAULTS           /* random runs limit the faults, or no rotation would get far; a search does not */
+byte faults;
+#define MAY_FAIL (faults < FAULTS && phase != STABLE)
+#define FAIL faults++
+#else
+#define MAY_FAIL true
+#define FAIL skip
+#endif
+
+#define STABLE 0
+#define PREPARE 1
+#define SWITCH 2
+#define RETIRE 3
+
+#define NO_REPORT 0     /* what the hostile worker says */
+#define OLD_EPOCH 1
+#define ACKNOWLEDGE 2
+#define RETIRED_ALL 3
+#define DOWN 4
+
+#define NOT_BEGUN 0     /* a hearing */
+#define RUNNING 1
+#define OVER 2
+
+#define SKIP 5          /* the k-th rotation past retired epochs creates epoch k * SKIP */
+#ifdef RESTART_STEP
+#define MAX_TICKS 12    /* more than three steps need with a deadline each, so only a loop exceeds it */
+#else
+#define MAX_TICKS 6     /* deadline, two hearings, grace, and the wait for a laggard's last packets */
+#endif
+
+/* The replicated state. `older` equals `newest` while the phase is STABLE. */
+byte phase = STABLE, older = 1, newest = 1;
+bit rotation_aged, phase_aged;          /* a tick has passed since it began */
+byte up = 3;                            /* a set of workers */
+#define BIT(n) (1 << (n))
+#define CURRENT (phase == PREPARE -> older : newest)
+#define LIVE (BIT(older) | BIT(newest))
+
+/* The leader's memory. */
+byte hearing, silent;
+bit lagging, draining;
+bit settled;                            /* it has nothing to do before the next tick or input */
+byte reported;                          /* workers whose latest report it has */
+
+/* Honest workers. The kernel has `installed` and `sending`, the disk `oldest`: lower epochs are retired. */
+int installed[2] = 2;
+byte sending[2] = 1, oldest[2] = 1;
+bit running[2] = 1;                     /* the process still has the keys of its last assignment */
+bit refusing[2];
+
+/* Bookkeeping of the model. */
+byte steady = 3;                        /* workers that have caught up since they were down or rolled back */
+byte rotations, skips, ticks;
+bit rolled_back;
+
+#define IN(set, w) (((set) & BIT(w)) != 0)
+#define HEARS(a, b) IN(installed[a], sending[b])
+#define AHEAD(w) (IN(reported, w) && refusing[w] && oldest[w] > newest)
+#define ACKED(w) (IN(reported, w) && (phase == PREPARE -> IN(installed[w], newest) : sending[w] == newest))
+#define LATE(w) (IN(up, w) && !ACKED(w) && !AHEAD(w))
+
+/* Scratch variables: zero between two events. */
+byte lie, waiting, fenced;
+bit requested, receivable, never_returns, ends_in_time;
+
+inline check(property, holds) { property = (holds); assert(property); property = 0 }
+
+inline mark_down(set) { up = up & ~set; steady = steady & ~set; reported = reported & ~set }
+
+inline forget_timers() { hearing = NOT_BEGUN; silent = 0; lagging = 0; draining = 0; settled = 0 }
+
+inline enter(next) {
+  phase = next; phase_aged = 0; forget_timers();
+#ifdef RESTART_STEP
+  rotation_aged = 0;
+#endif
+}
+
+inline start() {
+  if
+  :: AHEAD(0) || AHEAD(1) || lie == RETIRED_ALL -> skips++; newest = skips * SKIP
+  :: else -> if :: requested -> newest++ :: else fi
+  fi;
+  if
+  :: newest != older -> rotations++; enter(PREPARE)
+  :: else -> settled = 1
+  fi
+}
+
+inline take_step() {
+  if
+  :: phase == RETIRE -> older = newest; enter(STABLE); rotation_aged = 0; ticks = 0
+  :: else -> enter(phase + 1)
+  fi
+}
+
+inline wait_or_step() {
+  if
+  :: hearing == NOT_BEGUN && waiting && rotation_aged -> hearing = RUNNING; silent = waiting
+  :: else -> silent = silent & waiting
+  fi;
+  if
+  :: hearing == OVER -> fenced = silent; mark_down(fenced); take_step()
+  :: hearing != OVER && !waiting && !draining -> take_step()
+  :: else -> settled = 1
+  fi
+}
+
+#define LAGS ((waiting & reported) != 0 || lie == OLD_EPOCH)
+
+inline advance() {
+  waiting = LATE(0) | LATE(1) << 1 | (lie == NO_REPORT || lie == OLD_EPOCH) << 2;
+#ifdef SWITCH_EARLY
+  if :: phase == PREPARE -> waiting = 0 :: else fi;
+#endif
+  if
+  :: phase == RETIRE -> draining = draining || (lagging && !LAGS); lagging = LAGS
+  :: else
+  fi;
+  if
+#ifdef RESTART_STEP
+  :: phase == RETIRE && lagging -> enter(SWITCH)
+  :: phase == RETIRE && !lagging && !phase_aged && (up || lie != DOWN) -> settled = 1
+#else
+  :: phase == RETIRE && !phase_aged && (up || lie != DOWN) -> settled = 1
+#endif
+  :: else -> wait_or_step()
+  fi
+}
+
+/* With -DUNTIMED a tick may come at any moment, and no wait holds a step back but that for acknowledgements.
+ * This allows more runs in far fewer states. */
+inline abstract_time() {
+#ifdef UNTIMED
+  settled = 1; phase_aged = 1; lagging = 0; draining = 0; ticks = 0; silent = silent & 3
+#else
+  skip
+#endif
+}
+
+inline look() {
+  if :: phase == STABLE -> start() :: else -> advance() fi;
+  printf("look %d %d %d %d %d %d\n", lie, requested, phase, older, newest, fenced);
+  lie = 0; requested = 0; waiting = 0; fenced = 0
+}
+
+inline tick() {
+  printf("tick\n");
+  if :: hearing == RUNNING -> hearing = OVER :: else fi;
+  draining = 0; settled = 0; rotation_aged = 1; phase_aged = phase == RETIRE; ticks++;
+  check(ends_in_time, ticks <= MAX_TICKS)
+}
+
+/* Installs the latest assignment and reports the result. */
+inline apply(w) {
+#ifndef ACCEPT_RETIRED
+  refusing[w] = older < oldest[w];
+#endif
+  if
+  :: refusing[w] ->                     /* the keys that the process holds stand in for retired ones */
+     if :: !running[w] -> installed[w] = 0; sending[w] = 0 :: else fi;
+     if :: newest >= oldest[w] -> installed[w] = installed[w] | BIT(newest) :: else fi;
+     if :: CURRENT >= oldest[w] -> sending[w] = CURRENT :: else fi
+  :: else -> installed[w] = LIVE; sending[w] = CURRENT
+  fi;
+  check(never_returns, (installed[w] & (BIT(oldest[w]) - 1)) == 0);
+  do :: installed[w] && !IN(installed[w], oldest[w]) -> oldest[w]++ :: else -> break od;
+  running[w] = 1; reported = reported | BIT(w); settled = 0;
+  if :: !refusing[w] -> steady = steady | BIT(w) :: else fi;
+  printf("apply %d %d %d\n", w, installed[w], sending[w]);
+  check(receivable, steady != 3 || (HEARS(0, 1) && HEARS(1, 0)))
+}
+
+inline new_leader() { reported = 0; forget_timers(); ticks = 0 }
+
+/* After a crash the kernel and the disk are as before. Only a refusal needs the keys that the process had. */
+inline crash(w) {
+  reported = reported & ~BIT(w); settled = 0;
+  if
+  :: rolled_back -> printf("crash %d\n", w); running[w] = 0; refusing[w] = 0; steady = steady & ~BIT(w)
+  :: else -> printf("register %d\n", w)
+  fi
+}
+
+/* Traffic has to continue through a rollback if both workers had finished the same rotation. */
+inline roll_back() {
+  printf("rollback\n");
+  if :: installed[0] != installed[1] || installed[0] != BIT(oldest[0]) -> steady = 0 :: else fi;
+  rolled_back = 1; older = 1; newest = 1; rotation_aged = 0; enter(STABLE); new_leader()
+}
+
+#define EVENT(body) d_step { body; abstract_time() }
+
+#define WORKER(w) \
+  :: EVENT(IN(up, w) -> apply(w)) \
+  :: EVENT(MAY_FAIL && IN(up, w) -> FAIL; crash(w)) \
+  :: EVENT(MAY_FAIL && IN(up, w) -> FAIL; printf("down %d\n", w); mark_down(BIT(w)); settled = 0) \
+  :: EVENT(!IN(up, w) -> printf("register %d\n", w); up = up | BIT(w); settled = 0)
+
+#define LOOK(said, asked) \
+  :: EVENT((phase == STABLE -> rotations < ROTATIONS : !asked) -> lie = said; requested = asked; look())
+
+active proctype swarm() {
+end:
+  do
+  WORKER(0)
+  WORKER(1)
+  LOOK(NO_REPORT, 0)
+  LOOK(OLD_EPOCH, 0)
+  LOOK(ACKNOWLEDGE, 0)
+  LOOK(RETIRED_ALL, 0)
+  LOOK(DOWN, 0)
+  LOOK(NO_REPORT, 1)
+  :: EVENT(settled && phase != STABLE -> tick())
+  :: EVENT(MAY_FAIL -> FAIL; printf("leader\n"); new_leader())
+  :: EVENT(!rolled_back && rotations < ROTATIONS && (oldest[0] > 1 || oldest[1] > 1 || phase == RETIRE) -> roll_back())
+  od
+}

@@ -1,0 +1,161 @@
+"""The code does what rotation.pml does: spin's random runs are replayed against the pure rotation core."""
+
+from __future__ import annotations
+
+import subprocess
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from tests.sim.rotation_model import MODEL
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core import rotation
+from swarmnet.core.epochs import Epochs
+from swarmnet.core.rotation import HEARING_S, Ack, LastSteps, Terms
+from swarmnet.worker.assignment import keys_of
+from swarmnet.worker.retired_epochs import RetiredEpochs
+
+_TERMS = Terms(period_s=1e6, deadline_s=2 * HEARING_S, grace_s=HEARING_S)
+_EVENT_S = 1 / 256
+"""Time passes between events too, but all events of a run together take less than the shortest wait."""
+_START = 1_700_000_000.0
+_NO_REPORT, _OLD_EPOCH, _ACKNOWLEDGE, _RETIRED_ALL, _DOWN = range(5)
+_SKIP = 5
+_HOSTILE = "2"
+
+
+class SpiCollision(Exception):
+    """A worker dropped a key because a new one needs its SPI. The model has no SPIs, so the replay ends."""
+
+
+class Replay:
+    """One method for each line that the model prints. `seen` counts the situations that the run reached."""
+
+    def __init__(self) -> None:
+        self.now = _START
+        self.seen = Counter[str]()
+        self._scope = rotation.first_epoch("net", _START, _TERMS.period_s)
+        self._memory, self._acks, self._up = LastSteps(), dict[str, Ack](), {"0", "1"}
+        self._records = {name: RetiredEpochs() for name in self._up}
+        self._held = {name: self._assignment() for name in self._up}
+        self._skipped_to = [0]
+
+    def _number(self, in_model: int) -> int:
+        return self._skipped_to[in_model // _SKIP] + in_model % _SKIP
+
+    def _assignment(self) -> dict[str, Epochs]:
+        epochs = (
+            dispatcher.EpochKey(number=e.number, role=e.role, secret=bytes(32)) for e in self._scope.epochs
+        )
+        return keys_of(dispatcher.Assignment(keys=[dispatcher.ScopeKeys(scope="net", epochs=epochs)]))[0]
+
+    async def look(self, lie: int, requested: int, *expected: int) -> None:
+        numbers = [each.number for each in self._scope.epochs]
+        said = {
+            _OLD_EPOCH: Ack(frozenset(numbers[:1]), numbers[0]),
+            _ACKNOWLEDGE: Ack(frozenset(numbers), numbers[-1]),
+            _RETIRED_ALL: Ack(retired=numbers[-1]),
+        }
+        acks = self._acks | ({_HOSTILE: said[lie]} if lie in said else {})
+        up = frozenset(self._up if lie == _DOWN else {*self._up, _HOSTILE})
+        self._scope.again = bool(requested)
+        self._scope.ClearField("budget_full_at")
+        timers = self._memory.of(self._scope)
+        step = rotation.advance(self._scope, up, acks, self.now, _TERMS, timers=timers)
+        if fence := step.fence:  # as the key manager does
+            self._up -= fence
+            step = rotation.advance(self._scope, up - fence, acks, self.now, _TERMS, timers=timers)
+        if step.scope is None:
+            self._memory.note(self._scope, step.timers)
+        else:
+            self._scope = step.scope
+        if step.create > numbers[-1] + 1:
+            self._skipped_to.append(step.create)
+        self.seen["fence"] += bool(fence)
+        self.seen["skip"] += step.create > numbers[-1] + 1 and lie != _RETIRED_ALL
+        self.seen["laggard"] += step.timers.drained_at is not None
+        self.seen["passed over"] += bool(timers.hearing and step.scope and not fence and lie <= _OLD_EPOCH)
+        phase, older, newest, fenced = expected
+        assert self._scope.phase == phase
+        assert {each.number for each in self._scope.epochs} == {self._number(older), self._number(newest)}
+        assert fence == {str(each) for each in _members(fenced)}
+
+    async def apply(self, worker: int, installed: int, sending: int) -> None:
+        name = str(worker)
+        self._held[name] = await self._records[name].admit(name, self._assignment(), self._held[name])
+        self.seen["refusal"] += bool(self._records[name].refused)
+        ack = self._acks[name] = self._ack(name)
+        expected = {self._number(each) for each in _members(installed)}
+        if len({each % 16 for each in expected}) < len(expected):
+            raise SpiCollision
+        assert ack.installed == expected
+        assert ack.sending == self._number(sending)
+
+    def _ack(self, name: str) -> Ack:
+        held = self._held[name]["net"]
+        sending = held.current.number if held.current else 0
+        return Ack(frozenset(held.numbers()), sending, retired=self._records[name].refused.get("net", 0))
+
+    async def crash(self, worker: int) -> None:
+        self._held[str(worker)] = {}
+        self._acks.pop(str(worker), None)
+
+    async def down(self, worker: int) -> None:
+        self._up.remove(str(worker))
+
+    async def register(self, worker: int) -> None:
+        self._up.add(str(worker))
+        self._acks.pop(str(worker), None)
+
+    async def tick(self) -> None:
+        self.now += HEARING_S
+
+    async def leader(self) -> None:
+        self._memory, self._acks = LastSteps(), {}
+
+    async def rollback(self) -> None:
+        self._scope = rotation.first_epoch("net", _START, _TERMS.period_s)
+        await self.leader()
+
+
+def _members(bits: int) -> Iterator[int]:
+    return (each for each in range(bits.bit_length()) if bits >> each & 1)
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> list[list[str]]:
+    """The events of one random run for each seed."""
+    folder: Path = tmp_path_factory.mktemp("spin")
+    command = ["spin", "-T", "-u4000", "-DROTATIONS=3"]
+    outputs = (
+        subprocess.check_output([*command, f"-n{seed}", f"-DFAULTS={seed % 4}", MODEL], cwd=folder, text=True)
+        for seed in range(1, 61)
+    )
+    return [each.partition("-------------")[0].splitlines()[:400] for each in outputs]
+
+
+async def _replay(runs: list[list[str]]) -> Counter[str]:
+    seen = Counter[str]()
+    for lines in runs:
+        replay = Replay()
+        with suppress(SpiCollision):
+            for event, *arguments in map(str.split, lines):
+                replay.now += _EVENT_S
+                await getattr(replay, event)(*map(int, arguments))
+        seen += replay.seen
+    return seen
+
+
+async def test_the_code_takes_the_steps_of_the_model(runs: list[list[str]]) -> None:
+    assert (await _replay(runs)).keys() == {"fence", "skip", "laggard", "passed over", "refusal"}
+
+
+async def test_code_that_differs_from_the_model_is_noticed(
+    runs: list[list[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rotation, "HEARING_S", 2 * HEARING_S)
+    with pytest.raises(AssertionError):
+        await _replay(runs)
