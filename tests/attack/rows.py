@@ -14,6 +14,7 @@ from tests.attack.row import NOT_MEASURED, Row, Wanted
 from tests.attack.scene import A, B, Net, P, Scene
 
 from swarmnet.core.datapath.desired import network_name, task_namespace_name
+from swarmnet.core.datapath.egress import EGRESS
 
 
 def flush(scene: Scene, *commands: str) -> None:
@@ -65,6 +66,11 @@ def _flushed(what: str) -> Row:
 
 def _unguarded(scene: Scene) -> None:
     flush(scene, *_EVERYTHING)
+
+
+def _without_gate(scene: Scene) -> None:
+    flush(scene, *_FLUSHES["iptables filter"])
+    scene.w2.here(partial(subprocess.run, ["tc", "qdisc", "del", "dev", EGRESS, "clsact"], check=True))
 
 
 def _without_guard(scene: Scene) -> None:
@@ -178,11 +184,18 @@ OUT: Final = (
     ),
     Row("task's way out, plaintext VXLAN to workers", partial(attacks.by_the_way_out, nets=(A, B, P))),
     Row(
-        "control: task's way out, the firewall flushed, plain network",
+        "task's way out, the firewall flushed, plain network",
+        partial(attacks.by_the_way_out, nets=(P,)),
+        network="plain",
+        broken=lambda scene: flush(scene, *_FLUSHES["iptables filter"]),
+        renew=True,
+    ),
+    Row(
+        "control: task's way out, the firewall flushed and the gate removed, plain network",
         partial(attacks.by_the_way_out, nets=(P,)),
         Wanted.ALL_IN,
         network="plain",
-        broken=lambda scene: flush(scene, *_FLUSHES["iptables filter"]),
+        broken=_without_gate,
         renew=True,
     ),
     Row(

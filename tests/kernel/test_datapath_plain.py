@@ -364,7 +364,7 @@ def test_a_flushed_firewall_is_put_back(lab: Lab, monkeypatch: pytest.MonkeyPatc
     assert host.run(host.datapath.reconcile()).repairs == {}
     host.here(lambda: subprocess.run(flush, check=True))
     told = host.run(host.datapath.reconcile()).repairs[""]
-    assert f"rules of {guard.name} put back" in told
+    assert f"put back: swarmnet ({guard.name})" in told
     assert host.here(lambda: subprocess.check_output(listing, text=True)) == before
     assert host.run(host.datapath.reconcile()).repairs == {}
 
@@ -373,7 +373,7 @@ def test_a_firewall_that_takes_no_rules_any_more_is_told(lab: Lab, monkeypatch: 
     host = lab.host("w1")
     monkeypatch.setattr(host.datapath, "_guard", Iptables(GUARD, "no-such-iptables"))
     told = host.run(host.datapath.reconcile()).repairs[""]
-    assert told.startswith("rules of no-such-iptables NOT put back: ")
+    assert told.startswith("firewall rules NOT put back: swarmnet (no-such-iptables): ")
     assert "No such file" in told
 
 

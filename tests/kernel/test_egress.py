@@ -115,6 +115,10 @@ def test_no_task_speaks_to_vxlan_ports(hosts: tuple[Host, Host, Host]) -> None:
         assert silent(victim)
         assert silent(near)
         run(one, iptables(one), "-F", "FORWARD")
+        run(one, "nft", "flush", "table", "inet", "swarmnet-isolation")
+        near.sendto(forged, (two.address, PLAIN_PORT))
+        assert silent(victim)
+        run(one, "tc", "qdisc", "del", "dev", EGRESS, "clsact")
         near.sendto(forged, (two.address, PLAIN_PORT))
         assert victim.recv(100) == b"forged"
 

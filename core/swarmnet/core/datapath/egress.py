@@ -45,19 +45,23 @@ _OPEN_BITS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """The bridge: its addresses as CIDRs, IPv4 first, and its MTU in bytes."""
+    """The bridge: its addresses as CIDRs, IPv4 first, and its MTU in bytes. `gated`: it has the programs of
+    gate.py."""
 
     addresses: tuple[str, ...]
     mtu: int
+    gated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Exits:
     """The way out on this host. `subnets`: one of IPv4, and one of IPv6 if the host has it; `given`: the IPv4
-    addresses that tasks have there by now, by the name of their namespace."""
+    addresses that tasks have there by now, by the name of their namespace. `gated`: the firewall marks the
+    packets that it admits, so the bridge can require the mark."""
 
     subnets: tuple[str, ...]
     given: Mapping[str, str] = field(default_factory=dict)
+    gated: bool = False
 
 
 def parse_subnets(texts: Iterable[str]) -> tuple[str, ...]:

@@ -23,6 +23,20 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+from swarmnet.core.datapath.headers import (
+    ARP,
+    ICMPV6,
+    IPV4,
+    IPV6,
+    IPV6_HOPS,
+    IPV6_NEXT,
+    MAC_ADDRESS,
+    SOURCE_MAC,
+    TCP,
+    TYPE,
+    UDP,
+)
+
 INSTRUCTION: Final = struct.Struct("=HBBI")
 """Operation, instructions to skip if true, if false, operand."""
 PASS: Final = 0xFFFFFFFF
@@ -31,17 +45,17 @@ DROP: Final = 2
 
 BYTE, HALF, WORD, TO_X, AND = 0x30, 0x28, 0x20, 0x07, 0x54
 GO_TO, EQUAL, EQUAL_X, ABOVE, AT_LEAST, RETURN = 0x05, 0x15, 0x1D, 0x25, 0x35, 0x06
+BYTE_AT_X, HALF_AT_X, SET_X, IPV4_LENGTH_TO_X, STORE, RECALL_X = 0x50, 0x48, 0x01, 0xB1, 0x02, 0x61
+ADD, ADD_X, SHIFT, ANY_BIT = 0x04, 0x0C, 0x64, 0x45
+"""ebpf.py cannot translate the operations of the last two lines."""
 
 _OURS: Final = 0x0242
-_ARP, _IPV4, _IPV6 = 0x0806, 0x0800, 0x86DD
-_TCP, _UDP, _ICMPV6 = 6, 17, 58
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _FIRST_ND, _LAST_ND = 133, 137
 _ND_BYTES: Final = 24
-_SOURCE_MAC, _MAC_ADDRESS, _TYPE = 6, 8, 12
 _ARP_MAC, _ARP_MAC_ADDRESS, _ARP_IP = 22, 24, 28
 _IPV4_SOURCE, _IPV4_TO = 26, 30
-_IPV6_LENGTH, _IPV6_NEXT, _IPV6_HOPS, _IPV6_SOURCE, _IPV6_TO = 18, 20, 21, 34, 38
+_IPV6_LENGTH, _IPV6_SOURCE, _IPV6_TO = 18, 34, 38
 _ND_TYPE, _ND_TARGET, _ND_OPTION, _ND_MAC, _ND_MAC_ADDRESS = 54, 74, 78, 80, 82
 """Offsets in a frame, in bytes. Of IPv6 addresses only the last four bytes are compared, except for the
 destination."""
@@ -59,11 +73,13 @@ class Step(NamedTuple):
 StepT = TypeVar("StepT", bound=tuple[object, ...])
 Line: TypeAlias = Step | str
 """A string labels what follows."""
+VERDICTS: Final[tuple[Line, ...]] = ("pass", Step(RETURN, PASS), "drop", Step(RETURN, DROP))
+"""The end of every program."""
 
 
 def _is_the_macs(at: int) -> tuple[Step, ...]:
     """Drop the frame unless its source MAC is made of the four bytes there."""
-    return Step(WORD, at), Step(TO_X), Step(WORD, _MAC_ADDRESS), Step(EQUAL_X, no="drop")
+    return Step(WORD, at), Step(TO_X), Step(WORD, MAC_ADDRESS), Step(EQUAL_X, no="drop")
 
 
 OWNER: Final = "owner"
@@ -75,13 +91,13 @@ def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> 
     if there is one. `former`: the first release's."""
     subnets = [ip_network(each) for each in barred]
     return (
-        Step(HALF, _SOURCE_MAC),
+        Step(HALF, SOURCE_MAC),
         Step(EQUAL, _OURS, no="drop"),
         *_only(owner),
-        Step(HALF, _TYPE),
-        Step(EQUAL, _IPV4, "ipv4"),
-        Step(EQUAL, _IPV6, "ipv6"),
-        Step(EQUAL, _ARP, no="drop"),
+        Step(HALF, TYPE),
+        Step(EQUAL, IPV4, "ipv4"),
+        Step(EQUAL, IPV6, "ipv6"),
+        Step(EQUAL, ARP, no="drop"),
         Step(HALF, _ARP_MAC),
         Step(EQUAL, _OURS, no="drop"),
         *_is_the_macs(_ARP_MAC_ADDRESS),
@@ -95,16 +111,13 @@ def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> 
         *_is_the_macs(_IPV6_SOURCE),
         *_bar(each for each in subnets if isinstance(each, IPv6Network)),
         *_discovery(former=former),
-        "pass",
-        Step(RETURN, PASS),
-        "drop",
-        Step(RETURN, DROP),
+        *VERDICTS,
     )
 
 
 def _only(owner: str) -> Iterator[Line]:
     if owner:
-        yield from (Step(WORD, _MAC_ADDRESS), OWNER, Step(EQUAL, address_in(owner), no="drop"))
+        yield from (Step(WORD, MAC_ADDRESS), OWNER, Step(EQUAL, address_in(owner), no="drop"))
 
 
 def address_in(mac: str) -> int:
@@ -114,12 +127,12 @@ def address_in(mac: str) -> int:
 
 _DISCOVERY: Final[tuple[Line, ...]] = (
     # Neighbour discovery counts only with 255 hops left. Such a packet must not hide it behind other headers.
-    Step(BYTE, _IPV6_HOPS),
+    Step(BYTE, IPV6_HOPS),
     Step(EQUAL, 255, no="pass"),
-    Step(BYTE, _IPV6_NEXT),
-    Step(EQUAL, _TCP, "pass"),
-    Step(EQUAL, _UDP, "pass"),
-    Step(EQUAL, _ICMPV6, no="drop"),
+    Step(BYTE, IPV6_NEXT),
+    Step(EQUAL, TCP, "pass"),
+    Step(EQUAL, UDP, "pass"),
+    Step(EQUAL, ICMPV6, no="drop"),
     Step(BYTE, _ND_TYPE),
     Step(AT_LEAST, _FIRST_ND, no="pass"),
     Step(ABOVE, _LAST_ND, "pass"),
@@ -188,8 +201,13 @@ def placed(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str, int]]:
 
 @lru_cache(maxsize=256)
 def program(barred: tuple[str, ...] = (), owner: str = "", *, former: bool = False) -> bytes:
-    """The instructions, as the kernel takes them and gives them back."""
-    steps, places = placed(lines(barred, owner, former=former))
+    """Assemble the program that `lines` describes."""
+    return assembled(lines(barred, owner, former=former))
+
+
+def assembled(source: Iterable[Line]) -> bytes:
+    """Return the instructions, as the kernel takes them and gives them back."""
+    steps, places = placed(source)
 
     def skip(at: int, label: str) -> int:
         return places[label] - at - 1 if label else 0

@@ -256,7 +256,8 @@ def _let_out(wanted: Layout, tasks: Iterable[DesiredTask], exits: Exits, mtu: in
     """Give the tasks that are to have a way out the interface that it is."""
     names = {task_namespace_name(task.task_id): task.open_egress for task in tasks if task.egress}
     others = {name: wanted.tasks[name] for name in names}
-    wanted.egress = gateway(exits.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
+    bridge = gateway(exits.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
+    wanted.egress = replace(bridge, gated=exits.gated)
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
     for name, addresses in ways_out(
         others, exits, [name for name, opened in names.items() if opened]

@@ -1,11 +1,13 @@
 """Programs that see all frames at a link: clsact and cls_bpf of linux/pkt_sched.h and pkt_cls.h.
 
-Tasks' ports at our bridges have that of core/datapath/frames.py.
+Tasks' ports at our bridges have that of core/datapath/frames.py, their guard. A link can also have one
+filter in each direction, a classic program that is replaced as a whole.
 """
 
 from __future__ import annotations
 
 import os
+import socket
 import struct
 from collections.abc import Iterator
 from enum import IntEnum
@@ -30,6 +32,7 @@ from swarmnet.worker.datapath.netlink import (
 
 NEW_QDISC: Final = 36
 NEW_FILTER: Final = 44
+DELETE_FILTER: Final = 45
 GET_FILTER: Final = 46
 
 _HEADER: Final = struct.Struct("=B3xiIII")
@@ -37,6 +40,9 @@ _HEADER: Final = struct.Struct("=B3xiIII")
 _QDISC_HANDLE: Final = 0xFFFF0000
 _QDISC_PARENT: Final = 0xFFFFFFF1
 _PRIORITY: Final = 1
+_FILTER_PRIORITY, _FILTER_HANDLE = 2, 1
+"""The place of a link's filter (`put_filter`): behind the guard of a port."""
+_EVERY_PROTOCOL: Final = socket.htons(3)
 _KIND, _OPTIONS = 1, 2
 _OPS_COUNT, _OPS, FD, NAME, _FLAGS, _TAG = 4, 5, 6, 7, 8, 10
 _DIRECT: Final = 1
@@ -122,19 +128,35 @@ def _programs(guard: Guard) -> set[bytes]:
 def attach(netlink: Netlink, index: int, direction: Direction, program: bytes, replaced: int = 0) -> None:
     """`program`: the attributes of cls_bpf that say which. NetlinkError, also if the link has one that is not
     to be `replaced`."""
-    every_protocol = struct.unpack("=H", struct.pack("!H", 3))[0]
-    info = _PRIORITY << 16 | every_protocol
+    place = _HEADER.pack(0, index, replaced, direction, _PRIORITY << 16 | _EVERY_PROTOCOL)
+    _attach(netlink, index, place, program, REPLACE if replaced else CREATE | EXCL)
+
+
+def _attach(netlink: Netlink, index: int, place: bytes, program: bytes, flags: int) -> None:
+    qdisc = _HEADER.pack(0, index, _QDISC_HANDLE, _QDISC_PARENT, 0) + text(_KIND, "clsact")
     options = nested(_OPTIONS, program, u32(_FLAGS, _DIRECT))
     netlink.execute(
-        Message(
-            NEW_QDISC, _HEADER.pack(0, index, _QDISC_HANDLE, _QDISC_PARENT, 0) + text(_KIND, "clsact"), CREATE
-        ),
-        Message(
-            NEW_FILTER,
-            _HEADER.pack(0, index, replaced, direction, info) + text(_KIND, "bpf") + options,
-            REPLACE if replaced else CREATE | EXCL,
-        ),
+        Message(NEW_QDISC, qdisc, CREATE), Message(NEW_FILTER, place + text(_KIND, "bpf") + options, flags)
     )
+
+
+def put_filter(netlink: Netlink, index: int, direction: Direction, code: bytes) -> None:
+    """Install or atomically replace the link's filter. Empty `code` removes the filter. NetlinkError."""
+    place = _filter_place(index, direction, _FILTER_HANDLE)
+    if code:
+        _attach(netlink, index, place, _classic(code), CREATE | REPLACE)
+    elif read_filter(netlink, index, direction):
+        netlink.execute(Message(DELETE_FILTER, _filter_place(index, direction, 0)))
+
+
+def read_filter(netlink: Netlink, index: int, direction: Direction) -> bytes:
+    """Return the code of the link's filter, or nothing if the link has none."""
+    found = _handled(netlink, index, direction, _FILTER_PRIORITY)
+    return next((bytes(options.get(_OPS, b"")) for _, options in found), b"")
+
+
+def _filter_place(index: int, direction: Direction, handle: int) -> bytes:
+    return _HEADER.pack(0, index, handle, direction, _FILTER_PRIORITY << 16 | _EVERY_PROTOCOL)
 
 
 def filters(netlink: Netlink, index: int, direction: Direction) -> Iterator[dict[int, memoryview]]:
@@ -143,9 +165,9 @@ def filters(netlink: Netlink, index: int, direction: Direction) -> Iterator[dict
 
 
 def _handled(
-    netlink: Netlink, index: int, direction: Direction
+    netlink: Netlink, index: int, direction: Direction, priority: int = _PRIORITY
 ) -> Iterator[tuple[int, dict[int, memoryview]]]:
-    for body in netlink.dump(GET_FILTER, _HEADER.pack(0, index, 0, direction, 0)):
+    for body in netlink.dump(GET_FILTER, _HEADER.pack(0, index, 0, direction, priority << 16)):
         found = attributes(body[_HEADER.size :])
         options = attributes(found[_OPTIONS]) if _OPTIONS in found else {}
         if bytes(options.get(_FLAGS, b"")) == struct.pack("=I", _DIRECT):

@@ -279,10 +279,11 @@ class Datapath:
             state = await self._run(firewall_state)
         if state and state == self._firewall_seen:
             return ""
-        ours = self._guard, self._arrivals, *self._gateway.firewalls, self._ports.firewall
-        mended = [await firewall.mended(each) for each in ours]
-        self._firewall_seen = "" if any(mended) else state
-        return ", ".join(filter(None, dict.fromkeys(mended)))
+        gateway = self._gateway
+        urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall, self._arrivals
+        repaired = await firewall.repair((*urgent, *gateway.limits))
+        self._firewall_seen = "" if repaired else state
+        return repaired
 
     # On the writer's thread
 
@@ -340,7 +341,8 @@ class Datapath:
             return all_failed(desired, f"no interface has the data-path address {desired.address}")
         fitting, too_large = fitted(desired, mtu, self._known().networks)
         allowed, refused = self._allowed(fitting, too_large)
-        exits = Exits(self._gateway.subnets, {name: each[0] for name, each in self._egress().items()})
+        given = {name: each[0] for name, each in self._egress().items()}
+        exits = Exits(self._gateway.subnets, given, gated=self._gateway.isolation is not None)
         try:
             wanted, allowed, crowded = self._layouts.with_room(allowed, mtu, exits)
         except (FailedPrecondition, ResourceExhausted) as error:

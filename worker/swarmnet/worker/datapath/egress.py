@@ -1,6 +1,7 @@
 """The way out on its host: a bridge in the host's own namespace, and that the host forwards.
 
-What may pass there is a matter of the firewall (egress_rules.py) and of the ports' programs (classifiers.py).
+What may pass there is a matter of the firewall (egress_rules.py), of the bridge's gate
+(core/datapath/gate.py) and of the ports' programs (classifiers.py).
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from swarmnet.core.datapath import gate
 from swarmnet.core.datapath.egress import EGRESS, Gateway, egress_mac
 from swarmnet.worker.datapath import rtnetlink as rt
+from swarmnet.worker.datapath.classifiers import Direction, put_filter, read_filter
 from swarmnet.worker.datapath.namespaces import allow_ipv6, forbid_ipv6
 from swarmnet.worker.datapath.netlink import Netlink
 
@@ -19,6 +22,7 @@ _FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/f
 HAS_IPV6: Final = _SYSCTL / "ipv6"
 _LINK_LOCAL: Final = "fe80::1/64"
 """Without such an address the kernel looks for no neighbour that it forwards others' packets to."""
+_GATE: Final = {Direction.OUT: gate.TO_TASKS, Direction.IN: gate.FROM_TASKS}
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:
@@ -26,6 +30,8 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
     if (bridge := rt.find_link(underlay, EGRESS)) is None:
         underlay.execute(rt.new_bridge(EGRESS, wanted.mtu, egress_mac(wanted.addresses)))
         bridge = rt.list_links(underlay)[EGRESS]
+    for direction, code in _GATE.items():
+        put_filter(underlay, bridge.index, direction, code if wanted.gated else b"")
     if len(wanted.addresses) > 1:
         allow_ipv6([EGRESS])
     elif HAS_IPV6.exists():
@@ -83,7 +89,8 @@ def see(underlay: Netlink) -> Gateway | None:
     works = all(_FORWARD[6 if ":" in each else 4].read_text().strip() != "0" for each in addresses)
     if len(addresses) > 1 and _deaf_to_routers():
         works = False
-    return Gateway(addresses, bridge.mtu) if works else None
+    gated = all(read_filter(underlay, bridge.index, direction) == code for direction, code in _GATE.items())
+    return Gateway(addresses, bridge.mtu, gated) if works else None
 
 
 def _addresses(underlay: Netlink, index: int) -> set[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.worker.datapath import firewall
 from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.egress import HAS_IPV6, quiet_links
-from swarmnet.worker.datapath.egress_rules import egress_rules
+from swarmnet.worker.datapath.egress_rules import egress_rules, isolation_rules
 from swarmnet.worker.datapath.flows import flow_rules
 from swarmnet.worker.datapath.fragments import fragment_rules
 from swarmnet.worker.datapath.netlink import Netlink
@@ -47,6 +48,8 @@ class EgressGateway:
         self._look = look
         self._networks: frozenset[str] | None = None
         self.firewall: firewall.Firewall | None = None
+        self.isolation: firewall.Firewall | None = None
+        """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
         self.flows: firewall.Firewall | None = None
         """What keeps one task from filling the host's table of connections, where the kernel can do that."""
         self.silence: firewall.Firewall | None = None
@@ -61,9 +64,9 @@ class EgressGateway:
         """Networks' subnets that this host has a route to as well, and where that leads."""
 
     @property
-    def firewalls(self) -> Sequence[firewall.Firewall | None]:
-        """All rules of it."""
-        return self.firewall, self.flows, self.silence, self.port_shares, self.fragments
+    def limits(self) -> Sequence[firewall.Firewall | None]:
+        """The rule sets that traffic can do without for a moment."""
+        return self.flows, self.silence, self.port_shares, self.fragments
 
     async def open(self, beside: firewall.Firewall | None) -> None:
         """Go on with what a predecessor left, or choose."""
@@ -81,7 +84,7 @@ class EgressGateway:
         return "" if is_out and self.subnets else self.refusal
 
     async def remove(self) -> None:
-        for rules in self.firewalls:
+        for rules in (self.firewall, self.isolation, *self.limits):
             if rules is not None:
                 await rules.remove()
 
@@ -92,7 +95,8 @@ class EgressGateway:
         try:
             now, taken = self.subnets or host.now, host.taken | networks
             subnets = await asyncio.to_thread(choose, self._configured, now, taken, versions)
-            if subnets != self.subnets or self.firewall is None:
+            if subnets != self.subnets or self.firewall is None or self.isolation is None:
+                await self._isolate(subnets, beside)
                 rules = egress_rules(subnets, host.quiet)
                 if self.firewall is None:
                     self.firewall = await firewall.install_beside(beside, rules)
@@ -113,8 +117,18 @@ class EgressGateway:
             self.subnets = self.subnets or host.now
             self.refusal = f"no way out of this host: {error}"
             log.warning("no way out for tasks", reason=str(error))
+            if self.subnets:  # running tasks keep their egress
+                with suppress(FailedPrecondition, OSError, firewall.CommandFailed):
+                    await self._isolate(self.subnets, beside)
         else:
             self.subnets, self._networks, self.refusal = subnets, networks, ""
+
+    async def _isolate(self, subnets: Sequence[str], beside: firewall.Firewall | None) -> None:
+        rules = isolation_rules(subnets)
+        if self.isolation is None:
+            self.isolation = await firewall.install_apart(beside, rules)
+        elif self.isolation.rules != rules:
+            self.isolation = await self.isolation.change(rules)
 
     async def _limit_flows(self, beside: firewall.Firewall, subnets: Sequence[str]) -> None:
         rules = flow_rules(subnets)

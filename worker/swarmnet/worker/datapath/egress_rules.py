@@ -11,6 +11,10 @@ get one for that: they would reach into networks that they are not on.
 What only the host is meant to speak to is refused, but for tasks in the open part of the subnets
 (core/datapath/egress.py): link-local addresses, where a cloud tells a machine its credentials, and the ports
 of managers and workers. A client of a published port may have such an address or port, too: answers pass.
+
+There are two rule sets. `isolation_rules` keeps traffic from and to tasks within these limits, and marks what
+it admits for the bridge's gate (core/datapath/gate.py). `egress_rules` masquerades and stops transit; in
+iptables it also accepts tasks' traffic, and rejects what the isolation rules can only drop.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from socket import IPPROTO_ICMPV6
 from typing import Final
 
 from swarmnet.core.datapath.egress import EGRESS, open_parts
+from swarmnet.core.datapath.gate import ADMITTED, MARK_MASK
 from swarmnet.core.datapath.ports import DAEMONS
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
 from swarmnet.worker.datapath.firewall import Rules
@@ -36,6 +41,9 @@ _MACHINES_OWN: Final = {
 and by IPv6 Amazon, Google, Oracle, Alibaba, Scaleway and Akamai."""
 _LINK_LOCAL_V6: Final = "fe80::/10"
 """Leads to this host alone; by ICMP the neighbours find each other."""
+_LAST: Final = 1000
+"""A hook priority behind other programs' chains, which may overwrite marks."""
+_UNSOLICITED: Final = f"FORWARD -o {EGRESS} -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP"
 
 
 def egress_rules(subnets: Sequence[str], quiet: Sequence[str] = ()) -> Rules:
@@ -47,22 +55,10 @@ def egress_rules(subnets: Sequence[str], quiet: Sequence[str] = ()) -> Rules:
         f'    {"ip6" if ":" in subnet else "ip"} saddr {subnet} oifname != "{EGRESS}" masquerade\n'
         for subnet in subnets
     )
-    vxlan = f'iifname "{EGRESS}" udp dport {PLAIN_VXLAN_PORT} drop'
     nftables = f"""\
-  chain of_the_host {{
-{_of_the_host(subnets)}  }}
-  chain input {{
-    type filter hook input priority filter; policy accept;
-    {vxlan}
-    iifname "{EGRESS}" jump of_the_host
-  }}
   chain forward {{
     type filter hook forward priority filter; policy accept;
-{transit}    {vxlan}
-    iifname "{EGRESS}" oifname != "{EGRESS}" jump of_the_host
-    oifname "{EGRESS}" ct status dnat accept
-    oifname "{EGRESS}" ct state != {{ established, related }} drop
-  }}
+{transit}  }}
   chain postrouting {{
     type nat hook postrouting priority srcnat; policy accept;
 {masquerade}  }}
@@ -79,6 +75,52 @@ def egress_rules(subnets: Sequence[str], quiet: Sequence[str] = ()) -> Rules:
         former=[f"{start} -m comment --comment {EGRESS} -j DROP" for start in _between(quiet)],
         lasting=True,
     )
+
+
+def isolation_rules(subnets: Sequence[str]) -> Rules:
+    """Return the rules that filter and mark egress traffic, for the subnets of the bridge, IPv4 first."""
+    vxlan = f'iifname "{EGRESS}" udp dport {PLAIN_VXLAN_PORT} drop'
+    nftables = f"""\
+  chain of_the_host {{
+{_of_the_host(subnets)}  }}
+  chain input {{
+    type filter hook input priority filter; policy accept;
+    {vxlan}
+    iifname "{EGRESS}" jump of_the_host
+  }}
+  chain forward {{
+    type filter hook forward priority filter; policy accept;
+    {vxlan}
+    iifname "{EGRESS}" oifname != "{EGRESS}" jump of_the_host
+    oifname "{EGRESS}" ct status dnat accept
+    oifname "{EGRESS}" ct state != {{ established, related }} drop
+  }}
+  chain postrouting {{
+    type filter hook postrouting priority {_LAST}; policy accept;
+    oifname "{EGRESS}" meta mark set {ADMITTED:#x}
+  }}
+"""
+    tables = {":" in part: {"mangle": tuple(_isolation(part))} for part in open_parts(subnets)}
+    return Rules("swarmnet-isolation", nftables, tables[False], tables.get(True, {}), lasting=True)
+
+
+def _isolation(part: str) -> Iterator[str]:
+    """Yield the isolation rules for the mangle table. `part` is the open part of one subnet.
+
+    This table cannot reject, and comes before the one that can. So it lets a forbidden request pass, and
+    drops the answer.
+    """
+    ipv6 = ":" in part
+    answer = "-m conntrack --ctstate ESTABLISHED --ctdir REPLY"
+    yield _UNSOLICITED
+    for address in _metadata_subnets(ipv6=ipv6):
+        yield f"POSTROUTING -s {address} ! -d {part} -o {EGRESS} {answer} -j DROP"
+    if ipv6:
+        yield f"POSTROUTING -s {_LINK_LOCAL_V6} -o {EGRESS} ! -p ipv6-icmp {answer} -j DROP"
+    for protocol, ports in DAEMONS.items():
+        numbers = f"-m multiport --sports {','.join(map(str, ports))}"
+        yield f"POSTROUTING ! -d {part} -o {EGRESS} -p {protocol} {numbers} {answer} -j DROP"
+    yield f"POSTROUTING -o {EGRESS} -j MARK --set-xmark {ADMITTED:#x}/{MARK_MASK:#x}"
 
 
 def _of_the_host(subnets: Sequence[str]) -> str:
@@ -112,7 +154,7 @@ def _iptables(
             f"FORWARD {vxlan}",
             *_refused("INPUT", f"-i {EGRESS}", part, ipv6=ipv6),
             *_refused("FORWARD", f"-i {EGRESS} ! -o {EGRESS}", part, ipv6=ipv6),
-            f"FORWARD -o {EGRESS} -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP",
+            _UNSOLICITED,
             f"FORWARD -o {EGRESS} -j ACCEPT",
             *(f"{start} -m conntrack ! --ctstate DNAT -j DROP" for start in _between(quiet)),
         ),
@@ -124,14 +166,18 @@ def _refused(chain: str, links: str, part: str, *, ipv6: bool) -> Iterator[str]:
     """The rules of `_of_the_host`, for iptables."""
     begun = "-m conntrack --ctdir ORIGINAL"
     refuse = f"-j REJECT --reject-with {'icmp6' if ipv6 else 'icmp'}-port-unreachable"
-    for each in _MACHINES_OWN[6 if ipv6 else 4]:
-        address = each if "/" in each else f"{each}/{128 if ipv6 else 32}"
+    for address in _metadata_subnets(ipv6=ipv6):
         yield f"{chain} ! -s {part} -d {address} {links} {begun} {refuse}"
     if ipv6:
         yield f"{chain} -d {_LINK_LOCAL_V6} {links} ! -p ipv6-icmp {begun} {refuse}"
     for protocol, ports in DAEMONS.items():
         numbers = f"-m multiport --dports {','.join(map(str, ports))}"
         yield f"{chain} ! -s {part} {links} -p {protocol} {begun} {numbers} {refuse}"
+
+
+def _metadata_subnets(*, ipv6: bool) -> Iterator[str]:
+    for each in _MACHINES_OWN[6 if ipv6 else 4]:
+        yield each if "/" in each else f"{each}/{128 if ipv6 else 32}"
 
 
 def _between(quiet: Sequence[str]) -> list[str]:

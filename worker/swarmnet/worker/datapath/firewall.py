@@ -304,6 +304,14 @@ async def install_beside(other: Firewall | None, rules: Rules) -> Firewall:
     return installed
 
 
+async def install_apart(other: Firewall | None, rules: Rules) -> Firewall:
+    """Install rules in a table of nftables, where no iptables command removes them, or else as
+    `install_beside` does."""
+    with suppress(NotSupportedHere):
+        return await _first([Nftables(rules)])
+    return await install_beside(other, rules)
+
+
 async def rules_of_others(table: str) -> list[str]:
     """What other programs have in that table for IPv4, in either kind of iptables."""
     rules: list[str] = []
@@ -330,19 +338,22 @@ async def _first(firewalls: Sequence[Firewall]) -> Firewall:
     raise NotSupportedHere(
         f"no firewall took the rules that are needed ({'; '.join(refusals)})",
         hint="Install nftables or iptables; the kernel needs nf_tables, or ip_tables with xt_policy, "
-        "xt_conntrack and xt_MASQUERADE.",
+        "xt_conntrack, xt_mark and xt_MASQUERADE.",
     )
 
 
-async def mended(rules: Firewall | None) -> str:
-    """What was done about the rules, if anything."""
-    if rules is None:
-        return ""
-    try:
-        if not await rules.mend():
-            return ""
-    except (OSError, CommandFailed) as error:
-        log.warning("firewall rules not looked after", firewall=rules.name, error=str(error))
-        return f"rules of {rules.name} NOT put back: {error}"
-    log.warning("firewall rules put back", firewall=rules.name)
-    return f"rules of {rules.name} put back"
+async def repair(firewalls: Iterable[Firewall | None]) -> str:
+    """Reinstall the rule sets that have changed, in this order. Return what was done, or an empty string."""
+    repaired, outcomes = [], []
+    for each in filter(None, firewalls):
+        name = f"{each.rules.name} ({each.name})"
+        try:
+            if await each.mend():
+                repaired.append(name)
+        except (OSError, CommandFailed) as error:
+            log.warning("failed to repair firewall rules", rules=name, error=str(error))
+            outcomes.append(f"firewall rules NOT put back: {name}: {error}")
+    if repaired:
+        log.warning("firewall rules put back", rules=repaired)
+        outcomes.append(f"firewall rules put back: {', '.join(repaired)}")
+    return "; ".join(outcomes)
