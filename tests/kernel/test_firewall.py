@@ -12,6 +12,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 
 import pytest
+from structlog.testing import capture_logs
 from tests.kernel.hosts import (
     PORT,
     Host,
@@ -28,10 +29,10 @@ from tests.patience import PATIENCE_S
 from swarmnet.core.datapath.balancing import HostPort
 from swarmnet.core.datapath.desired import Desired
 from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.worker.datapath.egress_rules import egress_rules
+from swarmnet.worker.datapath.egress_rules import isolation_rules
 from swarmnet.worker.datapath.firewall import Firewall, Iptables, Nftables, Rules, install_beside
 from swarmnet.worker.datapath.firewall_watch import watch
-from swarmnet.worker.datapath.guard import ARRIVALS, GUARD
+from swarmnet.worker.datapath.guard import ARRIVALS, GUARD, install_guard
 from swarmnet.worker.datapath.port_rules import Forward, port_rules
 
 
@@ -83,7 +84,7 @@ def test_no_set_of_ours_touches_another_one(host: Host) -> None:
 
 @pytest.mark.parametrize(
     "ours",
-    [GUARD, egress_rules(["172.18.0.0/16"]), port_rules([Forward("tcp", 80, "172.18.0.2", 80)], [])],
+    [GUARD, isolation_rules(["172.18.0.0/16"]), port_rules([Forward("tcp", 80, "172.18.0.2", 80)], [])],
     ids=lambda ours: ours.name,
 )
 def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: Rules) -> None:
@@ -155,7 +156,11 @@ def test_rules_that_others_remove_are_missed_at_once(host: Host) -> None:
         for removal in (("iptables", "-t", "nat", "-F", "PREROUTING"), ("nft", "flush", "ruleset")):
             run(host, *removal)
             told.get(timeout=PATIENCE_S)
-            assert "rules of iptables put back" in host.run(host.datapath.reconcile()).repairs[""]
+            with capture_logs() as logs:
+                assert "swarmnet-ports (iptables)" in host.run(host.datapath.reconcile()).repairs[""]
+        (repair,) = (each for each in logs if each["event"] == "firewall rules put back")
+        names = [each.split()[0] for each in repair["rules"]]
+        assert names[:4] == ["swarmnet-egress", "swarmnet-isolation", "swarmnet-ports", "swarmnet-flows"]
     finally:
         watching.cancel()
 
@@ -220,6 +225,40 @@ def test_the_guard_drops_vxlan_in_clear_and_no_other_programs_packets(lab: Lab, 
         assert near.recv(100) == forged, "the control"
 
 
+@pytest.mark.parametrize("lab", [4, 6], indirect=True, ids=["ipv4", "ipv6"])
+def test_each_rule_of_the_nftables_guard_drops_its_packets(lab: Lab) -> None:
+    """Uses the guard that a worker installs on this kernel. No XFRM policy is there to help it."""
+    one, two = lab.bare("w1"), lab.bare("w2")
+    assert one.run(install_guard()).name == "nftables"
+    forged = vxlan_datagram("10.0.1.11", "10.0.1.21")
+    with one.underlay_socket(PORT) as near, two.underlay_socket(PORT) as far:
+        far.sendto(forged, (one.address, PORT))
+        far.sendto(b"the control", (one.address, PORT))
+        assert near.recv(100) == b"the control"
+        with pytest.raises(PermissionError):
+            near.sendto(forged, (two.address, PORT))
+
+        # Without ESP no packet gets past the rule for plaintext to the rule for users.
+        listed = run(one, "nft", "--handle", "list", "chain", "inet", GUARD.name, "output")
+        (handle,) = (line.split()[-1] for line in listed.splitlines() if "ipsec" in line)
+        run(one, "nft", "delete", "rule", "inet", GUARD.name, "output", "handle", handle)
+        near.sendto(forged, (two.address, PORT))
+        assert far.recv(100) == forged
+        program = _SEND_AS_USER.format(forged.hex(), (two.address, PORT))
+        with pytest.raises(subprocess.CalledProcessError) as refused:
+            run(one, sys.executable, "-c", program, "65534")
+        assert "PermissionError" in refused.value.stderr
+
+
+_SEND_AS_USER = """
+import os, socket, sys
+to = {1}
+os.setuid(int(sys.argv[1]))  # here, as others may not get at this Python
+family = socket.AF_INET6 if ":" in to[0] else socket.AF_INET
+socket.socket(family, socket.SOCK_DGRAM).sendto(bytes.fromhex("{0}"), to)
+"""
+
+
 @pytest.mark.kernel
 def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
     """XFRM would seal the packet as the host's own; root's it does."""
@@ -227,11 +266,7 @@ def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
     for host, other in ((one, two), (two, one)):
         assert host.apply(desired(host, other)).tasks == {}
     forged = vxlan_datagram(task_ip(one), task_ip(two))
-    program = f"""
-import os, socket, sys
-os.setuid(int(sys.argv[1]))  # here, as others may not get at this Python
-socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(bytes.fromhex({forged.hex()!r}), {two.address, PORT})
-"""
+    program = _SEND_AS_USER.format(forged.hex(), (two.address, PORT))
 
     def send_as(user: int) -> None:
         one.here(lambda: subprocess.run([sys.executable, "-c", program, str(user)], check=False))
