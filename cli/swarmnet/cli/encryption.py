@@ -161,6 +161,12 @@ def verify(session: Session, network: str, format_: str) -> None:
     PAIRS.print(rows, format_=format_)
     silent = [(each.hostname, each.error) for each in answer.nodes if each.error]
     _tell_silent(silent)
+    for node in answer.nodes:
+        if any(map(_decrypted_before_capture, node.peers)):
+            say(
+                f"{node.hostname} decrypts before the capture (ESP offload): its SAs' counts are used.",
+                err=True,
+            )
     if silent or not rows or any(row["Verdict"] != "encrypted" for row in rows):
         raise SystemExit(1)
 
@@ -249,14 +255,28 @@ def _pair_row(
         "SeenOut": str(sent.seen_out),
         "SeenIn": str(got.seen_in),
         "Decrypted": str(got.decrypted),
-        "Plaintext": str(sent.plaintext_out + got.plaintext_in),
+        "Plaintext": str(_plaintext(sent, got)),
         "Verdict": verdict(sent, received),
     }
 
 
+def _decrypted_before_capture(received: encryption_pb2.PeerProbes) -> int:
+    """Return how many packets that the capture saw as plaintext had arrived as ESP.
+
+    With esp4_offload or esp6_offload, GRO decrypts before packet taps. The capture then misses most of the
+    ESP that the SAs count. It also misses a few without offload, because the SAs are counted for longer.
+    """
+    unseen = received.decrypted - received.seen_in
+    return min(unseen, received.plaintext_in) if unseen > received.seen_in else 0
+
+
+def _plaintext(sent: encryption_pb2.PeerProbes, received: encryption_pb2.PeerProbes) -> int:
+    return sent.plaintext_out + received.plaintext_in - _decrypted_before_capture(received)
+
+
 def verdict(sent: encryption_pb2.PeerProbes, received: encryption_pb2.PeerProbes | None) -> str:
     """What became of one direction: "encrypted", or what is wrong with it, the worst first."""
-    if sent.plaintext_out or (received is not None and received.plaintext_in):
+    if sent.plaintext_out or (received is not None and _plaintext(sent, received)):
         return "IN CLEAR"
     if sent.encrypted < sent.sent:
         return "not sent"
@@ -264,7 +284,8 @@ def verdict(sent: encryption_pb2.PeerProbes, received: encryption_pb2.PeerProbes
         return "unknown"
     if received.decrypted < sent.sent:
         return "not received"
-    return "encrypted" if sent.seen_out >= sent.sent and received.seen_in >= sent.sent else "not seen"
+    arrived = received.seen_in + _decrypted_before_capture(received)
+    return "encrypted" if min(sent.seen_out, arrived) >= sent.sent else "not seen"
 
 
 def _yes(truth: bool) -> str:

@@ -139,6 +139,10 @@ def test_verify_proves_both_directions(host: Host) -> None:
         ({}, {"decrypted": 9}, ["not received", "encrypted"]),
         ({"seen_out": 9}, {}, ["not seen", "encrypted"]),
         ({}, {"seen_in": 9}, ["not seen", "encrypted"]),
+        ({}, {"seen_in": 0}, ["not seen", "encrypted"]),
+        ({}, {"seen_in": 0, "plaintext_in": 11}, ["IN CLEAR", "encrypted"]),
+        ({"plaintext_out": 1}, {"seen_in": 0, "plaintext_in": 10}, ["IN CLEAR", "encrypted"]),
+        ({}, {"decrypted": 12, "plaintext_in": 1}, ["IN CLEAR", "encrypted"]),
     ],
 )
 def test_verify_says_what_is_not_proved(
@@ -148,6 +152,14 @@ def test_verify_says_what_is_not_proved(
     host.manager().answers["VerifyEncryption"] = [answered]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Verdict}}", "net")
     assert (result.out.splitlines(), result.status) == (verdicts, 1)
+
+
+def test_packets_decrypted_before_the_capture_are_not_plaintext(host: Host) -> None:
+    answered = verified(probes("w2"), probes("w1", seen_in=0, plaintext_in=10))
+    host.manager().answers["VerifyEncryption"] = [answered]
+    result = host.swarmnet("encryption", "verify", "--format", "{{.Plaintext}} {{.Verdict}}", "net")
+    assert (result.out, result.status) == ("0 encrypted\n0 encrypted\n", 0)
+    assert result.err.startswith("w2 decrypts before the capture")
 
 
 def test_a_node_that_says_nothing_proves_nothing(host: Host) -> None:
