@@ -8,7 +8,7 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -69,6 +69,9 @@ class _Port(NamedTuple):
     number: int
     kind: socket.SocketKind
 
+    def __str__(self) -> str:
+        return f"{self.number}/{'tcp' if self.kind is socket.SOCK_STREAM else 'udp'}"
+
 
 _PORTS: Final = (
     _Port("manager", limits.MANAGER_PORT, socket.SOCK_STREAM),
@@ -90,7 +93,8 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
         "Start swarmnet-worker, swarmnet-manager, or both: `systemctl enable --now swarmnet-worker`.",
         "warning",
     )
-    yield from _troubles(run_dir, running)
+    infos: dict[Kind, local_pb2.LocalInfo] = {}
+    yield from _troubles(run_dir, running, infos)
     if os.geteuid():
         fix = "Run `swarmnet doctor` as root."
         yield Finding("kernel", "only root can try it, and see the daemons", "warning", fix)
@@ -101,8 +105,7 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
             yield from _kernel(_works)
             yield _firewall(_works)
             yield from _silence(_works)
-            if "worker" in running:
-                yield from other_firewalls.findings()
+            yield from other_firewalls.findings(_firewalled_host(running, infos))
     yield from _old_kernel(running)
     yield _ports(running)
     yield _mtu(_underlay(), running)
@@ -111,17 +114,34 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     yield _engine()
 
 
-def _troubles(run_dir: str, running: Sequence[Kind]) -> Iterator[Finding]:
-    """What the daemons themselves say is wrong."""
+def _troubles(
+    run_dir: str, running: Sequence[Kind], infos: dict[Kind, local_pb2.LocalInfo]
+) -> Iterator[Finding]:
+    """Yield the errors that the daemons report, and add their answers to `infos`."""
     for kind in running:
         try:
             said = find_daemon(run_dir, kind).call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
         except SwarmnetError as error:
             yield Finding(kind, error.message, "problem", error.hint)
             continue
+        infos[kind] = said
         if said.error:
             fix = f"`swarmnet monitor --{kind}` here tells more."
             yield Finding(kind, said.error, "problem", fix)
+
+
+def _firewalled_host(
+    running: Sequence[Kind], infos: Mapping[Kind, local_pb2.LocalInfo]
+) -> other_firewalls.Host:
+    active = [kind for kind, info in infos.items() if info.state == "active"]
+    encap = _Port("worker", limits.ESP_IN_UDP_PORT, socket.SOCK_DGRAM)
+    version = 6 if any(":" in info.advertised for info in infos.values()) else 4
+    return other_firewalls.Host(
+        running,
+        moved=[str(port) for port in _PORTS if port.daemon in active and _is_free(port, version)],
+        encap="worker" in active and not _is_free(encap, version),
+        ip_version=version,
+    )
 
 
 def _capabilities() -> Finding:
@@ -195,7 +215,7 @@ def _old_kernel(running: Sequence[str]) -> Iterator[Finding]:
 def _ports(running: Sequence[str]) -> Finding:
     """Whether each port is free, or its daemon runs here and has it."""
     taken = [
-        f"{port.number}/{'tcp' if port.kind is socket.SOCK_STREAM else 'udp'} (swarmnet-{port.daemon})"
+        f"{port} (swarmnet-{port.daemon})"
         for port in _PORTS
         if port.daemon not in running and not _is_free(port)
     ]
@@ -203,11 +223,11 @@ def _ports(running: Sequence[str]) -> Finding:
     return judge("ports", "none is taken by others", f"taken: {', '.join(taken)}" if taken else "", fix)
 
 
-def _is_free(port: _Port) -> bool:
-    with socket.socket(socket.AF_INET, port.kind) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+def _is_free(port: _Port, version: int = 4) -> bool:
+    with socket.socket(socket.AF_INET6 if version == 6 else socket.AF_INET, port.kind) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port.kind is socket.SOCK_STREAM)
         try:
-            probe.bind(("0.0.0.0", port.number))  # noqa: S104 - as the daemons do
+            probe.bind(("", port.number))
         except OSError:
             return False
     return True

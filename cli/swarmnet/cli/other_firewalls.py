@@ -1,154 +1,152 @@
-"""Firewalls of nftables that drop what the swarm needs.
+"""Findings for host firewalls that drop what the swarm needs ("Ports to open" in docs/sizing.md).
 
 A packet of an encrypted network passes a host's firewall twice: as ESP, and as UDP to a port of its network,
-before it is encrypted or once it is decrypted. And what tasks send outside is forwarded. The worker lets all
-of this through in iptables. A table of nftables decides by itself, whatever others accept.
+before it is encrypted or once it is decrypted. And what tasks send outside is forwarded. The worker accepts
+that UDP and this forwarding in iptables. A table of nftables decides by itself, whatever others accept.
 """
 
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
-from swarmnet.cli.findings import Finding
+from swarmnet.cli.findings import Finding, State
+from swarmnet.cli.rulesets import BaseChain, Packet, iptables_chains, nftables_chains
+from swarmnet.core import limits
 from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ENCRYPTED_PORT_LAST
-
-Chain: TypeAlias = tuple[str, str, str]
-"""Family, table and name."""
-Statements: TypeAlias = Sequence[Mapping[str, Any]]
-"""A rule."""
-_OF_IPTABLES: Final = {
-    (family, "filter", name) for family in ("ip", "ip6") for name in ("INPUT", "OUTPUT", "FORWARD")
-}
-"""Those of iptables, in which the worker opens the ports itself. Tables written by hand are often called
-`filter`, too, as in Debian's /etc/nftables.conf."""
-_PORTS: Final = f"{ENCRYPTED_PORT_FIRST}-{ENCRYPTED_PORT_LAST}"
 
 
-def findings() -> Iterator[Finding]:
-    """One for each hook at which a table of nftables denies by default what is needed."""
-    if not shutil.which("nft"):
-        return
-    listed = subprocess.run(["nft", "-j", "list", "ruleset"], capture_output=True, check=False)
-    if listed.returncode:
-        return
-    ruleset = json.loads(listed.stdout)["nftables"]
-    for hook, need in _NEEDS.items():
-        if closed := closed_chains(ruleset, hook):
-            family, table, _ = closed[0]
-            fix = "; ".join(f"nft insert rule {' '.join(closed[0])} {rule}" for rule in need.rules)
-            if table == "firewalld" and need.of_firewalld:
-                fix = f"firewall-cmd --permanent {need.of_firewalld} && firewall-cmd --reload"
-            wrong = f"table {family} {table} drops {need.what}"
-            yield Finding("firewall", wrong, "problem", f"{fix}{need.besides}")
+class Host(NamedTuple):
+    """What decides which ports a host needs.
 
+    `running` names the daemons. `moved` has the default ports, as "2377/tcp", that a daemon was told not to
+    use. `encap`: the worker has ESP in UDP.
+    """
 
-def closed_chains(ruleset: Sequence[Mapping[str, Any]], hook: str = "input") -> list[Chain]:
-    """The chains of a ruleset (libnftables-json(5)) at the hook that deny by default, and have no rule for
-    what is needed there, nor has a chain that they may go on to."""
-    rules = [(_chain(each["rule"], "chain"), each["rule"]["expr"]) for each in ruleset if "rule" in each]
-    hooked = {_chain(each["chain"], "name") for each in ruleset if "hook" in each.get("chain", ())}
-    opened = [chain for chain, statements in rules if _NEEDS[hook].opens(statements)]
-
-    def is_open(chain: Chain) -> bool:
-        return any(each == chain or (each[:2] == chain[:2] and each not in hooked) for each in opened)
-
-    return [chain for chain in _denying(ruleset, hook, dict(rules)) if not is_open(chain)]
-
-
-def _chain(fields: Mapping[str, Any], name: str) -> Chain:
-    return fields["family"], fields["table"], fields[name]
-
-
-def _denying(
-    ruleset: Sequence[Mapping[str, Any]], hook: str, last: Mapping[Chain, Statements]
-) -> Iterator[Chain]:
-    for fields in (entry["chain"] for entry in ruleset if "chain" in entry):
-        chain = _chain(fields, "name")
-        workers = fields["table"].startswith("swarmnet") or chain in _OF_IPTABLES  # it opens these
-        if fields.get("hook") != hook or fields.get("type") != "filter" or workers:
-            continue
-        always = not any("match" in statement for statement in last.get(chain, ()))
-        denies = any("drop" in statement or "reject" in statement for statement in last.get(chain, ()))
-        if fields.get("policy") == "drop" or (always and denies):
-            yield chain
-
-
-def _accepted(statements: Statements) -> list[Mapping[str, Any]] | None:
-    """What a packet must match to be accepted by the rule; None if that accepts nothing."""
-    if not any("accept" in each for each in statements):
-        return None
-    return [each["match"] for each in statements if "match" in each]
-
-
-def _opens_ports(statements: Statements) -> bool:
-    return any(
-        _key(match["left"]) in ("ipsec", "secpath")
-        or (_key(match["left"]) == "dport" and _is_udp(match["left"]) and _has_all_ports(match["right"]))
-        for match in _accepted(statements) or ()
-    )
-
-
-def _lets_tasks_out(statements: Statements) -> bool:
-    """Whether the rule is about the tasks' bridge, or at most asks for addresses and where a packet goes."""
-    matches = _accepted(statements)
-    if matches is None:
-        return False
-    if any(EGRESS in json.dumps(match["right"]) for match in matches):
-        return True
-    return all(_key(match["left"]) in ("saddr", "daddr", "oif", "oifname") for match in matches)
-
-
-def _key(left: Any) -> str:
-    """What is looked at: a field of the packet, or what else is known of it."""
-    (found,) = left.values() if isinstance(left, dict) and len(left) == 1 else ({},)
-    return str(found.get("field") or found.get("key")) if isinstance(found, dict) else ""
-
-
-def _is_udp(left: Mapping[str, Any]) -> bool:
-    return left["payload"].get("protocol") in ("udp", "th")
-
-
-def _has_all_ports(right: Any) -> bool:
-    """A port, a range, or a set of these."""
-    ranges = right.get("set", [right]) if isinstance(right, dict) else [right]
-    found = [each["range"] for each in ranges if isinstance(each, dict) and "range" in each]
-    return any(first <= ENCRYPTED_PORT_FIRST and last >= ENCRYPTED_PORT_LAST for first, last in found)
+    running: Collection[str] = ()
+    moved: Collection[str] = ()
+    encap: bool = False
+    ip_version: int = 4
 
 
 class _Need(NamedTuple):
-    """`what` has to pass at a hook; whether a rule `opens` the way for it; the `rules` to add, and the option
-    that does the same in firewalld."""
+    """Traffic that the `daemons` need at a hook, and how each firewall accepts it. Without `iptables`, the
+    worker adds the rule there."""
 
-    what: str
-    opens: Callable[[Statements], bool]
-    rules: tuple[str, ...]
-    of_firewalld: str = ""
-    besides: str = ""
+    name: str
+    purpose: str
+    hook: str
+    daemons: tuple[str, ...]
+    packets: tuple[Packet, ...]
+    nftables: tuple[str, ...]
+    firewalld: str
+    iptables: str = ""
 
 
-_NEEDS: Final = {
-    "input": _Need(
-        "what encrypted networks carry, once it is decrypted",
-        _opens_ports,
-        (f"udp dport {_PORTS} meta ipsec exists accept",),
-        f"--add-port={_PORTS}/udp",
-        "; the worker drops what comes there in clear.",
-    ),
-    "output": _Need(
-        "what encrypted networks carry, before it is encrypted",
-        _opens_ports,
-        (f"udp dport {_PORTS} rt ipsec exists accept",),
-        besides="; the worker drops what would leave there in clear.",
-    ),
-    "forward": _Need(
-        "what tasks send outside, or what comes to published ports",
-        _lets_tasks_out,
-        (f"iifname {EGRESS} accept", f"oifname {EGRESS} accept"),
+def _port(protocol: str, number: int, purpose: str, listens: str, *connects: str) -> Iterator[_Need]:
+    name, packets = f"{number}/{protocol}", (Packet(protocol, number),)
+    rules = (f"{protocol} dport {number}",), f"--add-port={name}", f"-p {protocol} --dport {number}"
+    yield _Need(name, purpose, "input", (listens,), packets, *rules)
+    yield _Need(name, purpose, "output", (listens, *connects), packets, *rules)
+
+
+def _encrypted(hook: str, purpose: str, protected: str) -> Iterator[_Need]:
+    esp = ("meta l4proto 50",), "--add-protocol=esp", "-p 50"
+    yield _Need(_ESP, "ESP", hook, ("worker",), (Packet("esp"),), *esp)
+    ends = limits.ENCRYPTED_PORT_FIRST, limits.ENCRYPTED_PORT_LAST
+    ports, packets = "-".join(map(str, ends)), tuple(Packet("udp", each, in_ipsec=True) for each in ends)
+    rules = (f"udp dport {ports} {protected} ipsec exists",), f"--add-port={ports}/udp"
+    yield _Need(f"{ports}/udp", purpose, hook, ("worker",), packets, *rules)
+
+
+_ESP, _ESP_IN_UDP = "IP protocol 50", f"{limits.ESP_IN_UDP_PORT}/udp"
+_NEEDS: Final = (
+    *_port("tcp", limits.RAFT_PORT, "Raft", "manager"),
+    *_port("tcp", limits.MANAGER_PORT, "the managers' API", "manager", "worker"),
+    *_port("tcp", limits.BOOTSTRAP_PORT, "joining", "manager", "worker"),
+    *_port("tcp", limits.GOSSIP_PORT, "gossip", "worker"),
+    *_port("udp", limits.GOSSIP_PORT, "gossip", "worker"),
+    *_port("udp", limits.PLAIN_VXLAN_PORT, "plain networks", "worker"),
+    *_port("udp", limits.ESP_IN_UDP_PORT, "ESP with --data-path-encap udp", "worker"),
+    *_encrypted("input", "encrypted networks, after decryption", "meta"),
+    *_encrypted("output", "encrypted networks, before encryption", "rt"),
+    _Need(
+        f"traffic of {EGRESS}",
+        "egress and published ports",
+        "forward",
+        ("worker",),
+        (Packet(link=EGRESS),),
+        (f"iifname {EGRESS}", f"oifname {EGRESS}"),
         f"--zone=trusted --add-interface={EGRESS}",
     ),
-}
+)
+_DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "forwarded"}
+
+
+def findings(host: Host) -> Iterator[Finding]:
+    """Yield a finding for each chain and severity. What this host does not need now is a hint."""
+    for chain in _chains(host.ip_version):
+        closed = [
+            need
+            for need in _NEEDS
+            if need.hook == chain.hook
+            and need.name not in host.moved
+            and (need.iptables or chain.command == "nft")
+            and any(map(chain.drops, need.packets))
+        ]
+        states: tuple[State, ...] = ("problem", "warning", "ok")
+        for state in states:
+            if needs := [each for each in closed if _state(each, host) == state]:
+                yield Finding("firewall", _message(chain, needs, state), state, _fix(chain, needs))
+
+
+def _state(need: _Need, host: Host) -> State:
+    if need.name == (_ESP if host.encap else _ESP_IN_UDP):
+        return "ok"
+    if not host.running:
+        return "warning"
+    return "problem" if any(each in host.running for each in need.daemons) else "ok"
+
+
+def _message(chain: BaseChain, needs: Iterable[_Need], state: State) -> str:
+    where = f"table {chain.family} {chain.table}" if chain.command == "nft" else chain.command
+    listed = ", ".join(f"{each.name} ({each.purpose})" for each in needs)
+    unneeded = ", which this host does not need now" if state == "ok" else ""
+    return f"{where} drops {_DIRECTIONS[chain.hook]} {listed}{unneeded}"
+
+
+def _fix(chain: BaseChain, needs: Sequence[_Need]) -> str:
+    if chain.table == "firewalld" and chain.hook != "output":
+        return (
+            f"firewall-cmd --permanent {' '.join(each.firewalld for each in needs)} && firewall-cmd --reload"
+        )
+    if chain.command == "nft":
+        place = f"{chain.family} {chain.table} {chain.name}"
+        commands = [f"nft insert rule {place} {rule} accept" for each in needs for rule in each.nftables]
+        configuration = "/etc/nftables.conf"
+    else:
+        commands = [f"{chain.command} -I {chain.name} {each.iptables} -j ACCEPT" for each in needs]
+        configuration = "with `ufw allow`"
+    return (
+        f"{'; '.join(commands)}. An inserted rule is lost at the next reload or boot: "
+        f"add it to the firewall's configuration too (for example {configuration})."
+    )
+
+
+def _chains(ip_version: int) -> Iterator[BaseChain]:
+    family, iptables = ("ip6", "ip6tables") if ip_version == 6 else ("ip", "iptables")
+    if listed := _output("nft", "-j", "list", "ruleset"):
+        chains = nftables_chains(json.loads(listed)["nftables"])
+        yield from (each for each in chains if each.family in ("inet", family))
+    for command in (f"{iptables}-nft", f"{iptables}-legacy"):
+        yield from iptables_chains(command, _output(f"{command}-save"))
+
+
+def _output(*argv: str) -> str:
+    """Return the command's output; nothing if the command is missing or the kernel lacks that firewall."""
+    try:
+        return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
+    except (OSError, subprocess.CalledProcessError):
+        return ""

@@ -1,113 +1,135 @@
-"""Which tables of nftables keep packets from networks or tasks, by what nft itself lists."""
+"""Which ports `doctor` finds closed, with real rules in a network namespace of their own."""
 
 from __future__ import annotations
 
-import json
+import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
-from swarmnet.cli import other_firewalls
 from swarmnet.cli.lab import profiles
-from swarmnet.cli.other_firewalls import closed_chains
+from swarmnet.cli.other_firewalls import Host, findings
+from swarmnet.worker.datapath.namespaces import Namespaces
 
-FIREWALLD = Path(profiles.__file__).with_name("rules") / "firewalld.nft"
-OURS = "udp dport 20000-24095 accept"
-
-
-def listed(rules: str) -> dict[str, Any]:
-    """What nft lists of these rules in a network namespace of their own."""
-    done = subprocess.run(
-        ["unshare", "--net", "sh", "-c", "nft -f - && nft -j list ruleset"],
-        input=rules,
-        text=True,
-        check=True,
-        capture_output=True,
-    )
-    return cast("dict[str, Any]", json.loads(done.stdout))
+RULES = Path(profiles.__file__).with_name("rules")
+MANAGER = {"2374/tcp", "2377/tcp", "2378/tcp"}
+DECRYPTED, ESP = "20000-24095/udp", "protocol 50"
+WORKER = {"7946/tcp", "7946/udp", "4789/udp", ESP, DECRYPTED}
+BOTH = Host(("manager", "worker"))
 
 
-def closed(rules: str, hook: str = "input") -> list[str]:
-    """The tables of these rules that are closed."""
-    return [table for _, table, _ in closed_chains(listed(rules)["nftables"], hook)]
+@pytest.fixture(autouse=True)
+def _namespace(tmp_path: Path) -> Iterator[None]:
+    namespaces = Namespaces(tmp_path / "netns")
+    namespaces.create("host")
+    try:
+        with namespaces.entered("host"):
+            yield
+    finally:
+        namespaces.remove("host")
 
 
-def test_firewalld_is_closed_until_it_has_the_ports() -> None:
-    rules = FIREWALLD.read_text()
-    assert OURS in rules
-    assert closed(rules) == []
-    assert closed(rules.replace(OURS, "")) == ["firewalld"]
-    assert (closed(rules, "output"), closed(rules, "forward")) == ([], [])
+def load(rules: str, command: str = "nft -f -") -> None:
+    subprocess.run(command.split(), input=rules, text=True, check=True)
+
+
+def table(rules: str, hook: str = "input", family: str = "inet") -> str:
+    return f"table {family} filter {{\nchain mine {{\ntype filter hook {hook} priority 0\n{rules}\n}}\n}}\n"
+
+
+def closed(host: Host = BOTH, state: str = "problem") -> set[str]:
+    messages = " ".join(each.message for each in findings(host) if each.state == state)
+    return set(re.findall(r"[\d-]+/(?:tcp|udp)|protocol 50|sn-egress", messages))
+
+
+@pytest.mark.parametrize(
+    ("profile", "command", "rule", "port"),
+    [
+        ("firewalld.nft", "nft -f -", "udp dport 20000-24095 accept", DECRYPTED),
+        ("firewalld.nft", "nft -f -", "meta l4proto esp accept", ESP),
+        ("ufw.iptables", "iptables-nft-restore", "-A ufw-user-input -p esp -j ACCEPT\n", ESP),
+        (
+            "ufw.iptables",
+            "iptables-legacy-restore",
+            "-A ufw-user-input -p udp -m udp --dport 7946 -j ACCEPT\n",
+            "7946/udp",
+        ),
+    ],
+)
+def test_the_one_missing_rule_is_named(profile: str, command: str, rule: str, port: str) -> None:
+    rules = (RULES / profile).read_text()
+    load(rules.replace(rule, ""), command)
+    assert closed() == {port}
+    load(rules if "iptables" in command else f"flush ruleset\n{rules}", command)
+    assert closed() == set()
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        (
+            "policy drop; ct state established,related accept; iif lo accept; tcp sport 2377 accept",
+            MANAGER | WORKER,
+        ),
+        ("policy accept; tcp dport 22 accept; reject", MANAGER | WORKER),
+        ("policy accept; tcp dport { 23, 2374 } drop; ip protocol esp drop", {"2374/tcp", ESP}),
+        ("policy accept; ip saddr 192.0.2.0/24 drop; limit rate over 5/second drop", set()),
+        ("policy drop; ip saddr 192.0.2.0/24 accept", set()),
+        ("policy drop; meta l4proto != udp accept; udp dport 1024-21000 accept", {DECRYPTED}),
+        ("policy drop; meta l4proto { tcp, udp } th dport != 7946 accept", {"7946/tcp", "7946/udp", ESP}),
+        ("policy drop; meta ipsec exists accept; tcp dport 2000-3000 accept", WORKER - {DECRYPTED}),
+        (
+            "policy drop; tcp dport vmap { 2377 : drop, 2378 : continue }; ct state vmap { new : accept }",
+            {"2377/tcp"},
+        ),
+    ],
+)
+def test_rules_count_in_their_order(rules: str, expected: set[str]) -> None:
+    load(table(rules))
+    assert closed() == expected
+
+
+def test_named_sets_and_other_chains_count() -> None:
+    ports = "set ports { type inet_service; elements = { 2374, 2377, 2378 }; }"
+    load(f"table inet filter {{\n{ports}\nchain other {{ tcp dport @ports accept; }}\n}}\n")
+    load(table("policy drop"))
+    assert closed() == MANAGER | WORKER
+    load("add rule inet filter mine jump other")
+    assert closed() == WORKER
 
 
 @pytest.mark.parametrize(
     ("rules", "is_closed"),
     [
-        ("policy drop;", True),
-        ("policy accept; tcp dport 22 accept; reject", True),
-        ("policy accept; tcp dport 23 drop", False),
-        ("policy drop; udp dport 20000-21000 accept", True),
-        ("policy drop; udp dport { 53, 20000-24095 } accept", False),
-        ("policy drop; udp dport 1024-65535 accept", False),
-        ("policy drop; udp dport 20000-24095 meta ipsec exists accept", False),
-        ("policy drop; udp dport 20000-24095 drop", True),
+        ("ct state established,related accept; iifname lan0 oifname wan0 accept", True),
+        ("iifname { lan0, sn-egress } accept", False),
+        ("ip saddr 172.16.0.0/12 accept", False),
+        ("oifname wan0 accept", False),
     ],
 )
-def test_a_chain_that_denies_by_default_is_closed_unless_it_takes_all_ports(
-    rules: str, is_closed: bool
-) -> None:
-    chain = f"chain mine {{\ntype filter hook input priority filter\n{rules}\n}}"
-    assert closed(f"table inet mine {{\n{chain}\n}}") == (["mine"] if is_closed else [])
+def test_forwarding_is_checked(rules: str, is_closed: bool) -> None:
+    load(table(f"policy drop; {rules}", "forward"))
+    assert closed() == ({"sn-egress"} if is_closed else set())
 
 
-@pytest.mark.parametrize(
-    ("hook", "rules", "is_closed"),
-    [
-        ("output", "tcp dport 443 accept; meta l4proto esp accept", True),
-        ("output", "udp dport 20000-24095 rt ipsec exists accept", False),
-        ("forward", "", True),
-        ("forward", "ct state established,related accept; iifname lan0 oifname wan0 accept", True),
-        ("forward", "iifname { lan0, sn-egress } accept", False),
-        ("forward", "ip saddr 172.16.0.0/12 accept", False),
-        ("forward", "oifname wan0 accept", False),
-        ("forward", "accept", False),
-    ],
-)
-def test_what_leaves_and_what_is_forwarded_is_looked_at_as_well(
-    hook: str, rules: str, is_closed: bool
-) -> None:
-    """Rules for what arrives do not count there."""
-    arriving = f"chain input {{\ntype filter hook input priority filter; policy drop\n{OURS}\naccept\n}}"
-    chain = f"chain mine {{\ntype filter hook {hook} priority filter; policy drop\n{rules}\n}}"
-    assert closed(f"table inet filter {{\n{arriving}\n{chain}\n}}", hook) == (["filter"] if is_closed else [])
+def test_severity_follows_what_the_host_needs() -> None:
+    load(table("policy drop", family="ip"))
+    assert closed(Host(), "warning") == MANAGER | WORKER, "before the first start"
+    assert closed(Host(["worker"])) == WORKER
+    assert closed(Host(["worker"]), "ok") == MANAGER | {"4500/udp"}
+    assert closed(Host(["worker"], encap=True)) == WORKER - {ESP} | {"4500/udp"}
+    assert closed(Host(["manager"], moved=["2377/tcp"])) == MANAGER - {"2377/tcp"}
+    assert closed(Host(["manager"], ip_version=6)) == set()
 
 
-def test_each_finding_has_the_rules_that_mend_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hooks = ("input", "output", "forward")
-    chains = [f"chain {each} {{\ntype filter hook {each} priority 0; policy drop\n}}\n" for each in hooks]
-    table = f"table inet filter {{\n{''.join(chains)}}}\n"
-    (tmp_path / "nft").write_text(f"#!/bin/sh\necho '{json.dumps(listed(table))}'\n")
-    (tmp_path / "nft").chmod(0o755)
-    with monkeypatch.context() as patched:
-        patched.setenv("PATH", str(tmp_path))
-        fixes = [each.fix.partition("; the worker")[0] for each in other_firewalls.findings()]
-    assert len(fixes) == len(hooks)
-    added = "\n".join(fixes).replace("nft insert", "insert").replace("; ", "\n")
-    for hook in hooks:
-        assert closed(table, hook) == ["filter"]
-        assert closed(f"{table}{added}", hook) == []
-
-
-def test_own_tables_and_those_of_iptables_do_not_count() -> None:
-    """The worker opens the latter itself."""
-    chain = "{\nchain INPUT {\ntype filter hook input priority filter; policy drop\n}\n}"
-    assert closed(f"table ip filter {chain}\ntable inet swarmnet {chain}") == []
-
-
-@pytest.mark.parametrize("family", ["inet", "ip"])
-def test_a_table_called_filter_may_be_written_by_hand(family: str) -> None:
-    """As the one of Debian's /etc/nftables.conf, which iptables does not touch."""
-    chain = "chain input {\ntype filter hook input priority filter; policy drop\n}"
-    assert closed(f"table {family} filter {{\n{chain}\n}}") == ["filter"]
+def test_the_fixes_open_everything_and_say_that_they_do_not_last() -> None:
+    for hook in ("input", "output", "forward"):
+        load(table("policy drop", hook).replace("mine", hook))
+    load("", "iptables-legacy -P INPUT DROP")
+    for finding in list(findings(BOTH)):
+        commands, _, warning = finding.fix.partition(". ")
+        assert "lost at the next reload" in warning
+        subprocess.run(["sh", "-ec", commands], check=True)
+    assert closed() == closed(state="ok") == set()
