@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from swarmnet.worker.datapath.egress_rules import egress_rules
+from swarmnet.worker.datapath.egress_rules import egress_rules, isolation_rules
 
 _REFUSED = re.compile(r"daddr (\S+) (?:meta \S+ != \d+ )?reject|-d (\S+) .*-j REJECT")
 
@@ -29,9 +29,10 @@ def test_by_ipv6(address: str) -> None:
 
 
 def _is_refused(address: str, version: int) -> None:
-    rules = egress_rules(["172.18.0.0/16", "fd73:6e65:1::/64"])
+    subnets = ["172.18.0.0/16", "fd73:6e65:1::/64"]
+    rules = egress_rules(subnets)
     filtering = (rules.iptables if version == 4 else rules.ip6tables)["filter"]
     chains = ["\n".join(each for each in filtering if each.startswith(c)) for c in ("INPUT", "FORWARD")]
-    for text in (rules.nftables, *chains):
+    for text in (isolation_rules(subnets).nftables, *chains):
         networks = [ip_network(one or other) for one, other in _REFUSED.findall(text)]
         assert any(ip_address(address) in each for each in networks), text
