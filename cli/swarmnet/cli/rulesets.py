@@ -166,8 +166,15 @@ def _nft_conditions(left: Any, operator: str, elements: Sequence[Any]) -> Iterat
 # iptables, as iptables-save writes it
 
 _IPTABLES_FIELDS: Final = {
-    "-p": "l4proto", "-i": "iif", "-o": "oif", "--ctstate": "state", "--state": "state",
-    "--dport": "dport", "--dports": "dport", "--sport": "sport", "--sports": "sport",
+    "-p": "l4proto",
+    "-i": "iif",
+    "-o": "oif",
+    "--ctstate": "state",
+    "--state": "state",
+    "--dport": "dport",
+    "--dports": "dport",
+    "--sport": "sport",
+    "--sports": "sport",
 }
 _PLAIN_MATCHES: Final = ("tcp", "udp", "multiport", "conntrack", "state", "comment")
 """The matches that test nothing without an option."""
