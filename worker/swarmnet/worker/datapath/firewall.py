@@ -48,7 +48,7 @@ class Rules:
 
     `iptables` and `ip6tables`: by table, the rules in order, each with its chain, as iptables lists them but
     for the comment. `last`: those of the filter table, for both, that come after what others decide; only a
-    refusal of all that is left stands behind them. `former`: rules of earlier releases, which had no comment;
+    refusal of all that is left stands behind them. `former`: rules of release 0.1.0, which had no comment;
     so had those that are here still. `lasting`: the table stays while its rules are replaced. Connections may
     refer to what else it has; and a packet could pass both a new chain and the one that it replaces unseen.
     """
