@@ -26,6 +26,7 @@ import structlog
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.loop import GrpcLoop
@@ -140,6 +141,7 @@ async def join(bootstrap: str, root_pem: bytes, token: str, number: int) -> Iden
             csr_pem=signing_request(key).decode(),
             hostname=f"w{number}",
             role=types.ROLE_WORKER,
+            cluster_version=CURRENT,
         )
         while True:
             try:

@@ -23,6 +23,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.backup_pb2 import BackupHeader
 from swarmnet.core import backup
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.endpoints import Endpoint, mac_of, sign_all
 from swarmnet.core.ids import make_id, make_task_id
 from swarmnet.core.networks import give_numbers
@@ -173,6 +174,7 @@ def hello(number: int, images: int) -> dispatcher.Hello:
             executors=["process"],
             nano_cpus=_CPUS * 10**9,
             memory_bytes=_MEMORY_BYTES,
+            cluster_version=CURRENT,
         ),
         pair_key=pair_key(number).public,
         signing_key=pair_key(number).signing_key,
