@@ -1,11 +1,15 @@
-"""Which bytes of a replicated object are secret: by store.proto, where such fields are marked."""
+"""Secret fields, which the .proto files mark with `debug_redact`.
+
+`redact` hides them from every read-only interface: gRPC, the Docker API and the dashboard.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, TypeVar, cast
+from functools import cache
+from typing import Any, Final, TypeVar, cast
 
-from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
@@ -28,7 +32,10 @@ REDACTED: Final = "[redacted]"
 
 
 def redact(original: M) -> M:
-    """A copy to show to others: of marked fields only names of settings are left, as in `KEY=[redacted]`."""
+    """Return a copy without the values of marked fields.
+
+    Lists keep their length. Environment variables and maps keep their names, as in `KEY=[redacted]`.
+    """
     shown = type(original)()
     shown.CopyFrom(original)
     _redact(shown)
@@ -36,20 +43,54 @@ def redact(original: M) -> M:
 
 
 def _redact(shown: Message) -> None:
-    for field, value in shown.ListFields():
-        if field.GetOptions().debug_redact:
-            shown.ClearField(field.name)
-            if field.is_repeated and field.type == FieldDescriptor.TYPE_STRING:
-                getattr(shown, field.name).extend(map(_without_value, value))
-        elif field.message_type is not None:
-            for message in _items(field, value):
-                if isinstance(message, Message):
-                    _redact(message)
+    for field, is_marked in _fields_with_secrets(shown.DESCRIPTOR):
+        if not field.is_repeated:
+            if is_marked:
+                shown.ClearField(field.name)
+            elif shown.HasField(field.name):
+                _redact(getattr(shown, field.name))
+        elif not (values := getattr(shown, field.name)):
+            continue
+        elif is_marked:
+            _hide_values(field, values)
+        else:
+            for message in _items(field, values):
+                _redact(cast("Message", message))
 
 
-def _without_value(setting: str) -> str:
-    name, equals, _ = setting.partition("=")
+def _hide_values(field: FieldDescriptor, values: Any) -> None:
+    if field.type == FieldDescriptor.TYPE_STRING:
+        # Only in an environment variable is the text before "=" a name. In an argument it may be a password.
+        values[:] = [_without_value(each) if field.name == "env" else REDACTED for each in values]
+    elif _is_map(field) and all(isinstance(each, str) for each in values.values()):
+        values.update(dict.fromkeys(values, REDACTED))
+    else:
+        values.clear()
+
+
+def _without_value(variable: str) -> str:
+    name, equals, _ = variable.partition("=")
     return f"{name}={REDACTED}" if equals else REDACTED
+
+
+@cache
+def _fields_with_secrets(kind: Descriptor) -> Sequence[tuple[FieldDescriptor, bool]]:
+    """Return the fields that are marked (True) or may contain a marked field (False). Visiting only these
+    keeps the redaction of 30,000 tasks cheap."""
+    return [(each, each.GetOptions().debug_redact) for each in kind.fields if _leads_to_secret(each, set())]
+
+
+def _leads_to_secret(field: FieldDescriptor, seen: set[Descriptor]) -> bool:
+    if field.GetOptions().debug_redact:
+        return True
+    if field.message_type is None or field.message_type in seen:
+        return False
+    seen.add(field.message_type)
+    return any(_leads_to_secret(each, seen) for each in field.message_type.fields)
+
+
+def _is_map(field: FieldDescriptor) -> bool:
+    return field.message_type is not None and field.message_type.GetOptions().map_entry
 
 
 def _values(message: Message) -> Iterator[bytes]:
@@ -58,7 +99,7 @@ def _values(message: Message) -> Iterator[bytes]:
 
 
 def _items(field: FieldDescriptor, value: object) -> Iterable[object]:
-    if field.message_type is not None and field.message_type.GetOptions().map_entry:
+    if _is_map(field):
         return cast("dict[object, object]", value).values()
     return cast("Iterable[object]", value) if field.is_repeated else (value,)
 

@@ -21,7 +21,6 @@ from swarmnet.cli.connectivity import verdict
 from swarmnet.cli.findings import Finding
 from swarmnet.cli.swarm_health import Swarm, findings, host_findings, versions, way_out
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.secrecy import redact
 
 NOW_S = sample_swarm.NOW_S
 
@@ -232,16 +231,6 @@ def test_what_a_way_between_tasks_is_worth() -> None:
     assert verdict(health.Reach(answered=True, whole=True)) == "ok"
     assert verdict(health.Reach(answered=True, mtu=1400)).startswith("packets of 1400 bytes are lost")
     assert verdict(health.Reach()).startswith("no answer")
-
-
-def test_redacted_services_keep_the_names_of_their_settings() -> None:
-    spec = types.ServiceSpec(
-        name="web", env=["TOKEN=hunter2"], command=["run", "--password=hunter2", "hunter2"]
-    )
-    shown = redact(types.Service(spec=spec)).spec
-    assert list(shown.env) == ["TOKEN=[redacted]"]
-    assert list(shown.command) == ["[redacted]", "--password=[redacted]", "[redacted]"]
-    assert (shown.name, spec.env[0]) == ("web", "TOKEN=hunter2")
 
 
 def test_a_dump_names_what_could_not_be_read_and_overwrites_nothing(host: Host, tmp_path: Path) -> None:

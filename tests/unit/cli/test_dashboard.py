@@ -360,9 +360,8 @@ class MadeUpClient(Client):
         self.called.add(rpc.name)
         return cast("A", self.answers[rpc.name])
 
-    async def ServiceLogs(
-        self, request: control.ServiceLogsRequest
-    ) -> AsyncGenerator[control.ServiceLogsPiece]:
+    async def stream(self, rpc: Any, request: Any) -> AsyncGenerator[Any]:
+        assert rpc.name == "ServiceLogs"
         self.asked = request
         yield control.ServiceLogsPiece(lines=self.written, warnings=["w2 does not answer"])
 

@@ -22,6 +22,7 @@ from swarmnet.cli.dashboard.tunnels import incomplete_networks, with_details
 from swarmnet.cli.dashboard.view import View, view
 from swarmnet.cli.durations import now_s
 from swarmnet.client.client import Client
+from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.errors import MissedChanges, SwarmnetError
 
 _RAFT_S: Final = 2.0
@@ -55,7 +56,7 @@ class Reader:
     def __init__(
         self, client: Client, show: Callable[[View], object], clock: Callable[[], float] = now_s
     ) -> None:
-        self._client = client
+        self._client = ReadOnlyClient(client)
         self._show = show
         self._clock = clock
         self._snapshot = Snapshot()

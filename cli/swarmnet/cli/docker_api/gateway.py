@@ -12,6 +12,7 @@ from aiohttp import web
 from swarmnet.cli.docker_api.clients import Clients, client_of
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.client.client import Client
+from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.docker.filters import Filters, parse_filters
 from swarmnet.core.docker.reading import parse
 from swarmnet.core.errors import InvalidArgument
@@ -33,6 +34,10 @@ class Gateway:
     second."""
     roots: dict[str, float] = field(default_factory=dict)
     """The swarm's root certificate, and until when it need not be asked for again."""
+
+    def __post_init__(self) -> None:
+        if self.read_only:  # no handler can then get at a secret
+            object.__setattr__(self, "swarm", ReadOnlyClient(self.swarm))
 
 
 GATEWAY: Final = web.AppKey("gateway", Gateway)

@@ -15,7 +15,7 @@ from swarmnet.core.docker.blobs import registry_auth
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.networks import BUILT_IN, not_for_services
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.read_only import without_values
+from swarmnet.core.docker.read_only import without_placeholders
 from swarmnet.core.docker.refusals import in_dockers_words, not_found
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.docker.services import TESTS, service_document
@@ -49,7 +49,7 @@ async def _find(request: web.Request) -> control.ServiceView:
 
 
 def _shown(request: web.Request, document: Document) -> Document:
-    return without_values(document) if gateway_of(request).read_only else document
+    return without_placeholders(document) if gateway_of(request).read_only else document
 
 
 @ROUTES.post("/services/create")

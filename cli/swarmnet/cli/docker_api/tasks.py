@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.docker_api.gateway import Gateway, answer, filters_of, following, gateway_of, is_true
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.read_only import without_values
+from swarmnet.core.docker.read_only import without_placeholders
 from swarmnet.core.docker.refusals import in_dockers_words, not_found
 from swarmnet.core.docker.streams import error_frame, log_frame, parse_moment
 from swarmnet.core.docker.tasks import CHOICES, task_document, task_tests
@@ -47,7 +47,7 @@ async def list_tasks(request: web.Request) -> web.Response:
 async def _documents(gateway: Gateway, tasks: list[types.Task], *, awaited: bool = False) -> list[Document]:
     names = await _network_names(gateway, tasks)
     found = [task_document(each, names, awaited=awaited) for each in tasks]
-    return [without_values(each) for each in found] if gateway.read_only else found
+    return [without_placeholders(each) for each in found] if gateway.read_only else found
 
 
 async def _network_names(gateway: Gateway, tasks: list[types.Task]) -> dict[str, str]:

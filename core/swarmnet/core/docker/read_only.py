@@ -1,4 +1,4 @@
-"""What a socket for dashboards and proxies gives away: all but secrets."""
+"""The routes and the JSON of the read-only socket. Its data comes already redacted (core/secrecy.py)."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.versions import split_path
+from swarmnet.core.secrecy import REDACTED
 
 _READING: Final = ("GET", "HEAD")
 _SECRET: Final = re.compile(r"/(secrets|swarm)(/.*)?")
@@ -22,17 +23,17 @@ def forbidden(method: str, path: str) -> str:
     return ""
 
 
-def without_values(document: Document) -> Document:
-    """The service or task without the values of its environment and of drivers' options, which often have
-    passwords."""
+def without_placeholders(document: Document) -> Document:
+    """Return a redacted service or task in this socket's format: variables are bare names, and drivers'
+    options are empty."""
     return {name: _without(name, value) for name, value in document.items()}
 
 
 def _without(name: str, value: object) -> object:
     if name == "Env" and isinstance(value, list):
-        return [str(entry).partition("=")[0] for entry in value]
+        return [entry.removesuffix(f"={REDACTED}") for entry in value]
     if name == "Options" and isinstance(value, dict):
-        return dict.fromkeys(value, "")
+        return {key: "" if each == REDACTED else each for key, each in value.items()}
     if isinstance(value, list):
-        return [without_values(each) if isinstance(each, dict) else each for each in value]
-    return without_values(value) if isinstance(value, dict) else value
+        return [without_placeholders(each) if isinstance(each, dict) else each for each in value]
+    return without_placeholders(value) if isinstance(value, dict) else value
