@@ -10,6 +10,8 @@ from swarmnet.core.limits import MAX_NAME_LENGTH
 ID_LENGTH: Final = 25
 SHORT_ID_LENGTH: Final = 12
 _SERVICE_DIGITS: Final = 9
+NO_SERVICE: Final = "0" * _SERVICE_DIGITS
+"""The mark of tasks that belong to no service."""
 _DIGITS: Final = "0123456789abcdefghijklmnopqrstuvwxyz"
 
 
@@ -43,8 +45,10 @@ def make_id(random16: bytes) -> str:
 
 
 def id_of_request(request_id: str, random16: bytes) -> str:
-    """The id of the object that a request creates. A repeated request finds this object instead of creating
-    another. A request without an id creates a new object each time."""
+    """Return the id of the object that a request creates in a cluster store, or before cluster version 0.3.
+
+    The caller can choose such an id; see core/calls.py. A request without an id gets a random one.
+    """
     from hashlib import sha256  # with OpenSSL, which most commands do without
 
     made = sha256(b"swarmnet/1 request" + request_id.encode()).digest()[:16] if request_id else random16
@@ -54,10 +58,16 @@ def id_of_request(request_id: str, random16: bytes) -> str:
 def make_task_id(random16: bytes, service_id: str) -> str:
     """The id of a service's task, which ends with the same digits as the service's id.
 
-    So a signed endpoint shows, without an extra byte, which of a network's services it belongs to. 16 random
-    digits are left, which is 82 bits.
+    The managers' signature of an endpoint covers the task id, so it also says, without an extra byte, which
+    service the endpoint belongs to. No caller may therefore be able to choose these digits, in the id of a
+    service or of an attachment. 16 random digits are left, which is 82 bits.
     """
     return make_id(random16)[:-_SERVICE_DIGITS] + service_id[-_SERVICE_DIGITS:]
+
+
+def make_attachment_id(random16: bytes) -> str:
+    """Return the id of a task that belongs to no service."""
+    return make_task_id(random16, NO_SERVICE)
 
 
 def service_mark(id_: str) -> str:

@@ -121,6 +121,17 @@ def requested(
     )
 
 
+def is_as_requested(network: types.Network, request: control.CreateNetworkRequest) -> bool:
+    """Report whether this request may have created the network."""
+    wanted = (request.name, request.internal, request.attachable, request.ingress)
+    subnets = {each.cidr for each in network.subnets}
+    return (
+        (network.name, network.internal, network.attachable, network.ingress) == wanted
+        and (dict(network.options), dict(network.labels)) == (dict(request.options), dict(request.labels))
+        and all(each.cidr in subnets for each in check_subnets(request.subnets, ()))
+    )
+
+
 def give_numbers(network: types.Network, index: int) -> None:
     """Sets the network's index, and the VNI and port that follow from it."""
     network.index, network.vni = index, FIRST_VNI + index

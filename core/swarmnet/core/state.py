@@ -135,6 +135,10 @@ class State:
         """Index at which the request took effect; 0 if it has not, or is forgotten."""
         return self._requests.index_of(request_id)
 
+    def request_digest(self, request_id: str) -> bytes:
+        """Digest of the call that used the request id (core/calls.py); empty if it is not known."""
+        return self._requests.digest_of(request_id)
+
     def apply(self, index: int, raw: bytes) -> Applied | Rejected:
         """Apply an encoded Command at a Raft index. LaterRelease, with nothing applied, for unknown kinds."""
         command = store.Command.FromString(raw)
@@ -152,7 +156,7 @@ class State:
         self.history.add(changes, len(raw))
         events = self._tell(audit.facts(changes), command.events[:], index, at)
         if request_id:
-            self._requests.add(request_id, index)
+            self._requests.add(request_id, index, command.request_digest)
         return Applied(index, tuple(changes), events)
 
     def _version_of(self, table: str, id_: str) -> int:
@@ -245,7 +249,7 @@ class State:
         self.history.restart(self.index)
         self._versions.update(snapshot.table_versions)
         for request in snapshot.requests:
-            self._requests.add(request.request_id, request.index)
+            self._requests.add(request.request_id, request.index, request.digest)
         for change in snapshot.objects:
             written = _written(change)
             if isinstance(written.object, types.Event):
@@ -412,11 +416,11 @@ class Transaction:
     def changed(self) -> bool:
         return bool(self._changes or self._events)
 
-    def command(self, at: Timestamp, request_id: str = "") -> store.Command | None:
+    def command(self, at: Timestamp, request_id: str = "", digest: bytes = b"") -> store.Command | None:
         """What to propose; None when nothing changed."""
         if not self.changed:
             return None
-        command = store.Command(request_id=request_id)
+        command = store.Command(request_id=request_id, request_digest=digest)
         command.at.CopyFrom(at)
         for (kind, id_), version in self._read.items():
             command.preconditions.add(kind=kind, id=id_, version=version)

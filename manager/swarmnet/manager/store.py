@@ -16,6 +16,7 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import NO_CALL, Call, check_same_call
 from swarmnet.core.errors import Conflict, Internal, ResourceExhausted, SwarmnetError
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.state import (
@@ -172,45 +173,46 @@ class Store:
             for kind in kinds:
                 self._subscriptions[kind].remove(subscription)
 
-    async def transact(self, decide: Callable[[Transaction], T], request_id: str = "") -> T:
+    async def transact(self, decide: Callable[[Transaction], T], call: Call = NO_CALL) -> T:
         """Run `decide` on the state until its changes commit on what it read; return what it returned.
 
         `decide` may run several times and has no other effect than through its transaction. Raises what it
         raises; NotLeader, NoLeader and OutcomeUnknown of propose; ResourceExhausted for a change that is
-        too large; Conflict.
+        too large; Conflict; InvalidArgument if a different call has used the request id.
         """
-        return (await self.transact_at(decide, request_id))[0]
+        return (await self.transact_at(decide, call))[0]
 
-    async def tell(self, events: Sequence[types.Event], request_id: str) -> None:
+    async def tell(self, events: Sequence[types.Event], request_id: str, digest: bytes = b"") -> None:
         """Commit events that no change of an object makes; once for the id. Raises as `transact`."""
 
         def decide(transaction: Transaction) -> None:
             for event in events:
                 transaction.tell(event)
 
-        await self.transact(decide, request_id)
+        await self.transact(decide, Call(request_id, digest))
 
-    async def transact_at(self, decide: Callable[[Transaction], T], request_id: str = "") -> tuple[T, int]:
+    async def transact_at(self, decide: Callable[[Transaction], T], call: Call = NO_CALL) -> tuple[T, int]:
         """Does what `transact` does, and also returns the index of the commit, which is the version of what
         it wrote. The index is 0 if nothing changed."""
-        if (done := await self._attempt(decide, request_id)) is not None:
+        if (done := await self._attempt(decide, call)) is not None:
             return done
         async with self._contended:  # one after the other: together they would keep each other from it
             for _ in range(_ATTEMPTS):
-                if (done := await self._attempt(decide, request_id)) is not None:
+                if (done := await self._attempt(decide, call)) is not None:
                     return done
         raise Conflict("others kept changing the same objects", hint="Run the command again.")
 
-    async def _attempt(self, decide: Callable[[Transaction], T], request_id: str) -> tuple[T, int] | None:
+    async def _attempt(self, decide: Callable[[Transaction], T], call: Call) -> tuple[T, int] | None:
+        check_same_call(self.state, call)
         transaction = Transaction(self.state)
         result = decide(transaction)
         if not transaction.changed:
             return result, 0
-        index = await self._commit(transaction, request_id)
+        index = await self._commit(transaction, call)
         return None if index is None else (result, index)
 
     async def transact_unconfirmed(
-        self, decide: Callable[[Transaction], T], request_id: str = ""
+        self, decide: Callable[[Transaction], T], call: Call = NO_CALL
     ) -> tuple[T, int]:
         """Does what `transact_at` does, for callers that waited for no read barrier: a commit confirms what
         it was decided on.
@@ -219,20 +221,21 @@ class Store:
         """
         transaction = Transaction(self.state)
         try:
+            check_same_call(self.state, call)
             result = decide(transaction)
         except SwarmnetError:
             pass
         else:
-            if transaction.changed and (index := await self._commit(transaction, request_id)) is not None:
+            if transaction.changed and (index := await self._commit(transaction, call)) is not None:
                 return result, index
         await self.read_barrier()
-        return await self.transact_at(decide, request_id)
+        return await self.transact_at(decide, call)
 
-    async def _commit(self, transaction: Transaction, request_id: str) -> int | None:
+    async def _commit(self, transaction: Transaction, call: Call) -> int | None:
         """The index of the commit; None if what the transaction read has changed."""
         if self._raft is None:
             raise Internal("this manager is not part of a swarm")
-        command = transaction.command(self.now(), request_id)
+        command = transaction.command(self.now(), call.key, call.digest)
         assert command is not None, "nothing to commit"
         raw = command.SerializeToString()
         if len(raw) > MAX_COMMAND_BYTES:
@@ -241,6 +244,7 @@ class Store:
                 hint="Make it in smaller steps: fewer tasks, labels or networks at once.",
             )
         outcome = await self._raft.propose(raw)
+        check_same_call(self.state, call)  # a concurrent call with the same id may have been applied first
         return outcome.index if isinstance(outcome, Applied) else None
 
     async def read_barrier(self) -> None:

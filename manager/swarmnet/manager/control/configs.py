@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import AlreadyExists, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_CONFIG_BYTES
 from swarmnet.core.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, confirms_itself, new_id
+from swarmnet.manager.control.noun import Noun, confirms_itself
 from swarmnet.manager.control.references import check_unused, files
 from swarmnet.manager.control.templates import check_template
 from swarmnet.manager.control.versions import check_version
@@ -27,10 +28,15 @@ class ConfigNoun(Noun):
                 hint="Keep what is larger in the image, or cut it into several configs.",
             )
         check_template(request.template_driver, request.data)
-        config_id = new_id(request.request_id)
+        call = call_of(request)
+
+        def matches(config: types.Config) -> bool:
+            asked = (request.name, request.data, request.template_driver)
+            return (config.name, config.data, config.template_driver) == asked
 
         def decide(transaction: Transaction) -> control.CreateConfigResponse:
-            if transaction.get(types.Config, config_id) is not None:  # a retry whose first try took effect
+            config_id, exists = self._find_created(transaction, call, types.Config, matches)
+            if exists:
                 return control.CreateConfigResponse(id=config_id)
             if transaction.with_name(types.Config, request.name):
                 raise AlreadyExists(
@@ -49,15 +55,17 @@ class ConfigNoun(Noun):
             )
             return control.CreateConfigResponse(id=config_id)
 
-        return (await self._store.transact_unconfirmed(decide, request.request_id))[0]
+        return (await self._store.transact_unconfirmed(decide, call))[0]
 
     @confirms_itself
     async def UpdateConfig(
         self, request: control.UpdateConfigRequest, context: object
     ) -> control.UpdateConfigResponse:
+        call = call_of(request)
+
         def decide(transaction: Transaction) -> control.UpdateConfigResponse:
             config = lookup.config(transaction, request.ref)
-            if first := self._store.state.applied(request.request_id):
+            if first := first_applied(self._store.state, call, config):
                 return control.UpdateConfigResponse(id=config.meta.id, version=first)
             check_version(config, request.version, f"config {config.name}")
             changed = transaction.edit(config)
@@ -66,7 +74,7 @@ class ConfigNoun(Noun):
             transaction.put(changed)
             return control.UpdateConfigResponse(id=config.meta.id)
 
-        answer, index = await self._store.transact_unconfirmed(decide, request.request_id)
+        answer, index = await self._store.transact_unconfirmed(decide, call)
         answer.version = index or answer.version
         return answer
 

@@ -10,6 +10,7 @@ import grpc.aio
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of
 from swarmnet.core.state import Event
 from swarmnet.core.timestamps import seconds
 from swarmnet.manager.control.noun import Noun
@@ -72,7 +73,7 @@ class EventNoun(Noun):
     async def NoteRefusals(
         self, request: control.NoteRefusalsRequest, context: object
     ) -> control.NoteRefusalsResponse:
-        await self._store.tell(received(request.refusals), request.request_id)
+        await self._store.tell(received(request.refusals), request.request_id, call_of(request).digest)
         return control.NoteRefusalsResponse()
 
 

@@ -9,13 +9,14 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
-from swarmnet.core.networks import check_request, is_encrypted, requested
+from swarmnet.core.networks import check_request, is_as_requested, is_encrypted, requested
 from swarmnet.core.placement import Placement
 from swarmnet.core.state import Transaction
 from swarmnet.core.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, new_id
+from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.references import check_unused
 from swarmnet.manager.control.releases import check_managers_of_network
 from swarmnet.manager.control.sent_specs import note_network, tell_network
@@ -51,11 +52,14 @@ class NetworkNoun(Noun):
         self, request: control.CreateNetworkRequest, context: object
     ) -> control.CreateNetworkResponse:
         check_request(request)
-        network_id = new_id(request.request_id)
+        call = call_of(request)
 
         def decide(transaction: Transaction) -> control.CreateNetworkResponse:
             existing = transaction.scan(types.Network)  # to add to them changes the cluster: allocate_network
-            if transaction.get(types.Network, network_id) is not None:  # a retry whose first try took effect
+            network_id, exists = self._find_created(
+                transaction, call, types.Network, lambda found: is_as_requested(found, request)
+            )
+            if exists:
                 return control.CreateNetworkResponse(id=network_id)
             by_default = transaction.cluster().encrypt_by_default
             encrypted = is_encrypted(request.options, by_default=by_default)
@@ -65,7 +69,7 @@ class NetworkNoun(Noun):
             put_network(transaction, network, seconds(self._store.now()))
             return control.CreateNetworkResponse(id=network_id)
 
-        return await self._store.transact(decide, request.request_id)
+        return await self._store.transact(decide, call)
 
     async def ListNetworks(
         self, request: control.ListRequest, context: object

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.state import Transaction
@@ -57,10 +58,11 @@ class NodeNoun(Noun):
                 "force goes with draining only",
                 hint="Use `swarmnet node update --availability drain --force NODE`.",
             )
+        call = call_of(request)
 
         def decide(transaction: Transaction) -> types.Node:
             node = transaction.edit(lookup.node(transaction, request.ref))
-            if self._store.state.applied(request.request_id):  # a retry: it took effect
+            if first_applied(self._store.state, call, node):  # a retry: it took effect
                 return node
             check_version(node, request.version, f"node {node.hostname}")
             if request.HasField("availability"):
@@ -80,7 +82,7 @@ class NodeNoun(Noun):
             transaction.put(node)
             return node
 
-        return self._node_view(await self._change(decide, request.request_id))
+        return self._node_view(await self._change(decide, call))
 
     async def RemoveNode(
         self, request: control.RemoveNodeRequest, context: object

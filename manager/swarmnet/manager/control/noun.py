@@ -12,8 +12,9 @@ import grpc.aio
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
+from swarmnet.core.calls import NO_CALL, Call, find_created
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.ids import id_of_request
+from swarmnet.core.ids import make_id
 from swarmnet.core.state import Transaction
 from swarmnet.host import disk
 from swarmnet.manager.doors.operators import act
@@ -90,6 +91,7 @@ class ControlContext:
 
 
 B = TypeVar("B", bound=Callable[..., object])
+Created = TypeVar("Created", types.Config, types.Network, types.Secret, types.Service)
 Changed = TypeVar("Changed", types.Node, types.Service)
 
 
@@ -115,11 +117,19 @@ class Noun:
         event = self._act(action, subject, **attributes)
         await self._store.transact(lambda transaction: transaction.tell(event))
 
-    async def _change(self, decide: Callable[[Transaction], Changed], request_id: str = "") -> Changed:
+    async def _change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
         """Commits what `decide` does. Returns its object as a Get would then: with the new version, which
         the caller's next change names."""
-        decided = await self._store.transact(decide, request_id)
+        decided = await self._store.transact(decide, call)
         return self._store.state.get(type(decided), decided.meta.id) or decided
+
+    def _find_created(
+        self, transaction: Transaction, call: Call, kind: type[Created], matches: Callable[[Created], bool]
+    ) -> tuple[str, bool]:
+        """Return the id of the object that the call creates, and whether an earlier try has created it."""
+        return find_created(
+            self._store.state, transaction, call, kind, matches=matches, random16=secrets.token_bytes(16)
+        )
 
     def _cluster(self) -> tuple[str, str]:
         """The cluster as the subject of an event."""
@@ -131,6 +141,5 @@ class Noun:
         return node.hostname if node is not None else ""
 
 
-def new_id(request_id: str = "") -> str:
-    """A new object's id; the same one for the same request id, which is how a retry finds its object."""
-    return id_of_request(request_id, secrets.token_bytes(16))
+def new_id() -> str:
+    return make_id(secrets.token_bytes(16))

@@ -6,6 +6,7 @@ from __future__ import annotations
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import reused
 from swarmnet.core.registries import registry_of
 from swarmnet.core.state import Transaction
 from swarmnet.manager.control.noun import new_id
@@ -26,5 +27,21 @@ def keep_credentials(
     given = request.registry_auth.SerializeToString(deterministic=True)
     kept = transaction.peek(store.SecretData, spec.registry_auth)
     if kept is None or kept.data != given:
-        spec.registry_auth = new_id(request.request_id)
+        spec.registry_auth = new_id()
         transaction.put(store.SecretData(meta=types.Meta(id=spec.registry_auth), data=given))
+
+
+def check_same_credentials(
+    transaction: Transaction,
+    spec: types.ServiceSpec,
+    request: control.CreateServiceRequest | control.UpdateServiceRequest,
+    first_index: int,
+) -> None:
+    """Raise InvalidArgument if a retry has other credentials than its first try, which the call's digest does
+    not show. `first_index` is 0 unless the request is a retry."""
+    kept = transaction.peek(store.SecretData, spec.registry_auth)
+    if not first_index or not request.HasField("registry_auth") or kept is None:
+        return
+    unchanged_since = kept.meta.version <= first_index
+    if unchanged_since and types.RegistryAuth.FromString(kept.data) != request.registry_auth:
+        raise reused(request.request_id)

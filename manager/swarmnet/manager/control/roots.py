@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.core.calls import call_of
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import Transaction
@@ -33,7 +34,7 @@ class RootNoun(ClusterNoun):
             root_rotation.begin(transaction, new, now)
             transaction.tell(self._act("root-replace", self._cluster(), digest=new.digest))
 
-        await self._store.transact(decide, request.request_id)
+        await self._store.transact(decide, call_of(request))
         return self._cluster_view()
 
     def _new_root(self, request: control.RotateRootCertificateRequest, now: datetime) -> Authority:

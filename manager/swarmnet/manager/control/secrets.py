@@ -7,12 +7,13 @@ from hmac import compare_digest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import AlreadyExists, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_SECRET_BYTES
 from swarmnet.core.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, new_id
+from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.references import check_unused, files
 from swarmnet.manager.control.templates import check_template
 from swarmnet.manager.control.versions import check_version
@@ -29,10 +30,15 @@ class SecretNoun(Noun):
                 hint="Encrypt what is larger, keep it in the image, and make its key the secret.",
             )
         check_template(request.template_driver, request.data)
-        secret_id = new_id(request.request_id)
+        call = call_of(request)
 
         def decide(transaction: Transaction) -> control.CreateSecretResponse:
-            if transaction.get(types.Secret, secret_id) is not None:  # a retry whose first try took effect
+            def matches(secret: types.Secret) -> bool:
+                same = (secret.name, secret.template_driver) == (request.name, request.template_driver)
+                return same and _has_data(transaction, secret, request.data)
+
+            secret_id, exists = self._find_created(transaction, call, types.Secret, matches)
+            if exists:
                 return control.CreateSecretResponse(id=secret_id)
             if transaction.with_name(types.Secret, request.name):
                 raise AlreadyExists(
@@ -52,26 +58,28 @@ class SecretNoun(Noun):
             transaction.put(store.SecretData(meta=meta, data=request.data))
             return control.CreateSecretResponse(id=secret_id)
 
-        return await self._store.transact(decide, request.request_id)
+        return await self._store.transact(decide, call)
 
     async def UpdateSecret(
         self, request: control.UpdateSecretRequest, context: object
     ) -> control.UpdateSecretResponse:
+        call = call_of(request)
+
         def decide(transaction: Transaction) -> control.UpdateSecretResponse:
             secret = transaction.edit(lookup.secret(transaction, request.ref))
             answer = control.UpdateSecretResponse(id=secret.meta.id)
-            if first := self._store.state.applied(request.request_id):  # a retry: it took effect
+            if request.HasField("data"):
+                _check_same(transaction, secret, request.data)
+            if first := first_applied(self._store.state, call, secret):  # a retry: it took effect
                 answer.version = first
                 return answer
             check_version(secret, request.version, f"secret {secret.name}")
-            if request.HasField("data"):
-                _check_same(transaction, secret, request.data)
             secret.ClearField("labels")
             secret.labels.MergeFrom(request.labels)
             transaction.put(secret)
             return answer
 
-        answer, index = await self._store.transact_at(decide, request.request_id)
+        answer, index = await self._store.transact_at(decide, call)
         answer.version = index or answer.version
         return answer
 
@@ -95,9 +103,13 @@ class SecretNoun(Noun):
         return await self._store.transact(decide)
 
 
-def _check_same(transaction: Transaction, secret: types.Secret, data: bytes) -> None:
+def _has_data(transaction: Transaction, secret: types.Secret, data: bytes) -> bool:
     kept = transaction.peek(store.SecretData, secret.meta.id)
-    if kept is None or not compare_digest(kept.data, data):
+    return kept is not None and compare_digest(kept.data, data)
+
+
+def _check_same(transaction: Transaction, secret: types.Secret, data: bytes) -> None:
+    if not _has_data(transaction, secret, data):
         raise InvalidArgument(
             "only updates to Labels are allowed",
             hint=f"Other data needs a secret of another name than {secret.name}.",

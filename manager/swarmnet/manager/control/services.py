@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.modes import REPLICATED, is_job, seats
@@ -11,9 +12,9 @@ from swarmnet.core.references import name_entry
 from swarmnet.core.state import State, Transaction
 from swarmnet.core.timestamps import seconds
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import Noun, new_id
+from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.ports import keep_chosen, settle_ports
-from swarmnet.manager.control.registry_auth import keep_credentials
+from swarmnet.manager.control.registry_auth import check_same_credentials, keep_credentials
 from swarmnet.manager.control.releases import check_managers
 from swarmnet.manager.control.sent_specs import is_same, note_service, tell_service
 from swarmnet.manager.control.service_spec import (
@@ -38,10 +39,13 @@ class ServiceNoun(Noun):
         spec = _given(request)
         if spec.mesh:
             raise InvalidArgument("the managers make the service of the routing mesh by themselves")
-        service_id = new_id(request.request_id)
+        call = call_of(request)
 
         def decide(transaction: Transaction) -> control.CreateServiceResponse:
-            if transaction.get(types.Service, service_id) is None:  # else a retry: it took effect
+            service_id, exists = self._find_created(
+                transaction, call, types.Service, lambda found: found.spec.name == spec.name
+            )
+            if not exists:
                 _check_name_free(transaction, spec.name)
                 check_image(spec.image, transaction.scan(types.Node))
                 check_own_health(spec)
@@ -57,9 +61,10 @@ class ServiceNoun(Noun):
                 note_service(transaction, service.spec, request.spec)
                 transaction.put(service)
             taken = lookup.service(transaction, service_id).spec
+            check_same_credentials(transaction, taken, request, self._store.state.applied(call.key))
             return control.CreateServiceResponse(id=service_id, warnings=warnings_of(transaction, taken))
 
-        return await self._store.transact(decide, request.request_id)
+        return await self._store.transact(decide, call)
 
     async def ListServices(
         self, request: control.ListRequest, context: object
@@ -93,11 +98,13 @@ class ServiceNoun(Noun):
     async def UpdateService(
         self, request: control.UpdateServiceRequest, context: object
     ) -> control.UpdateServiceResponse:
-        spec = _given(request)
+        call, spec = call_of(request), _given(request)
 
         def decide(transaction: Transaction) -> types.Service:
             service = transaction.edit(lookup.service(transaction, request.ref))
-            if not self._store.state.applied(request.request_id):  # else a retry: it took effect
+            if first := first_applied(self._store.state, call, service):  # a retry: it took effect
+                check_same_credentials(transaction, service.spec, request, first)
+            else:
                 check_version(service, request.version, f"service {service.spec.name}")
                 _check_same(service, spec)
                 _resolve(transaction, spec)
@@ -116,7 +123,7 @@ class ServiceNoun(Noun):
                     transaction.put(service)
             return service
 
-        service = await self._change(decide, request.request_id)
+        service = await self._change(decide, call)
         warnings = warnings_of(Transaction(self._store.state), service.spec)
         return control.UpdateServiceResponse(service=self._service_view(service), warnings=warnings)
 

@@ -7,6 +7,7 @@ is of no service: it is made for the node that asks, and nothing replaces it.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import shlex
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -16,6 +17,7 @@ from weakref import WeakValueDictionary
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.attached import OF_A_COMMAND
+from swarmnet.core.calls import call_of, find_created
 from swarmnet.core.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -26,7 +28,6 @@ from swarmnet.core.errors import (
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.noun import new_id
 from swarmnet.manager.control.service_spec import checked
 from swarmnet.manager.control.templates import check_templates
 from swarmnet.manager.loops.tasks import is_attachment
@@ -62,16 +63,28 @@ class Attachments:
             raise InvalidArgument(
                 f"the request id is longer than {_LONGEST_REQUEST_ID} characters", hint="Use a shorter one."
             )
-        spec, task_id = _spec(request), new_id(request.request_id)
+        call, spec = call_of(request, node_id), _spec(request)
         network = lookup.network(self._store.state, request.network)
         if not network.attachable:
             error = not_attachable(network, request.image, request.command)
             self._refused(error, network)
             raise error
-        async with self._locks.setdefault(node_id, asyncio.Lock()):
-            await self._store.transact(
-                lambda t: _make(t, task_id, node_id, network, spec), request.request_id
+
+        def matches(task: types.Task) -> bool:
+            here = is_attachment(task) and task.node_id == node_id and network.meta.id in task.spec.networks
+            return here and (task.spec.image, task.spec.command) == (spec.image, spec.command)
+
+        def decide(transaction: Transaction) -> str:
+            state, random16 = self._store.state, secrets.token_bytes(16)
+            task_id, exists = find_created(
+                state, transaction, call, types.Task, matches=matches, random16=random16
             )
+            if not exists:
+                _make(transaction, task_id, node_id, network, spec)
+            return task_id
+
+        async with self._locks.setdefault(node_id, asyncio.Lock()):
+            task_id = await self._store.transact(decide, call)
         if problem := await self._placed(task_id):
             await self.detach(node_id, task_id)
             raise FailedPrecondition(
@@ -133,8 +146,6 @@ def _make(
     transaction: Transaction, task_id: str, node_id: str, network: types.Network, spec: types.ServiceSpec
 ) -> None:
     network = lookup.network(transaction, network.meta.id)
-    if transaction.get(types.Task, task_id) is not None:  # a retry whose first try took effect
-        return
     transaction.get(types.Network, network.meta.id)  # it is not removed meanwhile
     check_templates(transaction, spec)
     task = types.Task(

@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.addresses import bare
 from swarmnet.core.endpoints import Endpoint, public_key, sign_all
+from swarmnet.core.ids import NO_SERVICE, service_mark
 from swarmnet.core.moment import steady
 from swarmnet.core.placement import is_on_node
 from swarmnet.core.secret import SecretBytes
@@ -61,6 +62,15 @@ def sign_endpoints(transaction: Transaction, tasks: Sequence[types.Task]) -> Non
     number = (cluster.endpoint_keys.era << _ERA_BITS) + transaction.version(types.Task) + 1
     places: dict[str, list[tuple[types.Attachment, Endpoint]]] = defaultdict(list)
     for task in tasks:
+        if _imitates_service(transaction, task):
+            log.warning(
+                "not signing an attachment whose id ends like a service's",
+                task=task.meta.id,
+                node=task.node_id,
+            )
+            for place in task.attachments:
+                place.ClearField("signature")
+            continue
         for place in task.attachments:
             ip = ip_address(bare(place.address))
             endpoint = Endpoint(place.network_id, task.meta.id, ip, place.mac, task.node_id, number=number)
@@ -70,6 +80,15 @@ def sign_endpoints(transaction: Transaction, tasks: Sequence[types.Task]) -> Non
         signatures = sign_all(key, [endpoint for _, endpoint in pairs])
         for (attachment, _), signature in zip(pairs, signatures, strict=True):
             attachment.signature, attachment.signed_by = signature, cluster.endpoint_keys.number + 1
+
+
+def _imitates_service(transaction: Transaction, task: types.Task) -> bool:
+    """Report whether workers would count this attachment as a task of a service. Before cluster version 0.3 a
+    worker can choose the id of its attachment."""
+    mark = service_mark(task.meta.id)
+    if task.service_id or mark == NO_SERVICE:
+        return False
+    return any(service_mark(id_) == mark for id_ in transaction.ids(types.Service))
 
 
 def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: bool = False) -> None:

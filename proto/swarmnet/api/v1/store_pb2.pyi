@@ -30,12 +30,15 @@ class Command(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     PRECONDITIONS_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """the same id is applied once; the first answer is given again"""
+    request_digest: _builtins.bytes
+    """of the call (core/calls.py); it does not affect what is applied"""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -50,6 +53,7 @@ class Command(_message.Message):
         self,
         *,
         request_id: _builtins.str = ...,
+        request_digest: _builtins.bytes = ...,
         at: _timestamp_pb2.Timestamp | None = ...,
         preconditions: _abc.Iterable[Global___Precondition] | None = ...,
         changes: _abc.Iterable[Global___Change] | None = ...,
@@ -57,7 +61,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["at", b"at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "changes", b"changes", "events", b"events", "preconditions", b"preconditions", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "changes", b"changes", "events", b"events", "preconditions", b"preconditions", "request_digest", b"request_digest", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -176,6 +180,7 @@ class ClusterSecrets(_message.Message):
     ENDPOINT_PRIVATE_KEY_FIELD_NUMBER: _builtins.int
     NEXT_ROOT_KEY_PEM_FIELD_NUMBER: _builtins.int
     NEXT_ENDPOINT_PRIVATE_KEY_FIELD_NUMBER: _builtins.int
+    ID_KEY_FIELD_NUMBER: _builtins.int
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
     root_key_pem: _builtins.bytes
     worker_token_secret: _builtins.bytes
@@ -187,6 +192,8 @@ class ClusterSecrets(_message.Message):
     """of Cluster.root_rotation, while there is one"""
     next_endpoint_private_key: _builtins.bytes
     """while Cluster.endpoint_keys has a next one"""
+    id_key: _builtins.bytes
+    """32 bytes, for ids of objects (core/calls.py); from cluster version 0.3"""
     unlock_key: _builtins.bytes
     """32 bytes; empty unless autolocked"""
     @_builtins.property
@@ -201,11 +208,12 @@ class ClusterSecrets(_message.Message):
         endpoint_private_key: _builtins.bytes = ...,
         next_root_key_pem: _builtins.bytes = ...,
         next_endpoint_private_key: _builtins.bytes = ...,
+        id_key: _builtins.bytes = ...,
         unlock_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_private_key", b"endpoint_private_key", "manager_token_secret", b"manager_token_secret", "meta", b"meta", "next_endpoint_private_key", b"next_endpoint_private_key", "next_root_key_pem", b"next_root_key_pem", "root_key_pem", b"root_key_pem", "unlock_key", b"unlock_key", "worker_token_secret", b"worker_token_secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint_private_key", b"endpoint_private_key", "id_key", b"id_key", "manager_token_secret", b"manager_token_secret", "meta", b"meta", "next_endpoint_private_key", b"next_endpoint_private_key", "next_root_key_pem", b"next_root_key_pem", "root_key_pem", b"root_key_pem", "unlock_key", b"unlock_key", "worker_token_secret", b"worker_token_secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -352,17 +360,20 @@ class AppliedRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     index: _builtins.int
+    digest: _builtins.bytes
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         index: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "index", b"index", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

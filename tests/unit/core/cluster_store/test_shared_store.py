@@ -26,6 +26,7 @@ from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
     InUse,
+    InvalidArgument,
     NotFound,
     OutcomeUnknown,
     ResourceExhausted,
@@ -189,6 +190,20 @@ async def test_what_a_slow_store_did_without_saying_so_is_found_again_or_taken_b
     store.slow = "nothing"
     await host.until(lambda: not any(NAMES in key or ENDPOINTS in key for key in store.rows))
     await host.run("blue", "web")
+
+
+@pytest.mark.parametrize("first", [{}, {"encrypted": ""}])
+async def test_a_request_id_repeats_only_the_same_network(
+    store: MemoryStore, hosts: Hosts, first: dict[str, str]
+) -> None:
+    host = await hosts(1, SecretBytes(bytes(32)))
+    request = control.CreateNetworkRequest(name="blue", options=first, request_id="once")
+    created = await host.desk.create_network(request)
+    assert await host.desk.create_network(request) == created
+    other = control.CreateNetworkRequest(name="red", options={"encrypted": ""}, request_id="once")
+    with pytest.raises(InvalidArgument, match="already used"):
+        await host.desk.create_network(other)
+    assert any(KEYS in key for key in store.rows) is bool(first)
 
 
 async def test_a_store_that_comes_back_empty_is_given_everything_again(

@@ -12,6 +12,7 @@ from tests.patience import PATIENCE_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import (
     FailedPrecondition,
@@ -20,6 +21,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     SwarmScoped,
 )
+from swarmnet.core.ids import NO_SERVICE, id_of_request, service_mark
 from swarmnet.core.state import Transaction
 from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.attachments import Attachments
@@ -181,3 +183,43 @@ async def test_a_workers_attachments_are_limited_in_number_and_size(
     assert len(await attach_many(scene, "node-w1", 9)) == 3
     with pytest.raises(InvalidArgument, match="request id is longer"):
         await scene.attachments.attach("node-w1", dispatcher.AttachTaskRequest(request_id="x" * 129))
+
+
+def give_id_key(scene: Scene) -> None:
+    """Do what the leader does at cluster version 0.3."""
+    local.edit(
+        scene.store.state, store.ClusterSecrets, "cluster", lambda held: setattr(held, "id_key", bytes(32))
+    )
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene, keyed: bool) -> None:
+    if keyed:
+        give_id_key(scene)
+    first = await scene.attach()
+    assert await scene.attach() == first
+    with pytest.raises(InvalidArgument, match="already used"):
+        await scene.attach(env=["A=1"])
+    assert len(local.tasks(scene.store.state)) == 1
+
+
+async def test_a_worker_neither_gets_nor_uses_up_the_request_id_of_another_caller(scene: Scene) -> None:
+    await scene.attach()
+    assert not scene.store.state.applied("node-w1")
+    same = dispatcher.AttachTaskRequest(network="open", image="host", command=["date"], request_id="node-w1")
+    with pytest.raises(InvalidArgument, match="already used"):
+        await scene.attachments.attach("node-w2", same)
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene: Scene, keyed: bool) -> None:
+    """The service has the id that a worker's search for a request id would aim at."""
+    victim = local.service("victim", 0, ["net-open"])
+    victim.meta.id = "v" * 16 + service_mark(id_of_request("node-w1", b""))
+    local.put(scene.store.state, victim)
+    if keyed:
+        give_id_key(scene)
+    task = await scene.attach()
+    assert task is not None
+    expected = (NO_SERVICE, True) if keyed else (service_mark(victim.meta.id), False)
+    assert (service_mark(task.meta.id), bool(task.attachments[0].signature)) == expected

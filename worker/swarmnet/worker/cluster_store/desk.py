@@ -13,6 +13,7 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import rotation
+from swarmnet.core.calls import reused
 from swarmnet.core.cluster_store import changes
 from swarmnet.core.cluster_store.claims import ENDPOINTS, claims
 from swarmnet.core.cluster_store.picture import KEYS
@@ -25,7 +26,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.ids import id_of_request, make_id
-from swarmnet.core.networks import is_encrypted
+from swarmnet.core.networks import is_as_requested, is_encrypted
 from swarmnet.worker.cluster_store.keyring import Keyring
 from swarmnet.worker.cluster_store.local_endpoints import LocalEndpoints, find_endpoint
 from swarmnet.worker.cluster_store.registry import Registry
@@ -50,10 +51,16 @@ class Desk:
         network_id = id_of_request(request.request_id, secrets.token_bytes(16))
         underlay = [each.data_path_address for each in self._registry.picture.hosts.values()]
 
+        existing: types.Network | None = None
+
         def add(stored: shared.SharedNetworks) -> shared.SharedNetworks | None:
-            if any(each.meta.id == network_id for each in stored.networks):  # a retry of what took effect
-                return None
-            return changes.with_network(stored, request, network_id, underlay, time.time())
+            nonlocal existing
+            existing = next((each for each in stored.networks if each.meta.id == network_id), None)
+            if existing is None:
+                return changes.with_network(stored, request, network_id, underlay, time.time())
+            if not is_as_requested(existing, request):
+                raise reused(request.request_id)
+            return None  # a retry of what took effect
 
         encrypted = is_encrypted(request.options, by_default=False)
         if encrypted:
@@ -63,7 +70,7 @@ class Desk:
         except (Unavailable, OutcomeUnknown):  # it may be there
             raise
         except SwarmnetError:
-            if encrypted:
+            if encrypted and not (existing is not None and existing.encrypted):
                 await self._keyring.drop(network_id)
             raise
         return control.CreateNetworkResponse(id=network_id)
