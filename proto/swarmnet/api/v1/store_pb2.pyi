@@ -245,14 +245,39 @@ class ScopeSecrets(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class PairKeysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     META_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
+    PAIR_KEYS_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
     def secrets(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """epoch -> 32 bytes"""
+
+    @_builtins.property
+    def pair_keys(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """epoch -> the holders' public keys (core/epoch_pair_keys.py)"""
 
     @_builtins.property
     def client(self) -> _types_pb2.Client:
@@ -263,11 +288,12 @@ class ScopeSecrets(_message.Message):
         *,
         meta: _types_pb2.Meta | None = ...,
         secrets: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        pair_keys: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         client: _types_pb2.Client | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "meta", b"meta", "secrets", b"secrets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "meta", b"meta", "pair_keys", b"pair_keys", "secrets", b"secrets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
