@@ -95,7 +95,7 @@ def _described(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
     if info.cluster_version:
         pairs.append(("Cluster version", format_version(info.cluster_version)))
     if info.version_held_by:
-        pairs.append(("Waiting for upgrade of", first_few(info.version_held_by)))
+        pairs.append(("Held back by", first_few(info.version_held_by)))
     if info.role == types_pb2.ROLE_WORKER and info.node_id:
         pairs += [("Manager", info.manager_id or "none"), ("Running tasks", info.running_tasks)]
     if info.cluster_store:

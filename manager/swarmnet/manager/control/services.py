@@ -118,7 +118,7 @@ class ServiceNoun(Noun):
                 if spec.image != service.spec.image:
                     check_image(spec.image, transaction.scan(types.Node))
                 if (spec.image, spec.health) != (service.spec.image, service.spec.health):
-                    check_own_health(spec)  # else an earlier release took it
+                    check_own_health(spec)  # an unchanged check may date from 0.1.0
                 if _change(service, spec, seconds(self._store.now())):
                     transaction.put(service)
             return service

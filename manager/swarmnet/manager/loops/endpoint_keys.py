@@ -8,7 +8,7 @@
       |
     the former key counts for nothing any more
 
-All of it is in the replicated state, so whoever leads goes on with it. What a release before has signed has
+All of it is in the replicated state, so whoever leads goes on with it. What release 0.1.0 has signed has
 no number (core/endpoints.py), and is signed anew, too.
 """
 
