@@ -68,6 +68,10 @@ class ObedientWorker:
         async with asyncio.timeout(PATIENCE_S):
             return await self._questions.get()
 
+    @property
+    def questions_waiting(self) -> int:
+        return self._questions.qsize()
+
     async def ended(self) -> None:
         """Wait for the session's end; raises what it was ended with."""
         async with asyncio.timeout(PATIENCE_S):

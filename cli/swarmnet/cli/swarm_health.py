@@ -15,6 +15,7 @@ from swarmnet.cli.manager import Manager
 from swarmnet.cli.output import counted, first_few
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.key_exchange import HYBRID, is_post_quantum
 from swarmnet.core.limits import RECONNECT_LIMIT_S
 from swarmnet.core.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.timestamps import seconds
@@ -120,6 +121,20 @@ def way_out(swarm: Swarm) -> Finding:
     but = f", but for those on {opened}" if opened else ""
     refused = "tasks reach no link-local addresses and no ports of the swarm's daemons"
     return Finding("way out", f"{refused}{but} (network option {OPEN_EGRESS})")
+
+
+def key_exchange(swarm: Swarm) -> Finding:
+    """Report the key exchange of each TLS channel. Raft's depends on the OpenSSL of both managers."""
+    by_group: dict[str, list[str]] = {}
+    for member in swarm.raft.members:
+        by_group.setdefault(member.key_exchange, []).append(member.hostname or member.node_id)
+    raft = ", ".join(f"{group or 'not reported'} ({', '.join(names)})" for group, names in by_group.items())
+    classical = any(group and not is_post_quantum(group) for group in by_group)
+    fix = (
+        "Raft carries all secrets. For a post-quantum key exchange, run every manager on OpenSSL 3.5 or "
+        "later, as in Debian 13, with X25519MLKEM768 among its groups."
+    )
+    return Finding("key exchange", f"gRPC: {HYBRID}; Raft: {raft}", "ok", fix if classical else "")
 
 
 def _paths(swarm: Swarm) -> Iterator[Finding]:

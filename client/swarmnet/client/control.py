@@ -131,6 +131,7 @@ class Control:
     RotateRootCertificate = Rpc(control.RotateRootCertificateRequest, control.GetClusterResponse)
     ListClients = Rpc(control.ListClientsRequest, control.ListClientsResponse)
     GetClient = Rpc(control.GetRequest, types.Client)
+    CheckClient = Rpc(control.CheckClientRequest, control.CheckClientResponse)
     RemoveClient = Rpc(control.GetRequest, control.RemoveClientResponse)
     ListNodes = Rpc(control.ListNodesRequest, control.ListNodesResponse)
     GetNode = Rpc(control.GetRequest, control.NodeView)

@@ -1,8 +1,9 @@
 """The clients of a swarm: operators and programs that have a certificate of it.
 
-The previous release kept no list. So a client that is not in the list is accepted, and is added when it
-calls. A removed client stays in the list, marked as removed, as long as a certificate of it could be valid. A
-restore removes all clients, also those that are not in the list: the state may be older than a removal.
+Release 0.1.0 kept no list, so its clients are added when they call, for as long as listed_keys.py accepts
+their certificates. A removed client stays in the list, marked as removed, as long as a certificate of it
+could be valid. A restore removes all clients, also those that are not in the list: the state may be older
+than a removal.
 
 The list is in the table of scopes' secrets, under ids that no scope has, because managers of both releases
 must apply every command the same way.

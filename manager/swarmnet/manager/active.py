@@ -17,7 +17,8 @@ from swarmnet.api.v1 import control_pb2, control_pb2_grpc, dispatcher_pb2, raft_
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
 from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
-from swarmnet.core.errors import NoLeader
+from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
+from swarmnet.core.listed_keys import credential_in
 from swarmnet.host import disk
 from swarmnet.host.manual import page
 from swarmnet.host.node.channel import answer_of
@@ -32,8 +33,8 @@ from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.doors.admission import Rpc
 from swarmnet.manager.doors.bootstrap import BootstrapService, CertificateService, Issuer
 from swarmnet.manager.doors.crowds import Crowds
-from swarmnet.manager.doors.identity import Caller, current_caller
-from swarmnet.manager.doors.operators import Acquaintances
+from swarmnet.manager.doors.identity import Caller, UnlistedKey, current_caller
+from swarmnet.manager.doors.key_check import LocalKeyCheck, check_key, list_older_client, list_own_key
 from swarmnet.manager.doors.peer_tls import PeerSecurity
 from swarmnet.manager.doors.peers import Peers
 from swarmnet.manager.doors.pipeline import Pipelines
@@ -44,6 +45,7 @@ from swarmnet.manager.doors.server import (
     BOOTSTRAP,
     CONTROL,
     DISPATCHER,
+    RAFT,
     STOP_GRACE_S,
     close,
     make_bootstrap_server,
@@ -92,15 +94,17 @@ class ActiveManager:
         self.refused: Counter[str] = Counter()
         self.peers = Peers(self.node_id, lambda: self.credentials)
         me = settings.member(self.node_id)
-        self._wire = Wire(me, PeerSecurity(lambda: self.credentials), self.refused)
+        self._loop = asyncio.get_running_loop()
+        self._local_keys = LocalKeyCheck(self.store.state, self._is_current, self._note_unlisted_peer)
+        self._security = PeerSecurity(lambda: self.credentials, self._local_keys.judge)
+        self._wire = Wire(me, self._security, self.refused)
         self._lag = LoopLag()
         self._refusals = Refusals(self._tell_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.tell, self.leads)
-        self._acquaintances = Acquaintances(self.store)
         self._dispatcher = DispatcherService(
             self.store, self._manager_addresses, self._lag.hearing, self._refusals.note_attachment
         )
-        self._streams = OpenStreams(self.check_known)
+        self._streams = OpenStreams(self._check_member)
         self._crowds = Crowds(settings.open_ports, most_of_an_address())
         self._leadership = Leadership(self.store, self._make_leader)
         self._servicers = self._make_servicers()
@@ -175,11 +179,41 @@ class ActiveManager:
             await self.store.read_barrier()
         if rpc.service == DISPATCHER and not self._leadership.running:
             raise NoLeader
-        self.check_known(caller, rpc.service)
-        self._acquaintances.meet(caller)
+        self._check_member(caller, rpc.service)
+        node = self.store.state.get(types.Node, caller.node_id) if rpc.service == DISPATCHER else None
+        if node is not None and node.role != types.ROLE_WORKER:
+            return  # a promoted worker is told so, though its key is no longer listed
+        try:
+            check_key(self.store.state, caller)
+        except UnlistedKey:
+            await self.store.read_barrier()
+            await list_own_key(self.store, self.node_id, credential_in(self.credentials.certificate_pem))
+            check_key(self.store.state, caller)
+        await list_older_client(self.store, caller)
 
     def check_known(self, caller: Caller, service: str) -> None:
+        """Raft's service checks membership itself: a node that is to become a manager is none yet."""
+        if service != RAFT:
+            self._check_member(caller, service)
+        try:
+            self._local_keys.check(caller)
+        except UnlistedKey as error:
+            if self.leads():  # it does not lag: no reason to wait
+                raise Unauthenticated(error.message, hint=error.hint) from None
+            if service == RAFT:
+                raise Unavailable(error.message, hint="Ask the leader: this manager may lag.") from None
+            raise
+
+    def _check_member(self, caller: Caller, service: str) -> None:
         check_recognized(self.store.state, self.peers.members(), caller, service)
+
+    def _is_current(self) -> bool:
+        return self.leads() or self._wire.is_listed(self.peers.leader_id())
+
+    def _note_unlisted_peer(self, error: Unauthenticated, node_id: str) -> None:
+        """Called on Raft's thread. Only the leader makes an event of it: a follower may lag."""
+        if self.leads():
+            self._loop.call_soon_threadsafe(partial(self._refusals.note, error, node_id=node_id))
 
     def serving(self, service: str) -> AbstractContextManager[None]:
         return self._streams.serving(service)
@@ -187,6 +221,7 @@ class ActiveManager:
     async def _admit_member(self, node_id: str, version: int) -> None:
         await self.store.read_barrier()
         check_may_join(self.store.state, node_id)
+        check_key(self.store.state, current_caller())
         check_supported(self.store.state, requested_version(version), f"the manager of node {node_id}")
 
     async def _tell_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
@@ -237,7 +272,7 @@ class ActiveManager:
         self._run(self._leadership.run())
         self._run(self._refusals.run())
         self._run(self._notices.run())
-        self._run(self._acquaintances.run())
+        self._run(self._local_keys.run())
         self._run(self._lag.run())
         self._run(self._keep_certificate())
         self._run(self._streams.run(self.store))
@@ -275,6 +310,7 @@ class ActiveManager:
 
     def _on_leadership(self, leads: bool) -> None:
         self._leadership.tell(leads)
+        self._local_keys.refresh()
         if leads:
             self.peers.took_the_lead()
 
@@ -373,6 +409,7 @@ class ActiveManager:
             while True:
                 if (cluster := self.store.state.cluster()) is not None:
                     self._renewal.hear_of_roots(trusted_roots(cluster))
+                    self._renewal.hear_of_version(cluster.cluster_version)
                 await changes.next()
 
     def _manager_addresses(self) -> list[dispatcher_pb2.ManagerAddress]:

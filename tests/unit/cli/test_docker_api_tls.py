@@ -14,15 +14,15 @@ from typing import TypeAlias, cast
 import pytest
 from tests.patience import PATIENCE_S
 from tests.ports import free_port
-from tests.unit.control_api import MadeUpManagers, make_api, make_swarm
 from tests.unit.docker_gateway import Straight
+from tests.unit.manager.control.test_clients import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.clients import ASK_AGAIN_S, KEPT_S, Clients
+from swarmnet.cli.docker_api.clients import ASK_AGAIN_S, KEPT_S, Clients, Peer
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway
-from swarmnet.cli.docker_api.listening import Tls, address_of, listening_at, parse_place
+from swarmnet.cli.docker_api.listening import ReloadingContext, Tls, address_of, listening_at, parse_place
 from swarmnet.cli.docker_api.server import serving
 from swarmnet.cli.endpoint import Endpoint
 from swarmnet.client.client import Client
@@ -33,6 +33,7 @@ from swarmnet.manager.doors.identity import CallerRole
 
 CLUSTER = "c" * 25
 Connection: TypeAlias = "tuple[asyncio.StreamReader, asyncio.StreamWriter]"
+ALICE = Peer("alice", b"certificate")
 PING = b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
@@ -66,12 +67,13 @@ async def ping(port: int, root: str, own: Tls | None, request: bytes = PING) -> 
 
 
 async def test_who_comes_by_tcp_shows_an_operators_certificate(tmp_path: Path) -> None:
-    root = Authority.create(CLUSTER, datetime.now(UTC))
+    made = Swarm()
+    root = made.root
     server = issued(root, CallerRole.MANAGER, tmp_path)
-    gateway = Gateway(cast("Client", Straight(make_api(make_swarm(), MadeUpManagers()))), Engine(""))
+    gateway = Gateway(cast("Client", Straight(made.api)), Engine(""))
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
-        async with serving(gateway, listening, server.context()):
+        async with serving(gateway, listening, server.context):
             operator = await ping(port, server.root, issued(root, CallerRole.CLIENT, tmp_path))
             worker = await ping(port, server.root, issued(root, CallerRole.WORKER, tmp_path))
             nobody = await ping(port, server.root, None)
@@ -92,17 +94,46 @@ def test_a_host_that_vanished_is_noticed_there() -> None:
 
 
 async def test_a_removed_client_is_refused_there_too(tmp_path: Path) -> None:
-    root = Authority.create(CLUSTER, datetime.now(UTC))
+    made = Swarm()
+    root = made.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(make_api(make_swarm(), MadeUpManagers()))
+    swarm = Straight(made.api)
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         await swarm.RemoveClient(control.GetRequest(ref="n" * 25))
-        async with serving(Gateway(cast("Client", swarm), Engine("")), listening, server.context()):
+        async with serving(Gateway(cast("Client", swarm), Engine("")), listening, server.context):
             for request in (PING, b"GET /containers/json HTTP/1.1\r\nHost: x\r\n\r\n"):
                 answer = await ping(port, server.root, own, request)
                 assert answer.startswith(b"HTTP/1.1 401 ")
                 assert b"no longer part of this swarm" in answer
+
+
+async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_path: Path) -> None:
+    made, new, port = Swarm(), Authority.create(CLUSTER, datetime.now(UTC)), free_port()
+    server, old_client = (
+        issued(made.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
+    )
+    (tmp_path / "new").mkdir()
+    gateway = Gateway(cast("Client", Straight(made.api)), Engine(""))
+    with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
+        async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(PATIENCE_S):
+            reader, writer = await ask(
+                port, old_client.root, old_client, b"GET /events HTTP/1.1\r\nHost: x\r\n\r\n"
+            )
+            assert b" 200 OK" in await reader.readuntil(b"\r\n\r\n")
+            replaced = types.Cluster(root_certificate_pem=new.root_pem.decode(), root_digest=new.digest)
+            await made.store.transact(lambda t: t.put(_merged(t.edit(t.cluster()), replaced)))
+            assert b"root that was replaced" in await reader.read()
+            writer.close()
+            assert (await ping(port, old_client.root, old_client)).startswith(b"HTTP/1.1 401 ")
+            await asyncio.to_thread(Path(server.root).write_bytes, new.root_pem)
+            new_client = issued(new, CallerRole.CLIENT, tmp_path / "new")
+            assert (await ping(port, old_client.root, new_client)).endswith(b"OK")
+
+
+def _merged(cluster: types.Cluster, changes: types.Cluster) -> types.Cluster:
+    cluster.MergeFrom(changes)
+    return cluster
 
 
 def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
@@ -135,7 +166,8 @@ def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
 
 
 async def test_the_answer_comes_after_all_was_said_there_too(tmp_path: Path) -> None:
-    root = Authority.create(CLUSTER, datetime.now(UTC))
+    made = Swarm()
+    root = made.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
     port, large = free_port(), bytes(range(256)) * 10_000
 
@@ -145,12 +177,12 @@ async def test_the_answer_comes_after_all_was_said_there_too(tmp_path: Path) -> 
         writer.write(b"HTTP/1.1 101 UPGRADED\r\n\r\n" + said[::-1])
         writer.close()
 
-    swarm = Straight(make_api(make_swarm(), MadeUpManagers()))
+    swarm = Straight(made.api)
     gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
             await asyncio.start_unix_server(engine, gateway.engine.path),
-            serving(gateway, listening, server.context()),
+            serving(gateway, listening, server.context),
         ):
             request = b"POST /exec/1/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n" + large
             answer = await asyncio.to_thread(say_all, port, server.root, own, request)
@@ -169,9 +201,10 @@ STREAMS = {
 
 @pytest.mark.parametrize("what", STREAMS)
 async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, tmp_path: Path) -> None:
-    root = Authority.create(CLUSTER, datetime.now(UTC))
+    made = Swarm()
+    root = made.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(make_api(make_swarm(), MadeUpManagers()))
+    swarm = Straight(made.api)
     port, ended = free_port(), asyncio.Event()
 
     async def engine(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -185,7 +218,7 @@ async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, 
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
             await asyncio.start_unix_server(engine, gateway.engine.path),
-            serving(gateway, listening, server.context()),
+            serving(gateway, listening, server.context),
             asyncio.timeout(PATIENCE_S),
         ):
             request = f"{what} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
@@ -199,11 +232,14 @@ async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, 
 
 
 class Managers:
-    """They say of each client whether it was removed, or nothing at all."""
+    """Managers of 0.2.0, which say of each client whether it was removed, or nothing at all."""
 
     def __init__(self) -> None:
         self.asked = 0
         self.removed = self.silent = False
+
+    async def CheckClient(self, request: control.CheckClientRequest, timeout_s: float) -> None:
+        raise InvalidArgument("there is no such call")
 
     async def GetClient(self, request: control.GetRequest, timeout_s: float) -> types.Client:
         self.asked += 1
@@ -216,25 +252,25 @@ async def test_whoever_polls_costs_the_managers_little_and_without_them_nobody_n
     managers, now = Managers(), 1000.0
     clients = Clients(cast("Client", managers), lambda: now)
     for _ in range(10):
-        await clients.check("alice")
+        await clients.check(ALICE)
     assert managers.asked == 1
 
     managers.silent = True
     now += KEPT_S - 1
-    await clients.check("alice")
+    await clients.check(ALICE)
     with pytest.raises(Unavailable, match="nobody is there"):
-        await clients.check("bob")
+        await clients.check(Peer("bob", b"other"))
     now += ASK_AGAIN_S
     with pytest.raises(Unavailable):
-        await clients.check("alice")
+        await clients.check(ALICE)
 
     managers.silent, managers.removed = False, True
     with pytest.raises(Unauthenticated):
-        await clients.check("alice")
+        await clients.check(ALICE)
     managers.silent = True
     now += 2 * KEPT_S
     with pytest.raises(Unauthenticated):
-        await clients.check("alice")
+        await clients.check(ALICE)
 
 
 def test_places() -> None:

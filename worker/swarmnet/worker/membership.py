@@ -135,6 +135,7 @@ class Membership:
             rng,
             answer=self._answer,
             explain=self._renewal.explain,
+            sign=pair_key.sign,
         )
         self._agent = Agent(
             config.data_path,
@@ -399,5 +400,6 @@ class Membership:
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)
         self._renewal.hear_of_roots(assignment.root_certificate_pem.encode())
+        self._renewal.hear_of_version(assignment.cluster_version)
         self.managers.replace(assignment.managers)
         self._places.keep(self.managers.record)

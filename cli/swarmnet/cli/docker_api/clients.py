@@ -1,136 +1,170 @@
-"""Which of the swarm's clients may come in by TCP, and stay: a certificate lives for months, and the managers
-know who was removed."""
+"""Asks the managers which clients may come in by TCP, and stay. They make the same check as for their own
+ports, so a removed client, an unlisted key and a replaced root are refused here, too."""
 
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.credentials import CLIENT_ROLE
 from swarmnet.client.client import Client
-from swarmnet.core.errors import SwarmnetError, Unauthenticated, Unavailable
+from swarmnet.core.errors import (
+    InvalidArgument,
+    NotSupportedHere,
+    SwarmnetError,
+    Unauthenticated,
+    Unavailable,
+)
 from swarmnet.core.limits import CLOCK_SKEW_S, MAX_CLIENTS
 from swarmnet.host.cancellation import Cancellable
 
 ASK_AGAIN_S: Final = 5.0
 """How long an answer of the managers is good: a client that polls costs them one call in that time."""
 KEPT_S: Final = 60.0
-"""How long their last answer counts when they cannot be asked."""
+"""How long their last acceptance counts when they cannot be asked."""
 _ANSWER_S: Final = 5.0
 _PAUSE_S: Final = 1.0
 """The pause before the managers are listened to again."""
-_REMOVAL: Final = "credentials-remove"
+
+
+class Peer(NamedTuple):
+    """A client of the swarm, with the certificate (DER) that it has shown."""
+
+    id: str
+    certificate: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class _Said:
-    removed: bool
+class _Verdict:
+    """`refusal`: the message and hint; None if the certificate is accepted."""
+
+    refusal: tuple[str, str] | None
     at: float
     ask_at: float
 
 
 class Clients:
-    """Remembers what the managers said of each client. Event loop only."""
+    """Remembers what the managers said of each certificate. Event loop only."""
 
     def __init__(self, swarm: Client, clock: Callable[[], float] = time.monotonic) -> None:
         self._swarm = swarm
         self._clock = clock
-        self._known: dict[str, _Said] = {}
-        self._following: defaultdict[str, set[Cancellable]] = defaultdict(set)
+        self._known: dict[Peer, _Verdict] = {}
+        self._revocations = 0
+        self._following: defaultdict[Peer, set[Cancellable]] = defaultdict(set)
 
-    async def check(self, id_: str) -> None:
-        """Unauthenticated for a client that was removed; Unavailable if nobody can say whether it was."""
-        said = self._known.get(id_)
-        if said is None or (not said.removed and self._clock() >= said.ask_at):
-            said = await self._ask(id_)
-        if said.removed:
-            raise _removed(id_)
+    async def check(self, peer: Peer) -> None:
+        """Unauthenticated if the managers refuse the certificate; Unavailable if none can say."""
+        verdict = self._known.get(peer)
+        if verdict is None or self._clock() >= verdict.ask_at:
+            verdict = await self._ask(peer)
+        if verdict.refusal is not None:
+            raise _error(verdict.refusal)
 
     @contextmanager
-    def following(self, id_: str | None) -> Iterator[None]:
-        """Goes around what lasts, in its task: Unauthenticated once that client is removed. None is no client
-        of the swarm's."""
-        if id_ is None:
+    def following(self, peer: Peer | None) -> Iterator[None]:
+        """Wrap a stream, in its task: Unauthenticated once the managers refuse the certificate. None is no
+        client of the swarm's."""
+        if peer is None:
             yield
             return
-        if (said := self._known.get(id_)) is not None and said.removed:
-            raise _removed(id_)
+        if (verdict := self._known.get(peer)) is not None and verdict.refusal is not None:
+            raise _error(verdict.refusal)
         with Cancellable() as work:
-            self._following[id_].add(work)
+            self._following[peer].add(work)
             try:
                 yield
             finally:
-                self._following[id_].discard(work)
-                if not self._following[id_]:
-                    del self._following[id_]
+                self._following[peer].discard(work)
+                if not self._following[peer]:
+                    del self._following[peer]
 
     async def run(self) -> None:
-        """Hears of removals, and never returns. After a break, it asks about those who follow something."""
+        """Follow removals and root rotations. Never returns."""
         while True:
             with suppress(SwarmnetError):
                 await self._listen()
             await asyncio.sleep(_PAUSE_S)
 
     async def _listen(self) -> None:
-        """Asks also for removals of a while ago, so that no clock and no break hides one."""
+        """Asks also for events of a while ago, so that no clock and no break hides one."""
         asked = control.EventsRequest(types=[types.EVENT_TYPE_SWARM], follow=True)
         asked.since.FromNanoseconds(time.time_ns() - CLOCK_SKEW_S * 10**9)
-        for id_ in list(self._following):
-            await self._ask(id_)
+        for peer in list(self._following):
+            await self._ask(peer)
         async for event in self._swarm.Events(asked):
-            if event.action == _REMOVAL:
-                for each in event.subjects:
-                    self._note(each.id, _Said(removed=True, at=self._clock(), ask_at=0))
+            if event.action in ("credentials-remove", "root-rotate"):
+                self._revocations += 1
+                ids = {each.id for each in event.subjects}
+                for peer in {*self._known, *self._following}:
+                    if event.action == "root-rotate" or peer.id in ids:
+                        await self._revisit(peer)
 
-    async def _ask(self, id_: str) -> _Said:
-        now = self._clock()
+    async def _revisit(self, peer: Peer) -> None:
+        """Drop an acceptance that may be out of date, and ask again for a client that has streams."""
+        self._known.pop(peer, None)
+        if peer in self._following:
+            await self._ask(peer)
+
+    async def _ask(self, peer: Peer) -> _Verdict:
+        now, revocations = self._clock(), self._revocations
         try:
-            client = await self._swarm.GetClient(control.GetRequest(ref=id_), timeout_s=_ANSWER_S)
-            said = _Said(client.removed, now, now + ASK_AGAIN_S)
+            await self._check_at_managers(peer)
+            verdict = _Verdict(None, now, now + ASK_AGAIN_S)
+        except Unauthenticated as error:
+            verdict = _Verdict((error.message, error.hint), now, now + ASK_AGAIN_S)
         except SwarmnetError as error:
-            before = self._known.get(id_)
-            if before is None or now >= before.at + KEPT_S:
+            before = self._known.get(peer)
+            if before is None or (before.refusal is None and now >= before.at + KEPT_S):
                 raise Unavailable(
-                    f"no manager says whether client {id_} was removed: {error.message}",
+                    f"no manager says whether client {peer.id} is accepted: {error.message}",
                     hint="Look at `swarmnet status` on a manager.",
                 ) from None
-            said = replace(before, ask_at=self._clock() + ASK_AGAIN_S)
-        return self._note(id_, said)
+            verdict = replace(before, ask_at=self._clock() + ASK_AGAIN_S)
+        if verdict.refusal is None and revocations != self._revocations:  # the answer may be older
+            return await self._ask(peer)
+        self._note(peer, verdict)
+        return verdict
 
-    def _note(self, id_: str, said: _Said) -> _Said:
-        if (known := self._known.get(id_)) is not None and known.removed:
-            return known  # for good; another call heard of it meanwhile
-        self._known[id_] = said
+    async def _check_at_managers(self, peer: Peer) -> None:
+        request = control.CheckClientRequest(certificate_pem=ssl.DER_cert_to_PEM_cert(peer.certificate))
+        try:
+            await self._swarm.CheckClient(request, timeout_s=_ANSWER_S)
+        except (InvalidArgument, NotSupportedHere):  # release 0.2.0 knows only whether a client was removed
+            client = await self._swarm.GetClient(control.GetRequest(ref=peer.id), timeout_s=_ANSWER_S)
+            if client.removed:
+                raise Unauthenticated(
+                    f"client {peer.id} is no longer part of this swarm",
+                    hint="`swarmnet swarm credentials DIR` on a manager makes a new certificate.",
+                ) from None
+
+    def _note(self, peer: Peer, verdict: _Verdict) -> None:
+        self._known[peer] = verdict
         if len(self._known) > MAX_CLIENTS:
-            del self._known[next(iter(self._known))]
-        if said.removed:
-            for work in self._following.get(id_, ()):
-                work.end(_removed(id_))
-        return said
+            del self._known[next(each for each in self._known if each not in self._following)]
+        if verdict.refusal is not None:
+            for work in self._following.get(peer, ()):
+                work.end(_error(verdict.refusal))
 
 
-def _removed(id_: str) -> Unauthenticated:
-    return Unauthenticated(
-        f"client {id_} is no longer part of this swarm",
-        hint="It was removed, or the swarm was restored from a backup. `swarmnet swarm credentials "
-        "DIR` on a manager makes a new certificate.",
-    )
+def _error(refusal: tuple[str, str]) -> Unauthenticated:
+    return Unauthenticated(refusal[0], hint=refusal[1])
 
 
-def client_of(transport: asyncio.BaseTransport | None) -> str | None:
-    """The id of the swarm's client at the other end; None if it shows no certificate of a client of the
-    swarm's."""
+def client_of(transport: asyncio.BaseTransport | None) -> Peer | None:
+    """Return the swarm's client at the other end; None if it shows no certificate of one."""
     certificate = transport.get_extra_info("peercert") if transport is not None else None
-    if CLIENT_ROLE not in said_of(certificate, "organizationalUnitName"):
+    if transport is None or CLIENT_ROLE not in said_of(certificate, "organizationalUnitName"):
         return None
-    return "".join(said_of(certificate, "commonName"))
+    return Peer("".join(said_of(certificate, "commonName")), transport.get_extra_info("peercert_der"))
 
 
 def said_of(certificate: dict[str, Any] | None, what: str) -> list[str]:

@@ -117,12 +117,12 @@ async def _serve(
 ) -> None:
     from swarmnet.cli.docker_api.engine import Engine
     from swarmnet.cli.docker_api.gateway import Gateway
-    from swarmnet.cli.docker_api.listening import address_of, listening_at
+    from swarmnet.cli.docker_api.listening import ReloadingContext, address_of, listening_at
     from swarmnet.cli.docker_api.server import serving
 
     ended = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, ended.set)
-    context = tls.context() if tls is not None else None
+    context = ReloadingContext(tls) if tls is not None else None
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(session.client())
         gateway = Gateway(client, Engine(engine), session.own_run_dir, read_only, session.run_dir)

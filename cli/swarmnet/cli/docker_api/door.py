@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from swarmnet.cli.credentials import CLIENT_ROLE
-from swarmnet.cli.docker_api.clients import Clients, client_of, said_of
+from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, said_of
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.core.docker.refusals import in_dockers_words, status_of
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
@@ -56,7 +56,7 @@ class _Door(asyncio.Protocol):
     def __init__(self, doors: Doors) -> None:
         self._doors = doors
         self._read = b""
-        self._client: str | None = None
+        self._client: Peer | None = None
         self._is_lost = False
         self._transport: asyncio.Transport | None = None
         self._waiting: asyncio.TimerHandle | None = None
@@ -92,8 +92,8 @@ class _Door(asyncio.Protocol):
         else:
             self._enter(self._transport, head)
 
-    async def _ask(self, transport: asyncio.Transport, head: Head, client: str) -> None:
-        """Asks whether the client was removed, which its certificate does not show."""
+    async def _ask(self, transport: asyncio.Transport, head: Head, client: Peer) -> None:
+        """Ask the managers whether they accept the certificate."""
         try:
             await self._doors.clients.check(client)
         except SwarmnetError as error:

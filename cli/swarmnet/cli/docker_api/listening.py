@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from swarmnet.cli.endpoint import Endpoint, parse_endpoint
+from swarmnet.cli.output import say
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.host.supervisor import inherited
 
@@ -47,6 +48,31 @@ class Tls(NamedTuple):
                 hint="They are the files that dockerd takes with options of the same names.",
             ) from None
         return context
+
+
+class ReloadingContext:
+    """Returns the context of the files as they are now, so that a new root needs no restart. Files that
+    cannot be used, as in the middle of an update, leave the previous context in place."""
+
+    def __init__(self, files: Tls) -> None:
+        self._files = files
+        self._stamps = self._read_stamps()
+        self._context = files.context()
+
+    def __call__(self) -> ssl.SSLContext:
+        if (stamps := self._read_stamps()) != self._stamps:
+            self._stamps = stamps
+            try:
+                self._context = self._files.context()
+            except InvalidArgument as error:
+                say(f"Warning: {error.message}; the previous ones stay in use.", err=True)
+        return self._context
+
+    def _read_stamps(self) -> list[tuple[int, int, int]]:
+        try:
+            return [(each.st_ino, each.st_size, each.st_mtime_ns) for each in map(os.stat, self._files)]
+        except OSError:
+            return []
 
 
 def _no_password() -> str:

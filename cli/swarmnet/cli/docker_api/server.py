@@ -6,7 +6,7 @@ Paths begin with the version that the client speaks, or not: /v1.41/services, /s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 from socket import socket
@@ -39,7 +39,9 @@ def application(gateway: Gateway, clients: Clients) -> web.Application:
 
 
 @asynccontextmanager
-async def serving(gateway: Gateway, listening: socket, tls: SSLContext | None = None) -> AsyncIterator[None]:
+async def serving(
+    gateway: Gateway, listening: socket, tls: Callable[[], SSLContext] | None = None
+) -> AsyncIterator[None]:
     """Answers on a socket that listens already, until the block ends."""
     clients = Clients(gateway.swarm)
     runner = web.AppRunner(application(gateway, clients), access_log=None, handler_cancellation=True)

@@ -20,10 +20,10 @@ class Secured(asyncio.Protocol):
     """The protocol of the TCP connection. `make` makes the protocol inside, once the client has shown its
     certificate."""
 
-    def __init__(self, context: SSLContext, make: Callable[[], asyncio.BaseProtocol]) -> None:
+    def __init__(self, context: Callable[[], SSLContext], make: Callable[[], asyncio.BaseProtocol]) -> None:
         self._make = make
         self._received, self._to_send = MemoryBIO(), MemoryBIO()
-        self._tls = context.wrap_bio(self._received, self._to_send, server_side=True)
+        self._tls = context().wrap_bio(self._received, self._to_send, server_side=True)
         self._raw = asyncio.Transport()
         self._inside: _Inside | None = None
         self._patience: asyncio.TimerHandle | None = None
@@ -76,7 +76,8 @@ class Secured(asyncio.Protocol):
         assert self._patience is not None
         self._patience.cancel()
         protocol = self._make()
-        self._inside = _Inside(self, self._raw, protocol, self._tls.getpeercert())
+        extra = {"peercert": self._tls.getpeercert(), "peercert_der": self._tls.getpeercert(binary_form=True)}
+        self._inside = _Inside(self, self._raw, protocol, extra)
         protocol.connection_made(self._inside)
 
     def _pass_on(self, inside: _Inside, data: bytes) -> None:
@@ -109,14 +110,14 @@ class _Inside(asyncio.Transport):
     one."""
 
     def __init__(
-        self, tls: Secured, raw: asyncio.Transport, protocol: asyncio.BaseProtocol, certificate: Any
+        self, tls: Secured, raw: asyncio.Transport, protocol: asyncio.BaseProtocol, extra: dict[str, Any]
     ) -> None:
         super().__init__()
-        self._tls, self._raw, self._protocol, self._certificate = tls, raw, protocol, certificate
+        self._tls, self._raw, self._protocol, self._peer = tls, raw, protocol, extra
         self._is_reading, self._is_over = True, False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._certificate if name == "peercert" else self._raw.get_extra_info(name, default)
+        return self._peer[name] if name in self._peer else self._raw.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol

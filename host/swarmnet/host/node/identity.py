@@ -104,9 +104,10 @@ class SigningRequest:
             return None
 
 
-def make_request() -> SigningRequest:
-    """Makes a new key and a request for its certificate."""
-    key = new_key()
+def make_request(key_pem: SecretBytes | None = None) -> SigningRequest:
+    """Make a request for a certificate of that key, or of a new one."""
+    key = new_key() if key_pem is None else load_pem_private_key(key_pem.reveal(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey), "nodes' keys are made here"
     return SigningRequest(private_pem(key), signing_request(key))
 
 

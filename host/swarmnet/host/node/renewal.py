@@ -68,6 +68,7 @@ class Renewal:
         self._now = now
         self._point = rng.random()
         self._key_is_to_go = False
+        self._cluster_version: int | None = None
         self._wake = asyncio.Event()
         self._one_at_a_time = asyncio.Lock()
 
@@ -100,6 +101,12 @@ class Renewal:
         """What the newest assignment says, or the state here."""
         if roots_pem and roots_pem != self.identity.root_pem:
             self.ask_soon()
+
+    def hear_of_version(self, cluster_version: int) -> None:
+        """Report the certificate when the cluster version rises: the managers may list keys from then on."""
+        if self._cluster_version is not None and cluster_version > self._cluster_version:
+            self.ask_soon()
+        self._cluster_version = cluster_version
 
     def ask_soon(self) -> None:
         """The managers may have something to say, or to hear."""

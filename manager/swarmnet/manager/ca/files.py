@@ -25,10 +25,11 @@ from swarmnet.manager.raft.seal import Cipher
 
 _CONTEXT: Final = b"swarmnet private key 1"
 _NODE_ID: Final = "node-id"
+_SPARE_KEY: Final = "node-key"
 _ERASING: Final = "erasing"
 _ENTERING: Final = "entering"
 _OF_THE_SWARM: Final = frozenset(
-    ("certificates", "kek", "raft", "role-change.json", _NODE_ID, _ERASING, _ENTERING)
+    ("certificates", "kek", "raft", "role-change.json", _NODE_ID, _SPARE_KEY, _ERASING, _ENTERING)
 )
 """Nothing else is ever erased: an operator may keep a backup here, or a directory that was moved away."""
 
@@ -81,6 +82,12 @@ class ManagerFiles:
         if not path.exists() or path.read_text().strip() != node_id:
             replace_file(path, f"{node_id}\n".encode())
 
+    def spare_key(self) -> SecretBytes | None:
+        """Return the copy of the private key that outlasts the loss of `certificates/`. The other managers
+        accept only a key that the state lists."""
+        path = self._state_dir / _SPARE_KEY
+        return next(Sealed(self.lock).open(path.read_bytes()), None) if path.exists() else None
+
     def load(self) -> Identity | None:
         """The identity on disk, as IdentityFiles.load returns it. SwarmLocked while it cannot be opened."""
         return self._identity.load()
@@ -88,6 +95,7 @@ class ManagerFiles:
     def save(self, identity: Identity) -> None:
         """Saves the identity. From then on this manager is in a swarm."""
         with self._changing:
+            replace_file(self._state_dir / _SPARE_KEY, Sealed(self.lock).seal(identity.key))
             self._identity.save(identity)
             self.remember(identity.node_id)
             (self._state_dir / _ENTERING).unlink(missing_ok=True)

@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.certificates import is_anchored_directly, parsed
 from swarmnet.core.clients import add_client, clients, counts, known_client, met_client, remove_client
-from swarmnet.core.errors import InvalidArgument, NotFound
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.errors import InvalidArgument, NotFound, Unauthenticated
 from swarmnet.core.ids import is_id
+from swarmnet.core.listed_keys import credential_of
 from swarmnet.core.state import Transaction
 from swarmnet.core.timestamps import seconds
+from swarmnet.manager.ca.authority import subject_of
+from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.doors.identity import Caller
+from swarmnet.manager.doors.key_check import check_key, list_older_client
+from swarmnet.manager.doors.recognition import check_recognized
 
 
 class ClientNoun(Noun):
@@ -26,8 +36,22 @@ class ClientNoun(Noun):
         client = types.Client(id=request.ref)
         if (known := known_client(self._store.state, request.ref)) is not None:
             client.CopyFrom(known)
-        client.removed = not counts(self._store.state, request.ref)
+        state = self._store.state
+        is_closed = is_enabled(state, Feature.LISTED_KEYS) and not Transaction(state).cluster().HasField(
+            "unlisted_clients_before"
+        )
+        client.removed = not counts(state, request.ref) or (known is None and is_closed)
         return client
+
+    async def CheckClient(
+        self, request: control.CheckClientRequest, context: object
+    ) -> control.CheckClientResponse:
+        state = self._store.state
+        caller = _client_in(request.certificate_pem.encode(), Transaction(state).cluster())
+        check_recognized(state, (), caller, "")
+        check_key(state, caller)
+        await list_older_client(self._store, caller)
+        return control.CheckClientResponse()
 
     async def RemoveClient(
         self, request: control.GetRequest, context: object
@@ -46,6 +70,24 @@ class ClientNoun(Noun):
             return control.RemoveClientResponse(id=client.id, made=names)
 
         return await self._store.transact(decide)
+
+
+def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
+    """Return the client that a certificate names. Unauthenticated if the managers' TLS would refuse it."""
+    try:
+        certificate = parsed(certificate_pem)[0]
+    except ValueError:
+        raise InvalidArgument("not a certificate", hint="Send the client's certificate as PEM.") from None
+    hint = "`swarmnet swarm credentials DIR` on a manager makes a new one."
+    if not is_anchored_directly(certificate, trusted_roots(cluster)):
+        raise Unauthenticated(
+            "the certificate is of another swarm, or of a root that was replaced", hint=hint
+        )
+    subject = subject_of(certificate)
+    caller = Caller(subject.node_id, subject.role, credential=credential_of(certificate))
+    if not caller.is_client or certificate.not_valid_after_utc <= datetime.now(UTC):
+        raise Unauthenticated("the certificate has expired, or is not a client's", hint=hint)
+    return caller
 
 
 def _find(transaction: Transaction, ref: str, now: float) -> types.Client:

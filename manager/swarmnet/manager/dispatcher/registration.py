@@ -18,10 +18,12 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, SwarmnetError
 from swarmnet.core.events import DUPLICATE
 from swarmnet.core.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.ids import check_name
+from swarmnet.core.listed_keys import Credential, awaits_report, confirm_node_key
 from swarmnet.core.pair_key import check_public, check_signing_key
 from swarmnet.core.state import State, Transaction
 from swarmnet.manager.dispatcher.liveness import Changes
@@ -293,7 +295,9 @@ def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
         )
 
 
-def register(transaction: Transaction, node_id: str, hello: dispatcher.Hello) -> bool:
+def register(
+    transaction: Transaction, node_id: str, hello: dispatcher.Hello, credential: Credential | None = None
+) -> bool:
     """Make the node READY as it describes itself. False: the cluster has no such worker (any more)."""
     node = transaction.get(types.Node, node_id)
     if node is None or node.role != types.ROLE_WORKER:
@@ -309,11 +313,14 @@ def register(transaction: Transaction, node_id: str, hello: dispatcher.Hello) ->
         keep_unpaired(transaction, node_id)
     changed.pair_key = hello.pair_key
     changed.signing_key = hello.signing_key
+    changed.signs_hello = bool(hello.proof)
     note_mute(transaction, changed)
     changed.capabilities.CopyFrom(hello.capabilities)
     changed.state = types.NODE_STATE_READY
     changed.message = ""
     changed.fenced = changed.demoted = changed.stranded = False
+    if credential is not None and awaits_report(node) and is_enabled(transaction, Feature.LISTED_KEYS):
+        confirm_node_key(changed, credential, types.ROLE_WORKER)
     if changed != node:
         transaction.put(changed)
     return True

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, aclosing, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, aclosing, contextmanager
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -55,7 +55,9 @@ from swarmnet.manager.dispatcher.registration import (
 )
 from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
 from swarmnet.manager.dispatcher.session import WorkerSession, anew, farewell
+from swarmnet.manager.dispatcher.takeover import Takeovers
 from swarmnet.manager.doors.identity import current_caller
+from swarmnet.manager.doors.key_check import check_key
 from swarmnet.manager.doors.recognition import check_confirmed, check_worker
 from swarmnet.manager.loops.derivations import size_of_unpaired
 from swarmnet.manager.loops.keymanager import rekey_without, request_rotation
@@ -98,6 +100,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._restored_workers = RestoredWorkers()
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
         self._hosts = Hosts(self._ask_for_a_word, self._watch.wake)
+        self._takeovers = Takeovers(store.state, monotonic)
         self._statuses = Statuses(store.state)
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self._refusal: SwarmnetError | None = None
@@ -112,6 +115,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._addresses = DataPathAddresses(self._store.state, following[0].take)
         self._liveness.begin(following[1].take)
         self._hosts.begin()
+        self._takeovers.begin()
         self._restored_workers.begin()
         self.acks.clear()
         self.hints.clear()
@@ -134,6 +138,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     def _forget(self, node_id: str) -> None:
         """The node is no worker any more."""
         self.acks.forget(node_id)
+        self._takeovers.forget(node_id)
         if self._store.state.get(types.Node, node_id) is None:
             self._restored_workers.forget(node_id)
 
@@ -147,7 +152,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
     async def Session(self, request_iterator: Any, context: Any) -> AsyncIterator[dispatcher.ManagerMessage]:
         """Returns when either side ends the session. A second session of a node ends its first, if it comes
-        from the same host."""
+        from the same worker or the first one is silent."""
         node_id = current_caller().node_id
         incoming = aiter(request_iterator)
         with self._liveness.attending(node_id):
@@ -156,8 +161,10 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 check_hello(hello)
                 check_admission(Transaction(self._store.state), node_id, hello)
         check_confirmed(self._store.state.get(types.Node, node_id))
-        with self._speaking(node_id, hello):
-            session = WorkerSession(node_id, hello.key_offer)
+        session = WorkerSession(node_id, hello.key_offer)
+        async with AsyncExitStack() as admitted:
+            admitted.enter_context(self._speaking(node_id, hello))
+            await admitted.enter_async_context(self._takeovers.holding(session, hello))
             session.put_back = self._restored_workers.meet(node_id, session.mark, hello)
             self.acks.forget(node_id)
             if not await self._register(node_id, hello, put_back=session.put_back > 0):
@@ -201,15 +208,17 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
     async def _register(self, node_id: str, hello: dispatcher.Hello, *, put_back: bool) -> bool:
         """Returns False if the cluster has no such worker (any more)."""
+        caller = current_caller()
 
         def decide(transaction: Transaction) -> bool:
             check_admission(transaction, node_id, hello)  # again: the cluster version may have risen
             node = transaction.get(types.Node, node_id)
             if node is not None and node.role == types.ROLE_WORKER:
+                check_key(transaction, caller)  # again: the hello may have waited
                 self._addresses.claim(transaction, node_id, hello.data_path_address)
             if put_back:
                 rekey_without(transaction, node_id, "a host was put back to an earlier moment")
-            return register(transaction, node_id, hello)
+            return register(transaction, node_id, hello, caller.credential)
 
         size_bytes, state = hello.ByteSize(), self._store.state
         if gets_first_key(state.get(types.Node, node_id), hello):
@@ -263,6 +272,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             async for message in incoming:
                 if self._sessions.get(session.node_id) is not session:
                     break  # what was still under way in it may be of another life of this node
+                self._takeovers.heard(session)
                 self._restored_workers.heard(session.node_id, session.mark, message)
                 if not await self._take(session.node_id, message):
                     break

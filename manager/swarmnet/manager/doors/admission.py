@@ -21,10 +21,12 @@ from google.protobuf.message_factory import GetMessageClass
 from swarmnet.api.v1 import ca_pb2, control_pb2, dispatcher_pb2, local_pb2, options_pb2, raft_pb2
 from swarmnet.api.v1.options_pb2 import Roles
 from swarmnet.core.errors import PermissionDenied, SwarmnetError, Unauthenticated
+from swarmnet.core.listed_keys import credential_in, decode_credential
 from swarmnet.manager.doors.identity import Caller, CallerRole
 
 FORWARDED_NODE: Final = "swarmnet-forwarded-node"
 FORWARDED_ROLE: Final = "swarmnet-forwarded-role"
+FORWARDED_CREDENTIAL: Final = "swarmnet-forwarded-credential"
 _SUBJECT: Final = re.compile(
     r"CN=(?P<node>[0-9a-z]{25}),OU=(?P<role>swarmnet-[a-z]+),O=(?P<cluster>[0-9a-z]{25})"
 )
@@ -102,20 +104,23 @@ def claimed(context: PeerContext) -> Caller | None:
 
 def _certified(context: PeerContext, cluster_id: str) -> Caller:
     facts = context.auth_context()
-    caller = _named(b"".join(facts.get("x509_subject", ())), cluster_id)
+    caller = _named(
+        b"".join(facts.get("x509_subject", ())), b"".join(facts.get("x509_pem_cert", ())), cluster_id
+    )
     _check_version(facts)
     return caller
 
 
 @lru_cache(maxsize=1024)
-def _named(subject: bytes, cluster_id: str) -> Caller:
+def _named(subject: bytes, certificate_pem: bytes, cluster_id: str) -> Caller:
     match = _SUBJECT.fullmatch(subject.decode("utf-8", "replace"))
     if match is None or match["cluster"] != cluster_id:
         raise Unauthenticated(
             "the certificate names no node of this swarm",
             hint="Use a certificate that this swarm issued: join it, or `swarmnet swarm credentials DIR`.",
         )
-    return Caller(match["node"], _role(match["role"]))
+    credential = credential_in(certificate_pem) if certificate_pem else None
+    return Caller(match["node"], _role(match["role"]), credential=credential)
 
 
 def _check_version(facts: Mapping[str, Iterable[bytes]]) -> None:
@@ -134,7 +139,10 @@ def _forwarded(peer: Caller, context: PeerContext) -> Caller:
             "only managers forward calls", hint="Leave out the swarmnet-forwarded metadata."
         )
     role = _role(str(metadata[FORWARDED_ROLE]))
-    return Caller(str(metadata.get(FORWARDED_NODE, _ANONYMOUS)), role, via=peer.node_id)
+    credential = decode_credential(str(metadata.get(FORWARDED_CREDENTIAL, "")))
+    return Caller(
+        str(metadata.get(FORWARDED_NODE, _ANONYMOUS)), role, peer.node_id, credential, peer.credential
+    )
 
 
 def _role(name: str) -> CallerRole:

@@ -8,9 +8,11 @@ from datetime import UTC, datetime
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import digest_of, digests_of, expires_at, issuer_among, parsed
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import V0_1, check_supported, requested_version, supported_version
 from swarmnet.core.errors import Internal, InvalidArgument, PermissionDenied
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.listed_keys import add_node_key, confirm_node_key, credential_in
 from swarmnet.core.state import Transaction
 from swarmnet.core.tokens import JoinToken, parse_token
 from swarmnet.manager.ca.authority import Subject, subject_of
@@ -19,7 +21,8 @@ from swarmnet.manager.ca.roots import issuing, trusted_roots
 from swarmnet.manager.ca.tokens import role_of
 from swarmnet.manager.control.noun import new_id
 from swarmnet.manager.doors.client_certificates import ClientIssuer
-from swarmnet.manager.doors.identity import CallerRole, current_caller
+from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller
+from swarmnet.manager.doors.key_check import check_key
 from swarmnet.manager.loops.allocator import next_node_index
 from swarmnet.manager.loops.cluster_version import guard_admission
 from swarmnet.manager.loops.node_names import claim_name
@@ -93,6 +96,8 @@ class BootstrapService(ca_pb2_grpc.BootstrapServicer):
             node = joined_node(node_id, role, request)
             _check_version(transaction, node, request)
             node.index = next_node_index(transaction)
+            if is_enabled(transaction, Feature.LISTED_KEYS):
+                confirm_node_key(node, credential_in(answer.certificate_pem.encode()), role)
             node.certificate_root = digest_of(answer.root_certificate_pem.encode())
             if role == types.ROLE_WORKER:
                 claim_name(transaction, node)
@@ -152,7 +157,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
     async def RenewCertificate(
         self, request: ca_pb2.RenewCertificateRequest, context: object
     ) -> ca_pb2.IssueCertificateResponse:
-        """Signs first, so that a bad request leaves no trace."""
+        """Signs first, so that a bad request leaves no trace. The new key is listed before the answer."""
         caller = current_caller()
         role = request.role or next(role for role, name in _ROLES.items() if name is caller.role)
         check_role(role)
@@ -161,6 +166,16 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
         answer.role = role
         if request.bootstrap_address:
             await self._note_address(request.bootstrap_address)
+
+        def decide(transaction: Transaction) -> None:
+            node = transaction.get(types.Node, caller.node_id)
+            if node is not None and is_enabled(transaction, Feature.LISTED_KEYS):
+                changed = transaction.edit(node)
+                _confirm_key(transaction, changed, caller)
+                add_node_key(changed, credential_in(answer.certificate_pem.encode()), role)
+                transaction.put(changed)
+
+        await self._store.transact(decide)
         return answer
 
     async def ReportCertificate(
@@ -175,6 +190,7 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
             if node is not None and _ROLES[node.role] is caller.role:
                 changed = transaction.edit(node)
                 note_certificate(changed, cluster, request)
+                _confirm_key(transaction, changed, caller)
                 if changed != node:
                     transaction.put(changed)
             return ca_pb2.ReportCertificateResponse(root_certificate_pem=trusted_roots(cluster).decode())
@@ -209,6 +225,14 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
         self, request: ca_pb2.RenewCertificateRequest, context: object
     ) -> ca_pb2.IssueCertificateResponse:
         return await self._clients.issue(request)
+
+
+def _confirm_key(transaction: Transaction, node: types.Node, caller: Caller) -> None:
+    """Make the caller's key the node's current one. UnlistedKey if it was replaced since the call came in."""
+    check_key(transaction, caller)
+    has_role = _ROLES[node.role] is caller.role
+    if has_role and caller.credential is not None and is_enabled(transaction, Feature.LISTED_KEYS):
+        confirm_node_key(node, caller.credential, node.role)
 
 
 def note_certificate(

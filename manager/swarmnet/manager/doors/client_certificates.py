@@ -17,7 +17,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import expires_at, is_of_first, renew_at
 from swarmnet.core.clients import add_client, counts, known_client, met_client, put_client
 from swarmnet.core.errors import PermissionDenied, Unauthenticated
+from swarmnet.core.events import CREDENTIALS_RENEW
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.listed_keys import add_client_key, credential_in
 from swarmnet.core.state import Transaction
 from swarmnet.core.timestamps import seconds, stamp
 from swarmnet.host.node.identity import Identity
@@ -96,9 +98,11 @@ class ClientIssuer:
             add_client(transaction, client, now, limited=False)
         changed = types.Client()
         changed.CopyFrom(client)
+        if caller.credential is not None:  # it stays listed, however often the answer is lost
+            add_client_key(changed, caller.credential)
         _certified(changed, certificate_pem, now)
         put_client(transaction, changed)
-        transaction.tell(self._event("credentials-renew", changed))
+        transaction.tell(self._event(CREDENTIALS_RENEW, changed))
 
     def _event(self, action: str, client: types.Client, **attributes: str) -> types.Event:
         return act(self._store.state, self._node_id, action, (client.id, client.name), **attributes)
@@ -115,6 +119,7 @@ def _certified(client: types.Client, certificate_pem: str, now: float) -> None:
     ends = expires_at(certificate_pem.encode()).timestamp()
     client.expires_at.CopyFrom(stamp(max(ends, seconds(client.expires_at))))
     client.renewed_at.CopyFrom(stamp(now))
+    add_client_key(client, credential_in(certificate_pem.encode()))
 
 
 def renewal_due(

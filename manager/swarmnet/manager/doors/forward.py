@@ -35,7 +35,7 @@ from swarmnet.core.secrecy import redact
 from swarmnet.core.status import error_in
 from swarmnet.host.streams import keeping_status
 from swarmnet.host.tracing import TRACEPARENT, TRACING
-from swarmnet.manager.doors.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
+from swarmnet.manager.doors.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller
 
 LEADER_WAIT_S: Final = 3.0
@@ -129,7 +129,12 @@ class Gateway(grpc.GenericRpcHandler):
 
     async def _attempt(self, rpc: Rpc, raw: bytes, context: CallContext) -> bytes:
         if (channel := await self._leader(rpc, context)) is not None:
-            return await self._forwarded(rpc, channel, raw, context)
+            try:
+                return await self._forwarded(rpc, channel, raw, context)
+            except Unauthenticated:
+                if self._swarm().leader_channel() is channel:
+                    raise
+                raise NoLeader from None  # the channel may have had the key that this manager just replaced
         behaviour = getattr(self._swarm().servicer(rpc.service), rpc.name)
         return _encoded(_shown(rpc, await behaviour(_decoded(rpc, raw), context)))
 
@@ -163,7 +168,10 @@ class Gateway(grpc.GenericRpcHandler):
         pipe = self._swarm().leader_pipe()
         caller = current_caller()
         whom = control_pb2.PipelineCaller(
-            node_id=caller.node_id, role=caller.role.value, traceparent=TRACING.here()
+            node_id=caller.node_id,
+            role=caller.role.value,
+            traceparent=TRACING.here(),
+            credential=_credential_of(caller),
         )
         try:
             return await pipe.call(rpc.name, raw, context.time_remaining(), whom)
@@ -271,8 +279,13 @@ def _metadata() -> tuple[tuple[str, str], ...]:
     return (
         (FORWARDED_NODE, caller.node_id),
         (FORWARDED_ROLE, caller.role.value),
+        (FORWARDED_CREDENTIAL, _credential_of(caller)),
         (TRACEPARENT, TRACING.here()),
     )
+
+
+def _credential_of(caller: Caller) -> str:
+    return caller.credential.encode() if caller.credential is not None else ""
 
 
 @contextmanager

@@ -7,8 +7,13 @@ operator), or from what a fellow manager forwards.
 from __future__ import annotations
 
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import Unauthenticated
+from swarmnet.core.listed_keys import Credential
 
 
 class CallerRole(Enum):
@@ -21,6 +26,13 @@ class CallerRole(Enum):
     """A client that only looks."""
 
 
+NODE_ROLES: Final = {CallerRole.MANAGER: types.ROLE_MANAGER, CallerRole.WORKER: types.ROLE_WORKER}
+
+
+class UnlistedKey(Unauthenticated):
+    """The state does not list the key of a certificate. On a follower, it may do so in a moment."""
+
+
 @dataclass(frozen=True, slots=True)
 class Caller:
     """`node_id`: of a node or client; empty for root on a manager's host. `via`: the manager that forwarded
@@ -29,6 +41,8 @@ class Caller:
     node_id: str
     role: CallerRole
     via: str = ""
+    credential: Credential | None = field(default=None, compare=False)
+    via_credential: Credential | None = field(default=None, compare=False)
 
     @property
     def is_client(self) -> bool:

@@ -20,7 +20,7 @@ from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.tracing import TRACING
 from swarmnet.manager.doors.admission import Admit, PeerContext, service_of
 from swarmnet.manager.doors.forward import is_leaders
-from swarmnet.manager.doors.identity import Caller, current_caller, set_caller
+from swarmnet.manager.doors.identity import Caller, UnlistedKey, current_caller, set_caller
 from swarmnet.manager.doors.quotas import Quotas, Release, nothing_to_release
 from swarmnet.manager.doors.stream_context import StreamContext
 from swarmnet.manager.garbage import ENDS
@@ -34,6 +34,9 @@ Serving: TypeAlias = Callable[[str], AbstractContextManager[None]]
 _INTERNAL: Final = Internal(
     "the manager failed on this call; its log says why", hint="Look at the log of the leading manager."
 )
+_LAG_ATTEMPTS: Final = 35
+_LAG_PAUSE_S: Final = 0.1
+"""Together a little longer than key_check.BEHIND_S."""
 _FIRST_S: Final = 1.0
 """A client that sends nothing for so long is refused then."""
 
@@ -63,8 +66,16 @@ class Interceptor(grpc.aio.ServerInterceptor):
         self._guarded: dict[str, Handler] = {}
         self.quotas = Quotas()
 
-    def admit(self, path: str, peer: PeerContext) -> Caller:
-        """The caller, if it may call that rpc; otherwise Unauthenticated or PermissionDenied."""
+    async def admit(self, path: str, peer: PeerContext) -> Caller:
+        """Return the caller if it may call that rpc; otherwise Unauthenticated or PermissionDenied.
+
+        A key that was just certified is waited for: a follower lists it a moment after the leader.
+        """
+        for _ in range(_LAG_ATTEMPTS):
+            try:
+                return self._admit(path, peer)
+            except UnlistedKey:
+                await asyncio.sleep(_LAG_PAUSE_S)
         return self._admit(path, peer)
 
     def say(self, path: str, error: Exception, peer: PeerContext) -> SwarmnetError:
@@ -111,7 +122,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         async def call(request: Any, context: Context) -> Any:
             try:
                 with TRACING.span(path[1:], context):
-                    self._let_in(path, context)
+                    await self._let_in(path, context)
                     _release_at_end(await self.quotas.begin_call(current_caller(), _size_of(request)))
                     return await behaviour(request, context)
             except Exception as error:
@@ -145,8 +156,8 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 async for response in responses:
                     await stream.write(response)
 
-    def _let_in(self, path: str, context: Context) -> None:
-        caller = self._admit(path, context)
+    async def _let_in(self, path: str, context: Context) -> None:
+        caller = await self.admit(path, context)
         set_caller(caller)
         if self._should_renew(caller, context):
             context.set_trailing_metadata(((RENEW, "1"),))
@@ -155,7 +166,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
         self, path: str, request: Any, context: Context, *, client_streams: bool
     ) -> None:
         try:
-            self._let_in(path, context)
+            await self._let_in(path, context)
             _release_at_end(self.quotas.begin_stream(current_caller(), _size_of(request)))
         except SwarmnetError:
             if client_streams:

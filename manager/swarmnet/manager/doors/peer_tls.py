@@ -5,24 +5,29 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from cryptography import x509
 
 from swarmnet.core.errors import Internal
+from swarmnet.core.key_exchange import negotiated_group
 from swarmnet.host import libc
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.raft.trust import Judge, Trust, trust_all
 
 _PROTOCOL: Final = "swarmnet-raft/1"
 
 
 class PeerSecurity:
-    """`current` gives this manager's credentials, which a renewal replaces."""
+    """`current` gives this manager's credentials, which a renewal replaces. `judge` checks a peer's key."""
 
-    def __init__(self, current: Callable[[], Identity]) -> None:
+    def __init__(self, current: Callable[[], Identity], judge: Judge = trust_all) -> None:
         self._current = current
+        self._judge = judge
+        self._group = ""
         self._loaded: tuple[Identity, ssl.SSLContext, ssl.SSLContext] | None = None
 
     def client(self) -> ssl.SSLContext:
@@ -41,6 +46,22 @@ class PeerSecurity:
             return None
         ours = self._current().cluster_id
         return subject.node_id if (subject.role, subject.cluster_id) == (CallerRole.MANAGER, ours) else None
+
+    def judge(self, certificate: bytes, established: bool) -> Trust:
+        return self._judge(certificate, established)
+
+    def key_exchange(self) -> str:
+        """Return the group that two managers with this host's OpenSSL negotiate, by a handshake in memory."""
+        if self._group:
+            return self._group
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = self.client().wrap_bio(ssl.MemoryBIO(), to_server, server_hostname=self._current().node_id)
+        server = self.server().wrap_bio(to_server, to_client, server_side=True)
+        for end in (client, server):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        self._group = negotiated_group(to_client.read())
+        return self._group
 
     def _contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         mine = self._current()

@@ -30,7 +30,7 @@ from swarmnet.core.status import encode
 from swarmnet.host.deadlines import Deadlines
 from swarmnet.host.outbox import Outbox
 from swarmnet.host.tracing import TRACEPARENT, TRACING
-from swarmnet.manager.doors.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
+from swarmnet.manager.doors.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.doors.forward import Gateway
 from swarmnet.manager.doors.identity import current_caller, set_caller
 from swarmnet.manager.doors.interceptor import Interceptor
@@ -121,6 +121,7 @@ class _Call:
             self._metadata = (
                 (FORWARDED_NODE, whom.node_id),
                 (FORWARDED_ROLE, whom.role),
+                (FORWARDED_CREDENTIAL, whom.credential),
                 (TRACEPARENT, whom.traceparent),
             )
             self.size_bytes += whom.ByteSize()
@@ -265,7 +266,7 @@ class _Stream:
             )
         _check_size("a request", call.request, PIPELINE_CALL_BYTES, "Make it in smaller steps.")
         with TRACING.span(rpc.path[1:], call):
-            set_caller(self._interceptor.admit(rpc.path, call))
+            set_caller(await self._interceptor.admit(rpc.path, call))
             response = await self._gateway.unary(rpc, call.request, call)
         _check_size("an answer", response, PIPELINE_ANSWER_BYTES, "Ask for less at once, by name.")
         return response

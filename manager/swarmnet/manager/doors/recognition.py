@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.store_pb2 import ScopeSecrets
@@ -18,12 +17,10 @@ from swarmnet.core.clients import client_id, counts, known_client
 from swarmnet.core.errors import FailedPrecondition, PermissionDenied, Unauthenticated
 from swarmnet.core.state import Event, State
 from swarmnet.host.cancellation import Cancellable
-from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller
+from swarmnet.manager.doors.identity import NODE_ROLES, Caller, current_caller
 from swarmnet.manager.doors.server import AUTHORITY, DISPATCHER
 from swarmnet.manager.loops.roles import wanted_role
 from swarmnet.manager.store import Store
-
-_ROLES: Final = {CallerRole.MANAGER: types.ROLE_MANAGER, CallerRole.WORKER: types.ROLE_WORKER}
 
 
 def check_recognized(state: State, members: Container[str], caller: Caller, service: str) -> None:
@@ -39,7 +36,7 @@ def check_recognized(state: State, members: Container[str], caller: Caller, serv
         )
     if caller.is_client:
         _check_client(state, caller.node_id)
-    if (role := _ROLES.get(caller.role)) is None or service == DISPATCHER:
+    if (role := NODE_ROLES.get(caller.role)) is None or service == DISPATCHER:
         return
     node = state.get(types.Node, caller.node_id)
     if not (node is not None and service == AUTHORITY and _is_trading_down(node)):

@@ -94,13 +94,12 @@ async def make_nodes_server(
 
 
 def _known(admit: Admit, gateway: Callable[[], Swarm], meet: Callable[[str], None]) -> Admit:
-    """Calls that are answered here without the leader are for nodes of the swarm only, too. Raft looks by
-    itself: a node that is to become a manager is none yet."""
+    """Calls that are answered here without the leader are for nodes of the swarm only, too."""
 
     def admit_known(path: str, context: PeerContext) -> Caller:
         caller = admit(path, context)
         service = service_of(path)
-        if path == RAFT_STATUS or service not in {*AT_NODES, RAFT}:
+        if path == RAFT_STATUS or service not in AT_NODES:
             gateway().check_known(caller, service)
         meet(context.peer())
         return caller

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature
 from swarmnet.core.compat.version import CURRENT, common_version, format_version
 from swarmnet.core.state import Transaction
+from swarmnet.core.timestamps import stamp
 
 KINDS = (types.Cluster,)
 # Nodes change too often to scan them after each change, and Raft's connections cause no change at all.
@@ -29,7 +31,7 @@ class VersionMonitor:
         if cluster.cluster_version >= CURRENT:
             return now + _POLL_S
         if common_version(transaction.scan(types.Node)) > cluster.cluster_version:
-            _raise_version(transaction, cluster)
+            _raise_version(transaction, cluster, now)
         return now + _POLL_UPGRADING_S
 
     def _record_managers(self, transaction: Transaction) -> None:
@@ -41,10 +43,12 @@ class VersionMonitor:
                 transaction.put(changed)
 
 
-def _raise_version(transaction: Transaction, cluster: types.Cluster) -> None:
+def _raise_version(transaction: Transaction, cluster: types.Cluster, now: float) -> None:
     changed = transaction.edit(cluster)
     # `all` makes the commit fail if an older node joins or registers first.
     changed.cluster_version = common_version(transaction.all(types.Node))
+    if cluster.cluster_version < Feature.LISTED_KEYS.since <= changed.cluster_version:
+        changed.unlisted_clients_before.CopyFrom(stamp(now))
     transaction.put(changed)
     transaction.tell(
         types.Event(

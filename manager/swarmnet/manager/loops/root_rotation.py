@@ -40,6 +40,7 @@ def begin(transaction: Transaction, new: Authority, now: float) -> None:
     """
     cluster, held = transaction.edit(transaction.cluster()), transaction.edit(secrets_of(transaction))
     cluster.ClearField("root_rotation")
+    cluster.ClearField("unlisted_clients_before")  # whoever has the old root's key could backdate one
     held.ClearField("next_root_key_pem")
     if new.digest != cluster.root_digest:
         old_pem = cluster.root_certificate_pem.encode()

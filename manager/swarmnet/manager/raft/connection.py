@@ -41,11 +41,12 @@ class Handler(Protocol):
 class Connection(asyncio.Protocol):
     """Made by the event loop for each connection, once TLS has checked both certificates.
 
-    `peer_id` is for its handler to note who is at the other end.
+    `peer_id` is for its handler to note who is at the other end; `listed` and `provisional` are trust.py's.
     """
 
     def __init__(self, handler: Handler) -> None:
         self.peer_id = ""
+        self.listed = self.provisional = False
         self._handler = handler
         self._received = bytearray()
         self._why = ""

@@ -19,6 +19,7 @@ from swarmnet.host.reach import Port, in_reach
 from swarmnet.manager.raft.connection import Connection
 from swarmnet.manager.raft.member import Member, from_messages, host_and_port
 from swarmnet.manager.raft.snapshot import MAX_SNAPSHOT_BYTES
+from swarmnet.manager.raft.trust import Judge, check_trust
 
 log = structlog.get_logger()
 
@@ -71,6 +72,7 @@ class Link:
         hello: Callable[[], raft.RaftHello],
         context: Callable[[], ssl.SSLContext],
         events: LinkEvents,
+        judge: Judge,
     ) -> None:
         self.member = addresses[0]
         self.connected = self.doubted = False
@@ -80,6 +82,7 @@ class Link:
         self._hello = hello
         self._context = context
         self._events = events
+        self._judge = judge
         self._connection: Connection | None = None
         self._answered: asyncio.Future[None] | None = None
         self._ended: asyncio.Future[str] | None = None
@@ -105,7 +108,7 @@ class Link:
 
     def send(self, frames: Iterable[bytes]) -> None:
         """Messages in `batches`."""
-        if not self.connected or self._connection is None:
+        if not self.connected or self._connection is None or not check_trust(self._connection, self._judge):
             return
         for each in frames:
             self._connection.write_raw(each)
@@ -132,7 +135,8 @@ class Link:
 
     def opened(self, connection: Connection) -> None:
         self._connection = connection
-        connection.write(self._hello())
+        if check_trust(connection, self._judge):
+            connection.write(self._hello())
 
     def frame(self, connection: Connection, raw: bytes) -> None:
         try:

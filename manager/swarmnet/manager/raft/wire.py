@@ -31,6 +31,7 @@ from swarmnet.manager.raft.listener import Listener
 from swarmnet.manager.raft.member import Member, from_messages, member_of, message_of, to_proto
 from swarmnet.manager.raft.storage import Storage
 from swarmnet.manager.raft.thread import RaftThread
+from swarmnet.manager.raft.trust import Trust, check_trust
 
 log = structlog.get_logger()
 
@@ -48,6 +49,9 @@ class Security(Protocol):
     def server(self) -> ssl.SSLContext: ...
     def manager_of(self, certificate: bytes) -> str | None:
         """The node id of a certificate (DER) that TLS has checked, if it is a manager's of this swarm."""
+
+    def judge(self, certificate: bytes, established: bool) -> Trust:
+        """Check the key of a manager's certificate, as trust.Judge."""
 
 
 class Events(Protocol):
@@ -173,7 +177,9 @@ class Wire:
         for node_id, places in peers.items():
             if node_id not in self._links:
                 assert self._events is not None
-                self._links[node_id] = Link(places, self._hello, self._security.client, self._events)
+                self._links[node_id] = Link(
+                    places, self._hello, self._security.client, self._events, self._security.judge
+                )
         for node_id, session in list(self._sessions.items()):
             if node_id not in managers:
                 self._dismiss(session, node_id)
@@ -204,6 +210,12 @@ class Wire:
     def _is_too_old(self, node_id: str) -> bool:
         reported = self._versions.get(node_id)
         return reported is not None and requested_version(reported) < self.min_version
+
+    def is_listed(self, node_id: str) -> bool:
+        """Report whether that manager is connected in both directions, and has shown a listed key. Any
+        thread."""
+        session = self._sessions.get(node_id)
+        return session is not None and session.listed and self.is_connected(node_id)
 
     def absence(self, node_id: str) -> Absence:
         """Why it is not connected; from any thread."""
@@ -263,6 +275,8 @@ class Wire:
         if node_id is None:
             self._refuse(connection, "PERMISSION_DENIED", "not a manager of this swarm")
             return
+        if not self._check_trust(connection):
+            return
         if (older := self._strangers.pop(node_id, None)) is not None:
             older.abort("a newer connection took its place")
         if len(self._strangers) >= _STRANGERS:
@@ -273,6 +287,8 @@ class Wire:
 
     def frame(self, connection: Connection, raw: bytes) -> None:
         node_id = connection.peer_id
+        if not connection.listed and not self._check_trust(connection):
+            return
         try:
             if self._strangers.get(node_id) is connection:
                 del self._strangers[node_id]
@@ -384,6 +400,11 @@ class Wire:
             self._hellos[node_id] = batch.hello
         for term, message in decoded:
             self._events.received(node_id, term, message)
+
+    def _check_trust(self, connection: Connection) -> bool:
+        if not (trusted := check_trust(connection, self._security.judge)):
+            self._refused["UNAUTHENTICATED"] += 1
+        return trusted
 
     def _dismiss(self, connection: Connection, node_id: str) -> None:
         self._refused["PERMISSION_DENIED"] += 1

@@ -14,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import Internal, Unavailable
 from swarmnet.core.ids import make_id
+from swarmnet.core.secret import SecretBytes
 from swarmnet.core.timestamps import seconds
 from swarmnet.core.tokens import JoinToken
 from swarmnet.host.node.channel import ask_any, node_channel
@@ -68,9 +69,9 @@ async def found_swarm(settings: Settings, files: ManagerFiles, wishes: Wishes) -
     return active
 
 
-def own_credentials(by: Issuing, node_id: str, cluster_id: str) -> Identity:
-    """What a manager that has the authority issues to itself."""
-    mine = make_request()
+def own_credentials(by: Issuing, node_id: str, cluster_id: str, key: SecretBytes | None = None) -> Identity:
+    """Return the identity that a manager with the authority issues to itself, for `key` or a new one."""
+    mine = make_request(key)
     subject = Subject(node_id, CallerRole.MANAGER, cluster_id)
     certificate = by.authority.issue(mine.pem, subject, datetime.now(UTC), by.lifetime_s)
     return Identity(certificate + by.chain_pem, mine.key, by.roots_pem)

@@ -1,18 +1,20 @@
 """The identity that a manager's state directory makes, also when a part of the directory is lost.
 
 The replicated state has the root's key, so a manager that can open its state can make its own certificate
-anew: after an absence longer than the certificate's life, and when `certificates/` is gone. Nobody has to
-believe it: whether the node is still a manager is for the others to say.
+anew: after an absence longer than the certificate's life, and when `certificates/` is gone. It certifies the
+key that it had, which the state lists. Whether the node is still a manager is for the others to say.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import datetime
 
 import structlog
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Internal, SwarmnetError
+from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import State, Transaction
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -36,11 +38,14 @@ def own_identity(settings: Settings, files: ManagerFiles, now: datetime) -> Iden
     kept, why = _stored_identity(files)
     if kept is not None and kept.is_valid(now):
         files.remember(kept.node_id)
+        if files.spare_key() is None:  # releases 0.1.0 and 0.2.0 kept none
+            with suppress(OSError):  # on a full disk it is written at the next start
+                files.save(kept)
         return kept
     if not why and not storage.has_log(settings.raft_dir) and not files.node_id():
         return None
     try:
-        fresh = _made_anew(settings, files)
+        fresh = _made_anew(settings, files, kept.key if kept is not None else None)
     except (SwarmnetError, OSError) as error:
         raise _unusable(settings, why, error) from error
     if fresh is None:
@@ -59,7 +64,7 @@ def _stored_identity(files: ManagerFiles) -> tuple[Identity | None, str]:
     return kept, f"it expired at {kept.expires_at():%Y-%m-%d %H:%M} UTC" if kept is not None else ""
 
 
-def _made_anew(settings: Settings, files: ManagerFiles) -> Identity | None:
+def _made_anew(settings: Settings, files: ManagerFiles, key: SecretBytes | None) -> Identity | None:
     """A new identity from the state; None for what an interrupted `init` or `join` left: a log without a
     swarm in it."""
     if not files.lock.exists:
@@ -70,7 +75,9 @@ def _made_anew(settings: Settings, files: ManagerFiles) -> Identity | None:
     transaction = Transaction(state)
     cluster = transaction.cluster()
     node_id = files.node_id() or _by_address(state, settings.address)
-    return own_credentials(issuing(cluster, secrets_of(transaction)), node_id, cluster.meta.id)
+    return own_credentials(
+        issuing(cluster, secrets_of(transaction)), node_id, cluster.meta.id, key or files.spare_key()
+    )
 
 
 def _by_address(state: State, address: str) -> str:

@@ -23,6 +23,7 @@ from swarmnet.core.clients import remove_all_clients
 from swarmnet.core.compat.version import CURRENT, check_supported
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import make_id
+from swarmnet.core.listed_keys import mark_keys_stale
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import Applied, State, Transaction
 from swarmnet.core.timestamps import stamp
@@ -65,6 +66,7 @@ def become_only_manager(
     """Leave `me` as the only manager and replace all keys, as of `index`. `change` is made with it."""
     transaction = Transaction(state)
     _take_over(transaction, me)
+    mark_keys_stale(transaction)
     change(transaction)
     replace_endpoint_key(transaction, now, older_state=True)
     period_s = terms_of(transaction.cluster()).period_s

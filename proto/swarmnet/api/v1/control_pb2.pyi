@@ -159,20 +159,24 @@ class PipelineCaller(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     TRACEPARENT_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _builtins.str
     traceparent: _builtins.str
     """the span in which it calls, as W3C's Trace Context writes it"""
+    credential: _builtins.str
+    """of its certificate (core/listed_keys.py)"""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         role: _builtins.str = ...,
         traceparent: _builtins.str = ...,
+        credential: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "traceparent", b"traceparent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "node_id", b"node_id", "role", b"role", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -813,6 +817,7 @@ class UpdateNodeRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     ACCEPT_NAME_FIELD_NUMBER: _builtins.int
+    ACCEPT_CERTIFICATE_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     availability: _types_pb2.Availability.ValueType
     role: _types_pb2.Role.ValueType
@@ -826,6 +831,8 @@ class UpdateNodeRequest(_message.Message):
     """
     accept_name: _builtins.bool
     """its hostname is another worker's, too, and that is right (Node.name_taken)"""
+    accept_certificate: _builtins.bool
+    """forget Node.listed_keys: the next certificate that it reports is listed"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -842,10 +849,11 @@ class UpdateNodeRequest(_message.Message):
         request_id: _builtins.str = ...,
         force: _builtins.bool = ...,
         accept_name: _builtins.bool = ...,
+        accept_certificate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "availability", b"availability", "role", b"role"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "accept_name", b"accept_name", "availability", b"availability", "force", b"force", "labels", b"labels", "ref", b"ref", "remove_labels", b"remove_labels", "request_id", b"request_id", "role", b"role", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_availability", b"_availability", "_role", b"_role", "accept_certificate", b"accept_certificate", "accept_name", b"accept_name", "availability", b"availability", "force", b"force", "labels", b"labels", "ref", b"ref", "remove_labels", b"remove_labels", "request_id", b"request_id", "role", b"role", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__availability: _TypeAlias = _typing.Literal["availability"]  # noqa: Y015
     _WhichOneofArgType__availability: _TypeAlias = _typing.Literal["_availability", b"_availability"]  # noqa: Y015
@@ -2438,6 +2446,40 @@ class GetRaftStatusRequest(_message.Message):
 Global___GetRaftStatusRequest: _TypeAlias = GetRaftStatusRequest  # noqa: Y015
 
 @_typing.final
+class CheckClientRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CERTIFICATE_PEM_FIELD_NUMBER: _builtins.int
+    certificate_pem: _builtins.str
+    def __init__(
+        self,
+        *,
+        certificate_pem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_pem", b"certificate_pem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckClientRequest: _TypeAlias = CheckClientRequest  # noqa: Y015
+
+@_typing.final
+class CheckClientResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckClientResponse: _TypeAlias = CheckClientResponse  # noqa: Y015
+
+@_typing.final
 class RaftStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2513,6 +2555,7 @@ class RaftMemberStatus(_message.Message):
     ABSENCE_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
     DOUBLE_FIELD_NUMBER: _builtins.int
+    KEY_EXCHANGE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     address: _builtins.str
@@ -2524,6 +2567,8 @@ class RaftMemberStatus(_message.Message):
     """why it is not reachable"""
     double: _builtins.str
     """another host, with its Raft at this address, is it, too, and is refused"""
+    key_exchange: _builtins.str
+    """the TLS group that its Raft prefers; told together with `disk`"""
     @_builtins.property
     def last_heard(self) -> _duration_pb2.Duration:
         """how long ago this manager got a message from it; unset = never"""
@@ -2544,10 +2589,11 @@ class RaftMemberStatus(_message.Message):
         absence: Global___RaftAbsence.ValueType = ...,
         disk: _health_pb2.DiskRoom | None = ...,
         double: _builtins.str = ...,
+        key_exchange: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "disk", b"disk", "last_heard", b"last_heard", "match_index", b"match_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "absence", b"absence", "address", b"address", "disk", b"disk", "double", b"double", "hostname", b"hostname", "last_heard", b"last_heard", "match_index", b"match_index", "node_id", b"node_id", "reachable", b"reachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_match_index", b"_match_index", "absence", b"absence", "address", b"address", "disk", b"disk", "double", b"double", "hostname", b"hostname", "key_exchange", b"key_exchange", "last_heard", b"last_heard", "match_index", b"match_index", "node_id", b"node_id", "reachable", b"reachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__match_index: _TypeAlias = _typing.Literal["match_index"]  # noqa: Y015
     _WhichOneofArgType__match_index: _TypeAlias = _typing.Literal["_match_index", b"_match_index"]  # noqa: Y015

@@ -90,6 +90,11 @@ class ControlStub:
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
                 response_deserializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Client.FromString,
                 _registered_method=True)
+        self.CheckClient = channel.unary_unary(
+                '/swarmnet.api.v1.Control/CheckClient',
+                request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientRequest.SerializeToString,
+                response_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientResponse.FromString,
+                _registered_method=True)
         self.RemoveClient = channel.unary_unary(
                 '/swarmnet.api.v1.Control/RemoveClient',
                 request_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
@@ -442,6 +447,14 @@ class ControlServicer:
     def GetClient(self, request, context):
         """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
         that is in no list: then nothing else is known of it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckClient(self, request, context):
+        """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
+        itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -920,6 +933,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.GetClient,
                     request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.FromString,
                     response_serializer=swarmnet_dot_api_dot_v1_dot_types__pb2.Client.SerializeToString,
+            ),
+            'CheckClient': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckClient,
+                    request_deserializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientRequest.FromString,
+                    response_serializer=swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientResponse.SerializeToString,
             ),
             'RemoveClient': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveClient,
@@ -1448,6 +1466,33 @@ class Control:
             '/swarmnet.api.v1.Control/GetClient',
             swarmnet_dot_api_dot_v1_dot_control__pb2.GetRequest.SerializeToString,
             swarmnet_dot_api_dot_v1_dot_types__pb2.Client.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckClient(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/swarmnet.api.v1.Control/CheckClient',
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientRequest.SerializeToString,
+            swarmnet_dot_api_dot_v1_dot_control__pb2.CheckClientResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -72,6 +72,10 @@ class ControlStub:
     """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
     that is in no list: then nothing else is known of it.
     """
+    CheckClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckClientRequest, _control_pb2.CheckClientResponse]
+    """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
+    itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
+    """
     RemoveClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveClientResponse]
     """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
     in no list yet.
@@ -289,6 +293,10 @@ class ControlAsyncStub(ControlStub):
     GetClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]  # type: ignore[assignment]
     """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
     that is in no list: then nothing else is known of it.
+    """
+    CheckClient: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckClientRequest, _control_pb2.CheckClientResponse]  # type: ignore[assignment]
+    """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
+    itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
     """
     RemoveClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveClientResponse]  # type: ignore[assignment]
     """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
@@ -558,6 +566,16 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_types_pb2.Client, _abc.Awaitable[_types_pb2.Client]]:
         """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
         that is in no list: then nothing else is known of it.
+        """
+
+    @_abc_1.abstractmethod
+    def CheckClient(
+        self,
+        request: _control_pb2.CheckClientRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CheckClientResponse, _abc.Awaitable[_control_pb2.CheckClientResponse]]:
+        """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
+        itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
         """
 
     @_abc_1.abstractmethod

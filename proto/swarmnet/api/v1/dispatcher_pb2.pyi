@@ -240,6 +240,7 @@ class Hello(_message.Message):
     LIFE_FIELD_NUMBER: _builtins.int
     SPOKEN_FIELD_NUMBER: _builtins.int
     LEDGER_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     gossip_address: _builtins.str
     """host:port"""
@@ -260,6 +261,8 @@ class Hello(_message.Message):
     """messages that it has sent to any manager in this life, without hellos"""
     ledger: _builtins.int
     """changes of its ledger of used keys"""
+    proof: _builtins.bytes
+    """key_offer, signed with the signing key (core/session_proof.py)"""
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities: ...
     def __init__(
@@ -276,10 +279,11 @@ class Hello(_message.Message):
         life: _builtins.bytes = ...,
         spoken: _builtins.int = ...,
         ledger: _builtins.int = ...,
+        proof: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "gossip_address", b"gossip_address", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "gossip_address", b"gossip_address", "hostname", b"hostname", "key_offer", b"key_offer", "ledger", b"ledger", "life", b"life", "pair_key", b"pair_key", "proof", b"proof", "signing_key", b"signing_key", "spoken", b"spoken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -473,6 +473,7 @@ class Cluster(_message.Message):
     RECONNECT_LIMIT_FIELD_NUMBER: _builtins.int
     STRANDED_FIELD_NUMBER: _builtins.int
     ENDPOINT_KEYS_FIELD_NUMBER: _builtins.int
+    UNLISTED_CLIENTS_BEFORE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
     """ECDSA P-256"""
@@ -537,6 +538,12 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def endpoint_keys(self) -> Global___EndpointKeys: ...
+    @_builtins.property
+    def unlisted_clients_before(self) -> _timestamp_pb2.Timestamp:
+        """When an upgraded swarm began to list keys. A client's certificate from before is listed at its first use. Unset: none
+        is, as in a new swarm and from the start of a root rotation on.
+        """
+
     def __init__(
         self,
         *,
@@ -562,11 +569,12 @@ class Cluster(_message.Message):
         reconnect_limit: _duration_pb2.Duration | None = ...,
         stranded: _builtins.bool = ...,
         endpoint_keys: Global___EndpointKeys | None = ...,
+        unlisted_clients_before: _timestamp_pb2.Timestamp | None = ...,
         cluster_version: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "certificate_lifetime", b"certificate_lifetime", "endpoint_keys", b"endpoint_keys", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_task_history", b"_task_history", "address_pools", b"address_pools", "autolock", b"autolock", "certificate_lifetime", b"certificate_lifetime", "cluster_version", b"cluster_version", "encrypt_by_default", b"encrypt_by_default", "endpoint_keys", b"endpoint_keys", "endpoint_public_key", b"endpoint_public_key", "heartbeat_period", b"heartbeat_period", "key_rotation_period", b"key_rotation_period", "last_network_index", b"last_network_index", "last_node_index", b"last_node_index", "lock_generation", b"lock_generation", "meta", b"meta", "reconnect_limit", b"reconnect_limit", "rekeying", b"rekeying", "retire_grace", b"retire_grace", "root_certificate_pem", b"root_certificate_pem", "root_digest", b"root_digest", "root_rotation", b"root_rotation", "rotation_deadline", b"rotation_deadline", "stranded", b"stranded", "subnet_prefix_length", b"subnet_prefix_length", "task_history", b"task_history", "unlisted_clients_before", b"unlisted_clients_before"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__task_history: _TypeAlias = _typing.Literal["task_history"]  # noqa: Y015
     _WhichOneofArgType__task_history: _TypeAlias = _typing.Literal["_task_history", b"_task_history"]  # noqa: Y015
@@ -698,6 +706,7 @@ class Client(_message.Message):
     EXPIRES_AT_FIELD_NUMBER: _builtins.int
     MADE_BY_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    LISTED_KEYS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """the CN of its certificates"""
     name: _builtins.str
@@ -720,6 +729,10 @@ class Client(_message.Message):
     def expires_at(self) -> _timestamp_pb2.Timestamp:
         """none of its certificates is valid after that"""
 
+    @_builtins.property
+    def listed_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedKey]:
+        """of its certificates, the newest last"""
+
     def __init__(
         self,
         *,
@@ -731,14 +744,49 @@ class Client(_message.Message):
         expires_at: _timestamp_pb2.Timestamp | None = ...,
         made_by: _builtins.str = ...,
         removed: _builtins.bool = ...,
+        listed_keys: _abc.Iterable[Global___ListedKey] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "id", b"id", "listed_keys", b"listed_keys", "made_by", b"made_by", "name", b"name", "read_only", b"read_only", "removed", b"removed", "renewed_at", b"renewed_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Client: _TypeAlias = Client  # noqa: Y015
+
+@_typing.final
+class ListedKey(_message.Message):
+    """A public key whose certificates are accepted (core/listed_keys.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PENDING_FIELD_NUMBER: _builtins.int
+    ISSUED_AT_FIELD_NUMBER: _builtins.int
+    fingerprint: _builtins.str
+    """SHA-256 of the SubjectPublicKeyInfo, in hex"""
+    role: Global___Role.ValueType
+    """of a node's certificate"""
+    pending: _builtins.bool
+    """certified, and the node has not reported that it uses it"""
+    @_builtins.property
+    def issued_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        fingerprint: _builtins.str = ...,
+        role: Global___Role.ValueType = ...,
+        pending: _builtins.bool = ...,
+        issued_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["issued_at", b"issued_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "issued_at", b"issued_at", "pending", b"pending", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedKey: _TypeAlias = ListedKey  # noqa: Y015
 
 @_typing.final
 class GenericResource(_message.Message):
@@ -937,6 +985,9 @@ class Node(_message.Message):
     PAIR_KEY_FIELD_NUMBER: _builtins.int
     KEY_DERIVATION_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_FIELD_NUMBER: _builtins.int
+    LISTED_KEYS_FIELD_NUMBER: _builtins.int
+    LISTED_KEYS_STALE_FIELD_NUMBER: _builtins.int
+    SIGNS_HELLO_FIELD_NUMBER: _builtins.int
     role: Global___Role.ValueType
     hostname: _builtins.str
     index: _builtins.int
@@ -985,6 +1036,10 @@ class Node(_message.Message):
     """manager: GOSSIP from 0.2.0 on, which tells it from 0.1.0"""
     signing_key: _builtins.bytes
     """worker: Ed25519 public key, of what others pass on of it by gossip; empty from 0.1.0"""
+    listed_keys_stale: _builtins.bool
+    """the state was restored: the node may report a newer certificate"""
+    signs_hello: _builtins.bool
+    """worker: its last Hello had a proof"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -996,6 +1051,10 @@ class Node(_message.Message):
     @_builtins.property
     def trusted_roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """digests of the roots that it believes"""
+
+    @_builtins.property
+    def listed_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedKey]:
+        """of its certificates; empty: the next one that it reports is listed"""
 
     def __init__(
         self,
@@ -1029,10 +1088,13 @@ class Node(_message.Message):
         pair_key: _builtins.bytes = ...,
         key_derivation: Global___KeyDerivation.ValueType = ...,
         signing_key: _builtins.bytes = ...,
+        listed_keys: _abc.Iterable[Global___ListedKey] | None = ...,
+        listed_keys_stale: _builtins.bool = ...,
+        signs_hello: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "availability", b"availability", "bootstrap_address", b"bootstrap_address", "capabilities", b"capabilities", "certificate_expires_at", b"certificate_expires_at", "certificate_generation", b"certificate_generation", "certificate_root", b"certificate_root", "data_path_address", b"data_path_address", "data_path_udp", b"data_path_udp", "demoted", b"demoted", "desired_role", b"desired_role", "drained_by_force", b"drained_by_force", "fenced", b"fenced", "host_manager_id", b"host_manager_id", "hostname", b"hostname", "index", b"index", "key_derivation", b"key_derivation", "labels", b"labels", "listed_keys", b"listed_keys", "listed_keys_stale", b"listed_keys_stale", "lock_generation", b"lock_generation", "message", b"message", "meta", b"meta", "name_taken", b"name_taken", "pair_key", b"pair_key", "role", b"role", "signing_key", b"signing_key", "signs_hello", b"signs_hello", "state", b"state", "stranded", b"stranded", "trusted_roots", b"trusted_roots", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

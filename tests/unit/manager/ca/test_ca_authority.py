@@ -147,6 +147,7 @@ def test_identity_files_are_private_and_read_back(tmp_path: Path) -> None:
         "root.pem": 0o600,
         "kek": 0o600,
         "node-id": 0o600,
+        "node-key": 0o600,
     }
 
 

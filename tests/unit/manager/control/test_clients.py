@@ -32,7 +32,7 @@ from swarmnet.manager.ca.authority import Authority, subject_of
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.doors.bootstrap import CertificateService, Issuer
 from swarmnet.manager.doors.identity import Caller, CallerRole, set_caller
-from swarmnet.manager.doors.operators import Acquaintances
+from swarmnet.manager.doors.key_check import list_older_client
 from swarmnet.manager.doors.recognition import OpenStreams, check_recognized
 from swarmnet.manager.doors.server import AUTHORITY, CONTROL
 
@@ -49,7 +49,7 @@ class Swarm:
         self.store = make_swarm()
         self.now = time.time()
         self.store._clock = lambda: self.now
-        root = Authority.create("cluster", datetime.now(UTC))
+        root = self.root = Authority.create("cluster", datetime.now(UTC))
         cluster = types.Cluster(root_certificate_pem=root.root_pem.decode(), root_digest=root.digest)
         local.edit(self.store.state, types.Cluster, "cluster", lambda c: c.MergeFrom(cluster))
         secret = store.ClusterSecrets(
@@ -193,14 +193,8 @@ async def test_a_client_of_the_release_before_counts_and_is_in_the_list_once_it_
     swarm: Swarm,
 ) -> None:
     assert swarm.admits(OLD)
-    acquaintances = Acquaintances(swarm.store, lambda: swarm.now)
     for caller in (ROOT, Caller("node-w1", CallerRole.WORKER), OLD):
-        acquaintances.meet(caller)
-    with swarm.store.subscribe(store.ScopeSecrets) as changes:
-        running = asyncio.create_task(acquaintances.run())
-        async with asyncio.timeout(60):
-            await changes.next()
-        running.cancel()
+        await list_older_client(swarm.store, caller)
     (old,) = (await swarm.listed()).values()
     assert (old.id, old.name, old.made_by) == (OLD.node_id, "client-1", "")
     await swarm.remove("client-1")

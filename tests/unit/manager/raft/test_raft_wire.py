@@ -32,6 +32,7 @@ from swarmnet.manager.raft.connection import Connection
 from swarmnet.manager.raft.link import Absence
 from swarmnet.manager.raft.member import Member, message_of
 from swarmnet.manager.raft.snapshot import MAX_SNAPSHOT_BYTES
+from swarmnet.manager.raft.trust import Judge, Trust, trust_all
 from swarmnet.manager.raft.wire import Wire
 
 if TYPE_CHECKING:
@@ -88,9 +89,13 @@ class Heard:
 
 
 @asynccontextmanager
-async def wire_of(node_id: str, *others: Member, port: int = 0) -> AsyncIterator[tuple[Wire, Heard]]:
+async def wire_of(
+    node_id: str, *others: Member, port: int = 0, judge: Judge = trust_all
+) -> AsyncIterator[tuple[Wire, Heard]]:
     """A wire that listens; these others are members too."""
-    wire = Wire(member(node_id, port or free_port()), PeerSecurity(lambda: CERTIFICATES[node_id]), Counter())
+    wire = Wire(
+        member(node_id, port or free_port()), PeerSecurity(lambda: CERTIFICATES[node_id], judge), Counter()
+    )
     heard = Heard()
     await wire.open(wire.me.raft_address)
 
@@ -332,6 +337,32 @@ async def test_a_renewed_certificate_is_used_from_the_next_connection_on() -> No
         given = given or [CERTIFICATES[HERE]]
     assert seen[0] != seen[1]
     await wire.close()
+
+
+async def test_a_provisional_peer_is_cut_off_in_both_directions_once_its_key_is_refused() -> None:
+    trust = Trust.PROVISIONAL
+    async with (
+        wire_of(PEER) as (peer, _),
+        wire_of(HERE, peer.me, judge=lambda *_: trust) as (here, heard),
+    ):
+        await peer.thread.call(_set_managers(peer, peer.me, here.me))
+        assert await heard.next() == ("connected", PEER)
+        assert not here.is_listed(PEER)
+        await peer.thread.call(_set_managers(peer, peer.me, member(HERE, free_port())))
+        incoming = await taken_in(here, 1)
+        trust = Trust.REFUSED
+        incoming.send(raft.RaftBatch(messages=[probe(2)]))
+        assert await incoming.welcome() is None
+        again = await Peer.connect(CERTIFICATES[PEER], here.me)
+        again.greet(member(PEER))
+        assert await again.welcome() is None
+        here.thread.post(partial(here.send, [(PEER, probe(3))]))
+        while (await heard.next())[0] != "disconnected":
+            pass
+
+
+async def _set_managers(wire: Wire, *members: Member) -> None:
+    wire.set_managers({each.node_id: each for each in members})
 
 
 class _Deaf:

@@ -30,6 +30,7 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.key_chain import Opener
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
+from swarmnet.core.session_proof import proof_message
 from swarmnet.host.node.channel import error_of, unreachable
 from swarmnet.host.reach import Port, in_reach
 from swarmnet.host.streams import keeping_status
@@ -64,6 +65,7 @@ class Session:
     """`connect` opens a channel to an address, `hello` describes this node as it is then.
 
     `answer` looks up what is asked of it; `explain` may know more of why there was no stream to an address.
+    `sign` signs with the key that the hello names.
     """
 
     def __init__(
@@ -76,9 +78,11 @@ class Session:
         *,
         answer: Answering,
         explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = unexplained,
+        sign: Callable[[bytes], bytes] = lambda message: b"",
     ) -> None:
         self._managers = managers
         self._explain = explain
+        self._sign = sign
         self._connect = connect
         self._hello = hello
         self._assigned = assigned
@@ -227,7 +231,7 @@ class Session:
         async with self._connect(place.address) as channel:
             opener, stream = Opener(secrets.token_bytes(32)), Outgoing(self._news, self._answer)
             hello = self._hello()
-            hello.key_offer = opener.public
+            hello.key_offer, hello.proof = opener.public, self._sign(proof_message(opener.public))
             hello.capabilities.cluster_version = CURRENT
             hello.life, hello.spoken = self._life, self._news.spoken
             call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello)))

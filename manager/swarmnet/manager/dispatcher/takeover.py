@@ -1,0 +1,124 @@
+"""Decides whether a new session may take the place of a worker's present one.
+
+A copy of a worker's certificate must get no secrets while that worker runs. The worker itself proves who it
+is (core/session_proof.py) and is let in immediately. After a reboot it has no proof, like the copy. So a
+hello without proof waits until the worker has had time to answer or to reconnect, and is refused if it does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from hmac import compare_digest
+from typing import Final
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import PermissionDenied
+from swarmnet.core.session_proof import is_signed_by
+from swarmnet.core.state import State
+from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
+from swarmnet.manager.dispatcher.registration import RETURN_BEATS, RETURN_S
+from swarmnet.manager.dispatcher.session import WorkerSession
+
+NEW_LEADER_S: Final = 10.0
+"""A worker needs 8 s to notice that its manager's host is gone, and then finds the new leader."""
+_POLL_S: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Holder:
+    """The session that has a node. `life` is a random value that only its process and the managers know."""
+
+    session: WorkerSession
+    life: bytes
+    heard: int = 0
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Takeovers:
+    """`monotonic` is the clock of this manager's dispatcher."""
+
+    def __init__(self, state: State, monotonic: Callable[[], float]) -> None:
+        self._state = state
+        self._monotonic = monotonic
+        self._holders: dict[str, _Holder] = {}
+        self._ended_at: dict[str, float] = {}
+        self._leading_since = monotonic()
+
+    def begin(self) -> None:
+        """This manager leads from now on."""
+        self._ended_at.clear()
+        self._leading_since = self._monotonic()
+
+    def forget(self, node_id: str) -> None:
+        """The node is no worker any more."""
+        self._ended_at.pop(node_id, None)
+
+    def heard(self, session: WorkerSession) -> None:
+        """The worker sent a message in this session."""
+        if (holder := self._holders.get(session.node_id)) is not None and holder.session is session:
+            holder.heard += 1
+            holder.changed.set()
+
+    @asynccontextmanager
+    async def holding(self, session: WorkerSession, hello: dispatcher.Hello) -> AsyncIterator[None]:
+        """Wrap a session. PermissionDenied if it has no proof and the node's worker still answers."""
+        node_id = session.node_id
+        await self._wait_for_turn(node_id, hello)
+        holder = self._holders[node_id] = _Holder(session, hello.life)
+        try:
+            yield
+        finally:
+            if self._holders.get(node_id) is holder:
+                del self._holders[node_id]
+                self._ended_at[node_id] = self._monotonic()
+            holder.changed.set()
+
+    async def _wait_for_turn(self, node_id: str, hello: dispatcher.Hello) -> None:
+        node = self._state.get(types.Node, node_id)
+        if node is None or node.role != types.ROLE_WORKER:
+            return  # it is told so, and gets nothing else
+        holder = self._holders.get(node_id)
+        if holder is not None and holder.life and compare_digest(holder.life, hello.life):
+            return
+        if is_signed_by(hello, node.signing_key):
+            return
+        while True:
+            if (holder := self._holders.get(node_id)) is not None:
+                if await self._is_silent(holder):
+                    return
+            elif self._may_reconnect(node_id):
+                await asyncio.sleep(_POLL_S)
+            else:
+                return
+
+    async def _is_silent(self, holder: _Holder) -> bool:
+        """Ask the worker to say something; PermissionDenied if it does. False if its session ends first."""
+        node_id, heard = holder.session.node_id, holder.heard
+        holder.changed.clear()
+        holder.session.ask(dispatcher.Question())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._answer_s()):
+                await holder.changed.wait()
+        if holder.heard > heard:
+            raise PermissionDenied(
+                f"node {node_id} has a session that still answers, and another process has its certificate",
+                hint="If this host is a copy: `swarmnet swarm leave --force` here, then join again. If the "
+                f"certificate was stolen: `swarmnet node rm --force {node_id}` on a manager.",
+            )
+        return self._holders.get(node_id) is holder
+
+    def _may_reconnect(self, node_id: str) -> bool:
+        """Report whether a worker that can prove itself may be on its way back to this leader."""
+        node = self._state.get(types.Node, node_id)
+        if node is None or not node.signs_hello or node.state == types.NODE_STATE_DOWN:
+            return False
+        if (ended_at := self._ended_at.get(node_id)) is not None:
+            return self._monotonic() < ended_at + self._answer_s()
+        return self._monotonic() < self._leading_since + NEW_LEADER_S
+
+    def _answer_s(self) -> float:
+        return min(RETURN_S, RETURN_BEATS * heartbeat_period_s(self._state.cluster()))
