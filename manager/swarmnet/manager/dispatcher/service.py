@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, aclosing, contextmanager
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -30,7 +31,7 @@ from swarmnet.core.errors import (
 from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.placement import is_on_node
 from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.timestamps import seconds, stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
 from swarmnet.manager.dispatcher.acks import Acknowledgements
 from swarmnet.manager.dispatcher.admission import check_admission
@@ -60,7 +61,7 @@ from swarmnet.manager.doors.identity import current_caller
 from swarmnet.manager.doors.key_check import check_key
 from swarmnet.manager.doors.recognition import check_confirmed, check_worker
 from swarmnet.manager.loops.derivations import size_of_unpaired
-from swarmnet.manager.loops.keymanager import rekey_without, request_rotation
+from swarmnet.manager.loops.keymanager import rekey_for_worker, request_limited_rotation
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.loops.tasks import is_ended
 from swarmnet.manager.store import Store
@@ -217,7 +218,9 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                 check_key(transaction, caller)  # again: the hello may have waited
                 self._addresses.claim(transaction, node_id, hello.data_path_address)
             if put_back:
-                rekey_without(transaction, node_id, "a host was put back to an earlier moment")
+                # Networks beyond the first command's rotate when the worker reports their keys as exhausted.
+                now = seconds(self._store.now())
+                rekey_for_worker(transaction, node_id, "a host was put back to an earlier moment", now)
             return register(transaction, node_id, hello, caller.credential)
 
         size_bytes, state = hello.ByteSize(), self._store.state
@@ -303,7 +306,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         elif kind == "answer":
             self.inquiries.take(node_id, message.answer)
         elif kind == "leave":
-            await self._change(node_id, _leave, message.leave)
+            await self._change(node_id, partial(_leave, now=seconds(self._store.now())), message.leave)
             return False
         elif kind != "heartbeat":
             raise InvalidArgument(f"unexpected message in a session: {kind}")
@@ -341,7 +344,7 @@ def _describe(transaction: Transaction, node_id: str, capabilities: types.NodeCa
         transaction.put(changed)
 
 
-def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave) -> None:
+def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now: float) -> None:
     """The node is down at once. Its tasks' networks are rekeyed when the tasks are given up, gossip now."""
     node = transaction.get(types.Node, node_id)
     if node is not None:
@@ -349,7 +352,7 @@ def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave) -> N
         changed.state = types.NODE_STATE_DOWN
         changed.message = "it left the swarm"
         transaction.put(changed)
-        request_rotation(transaction, (GOSSIP_SCOPE,), "node left")
+        request_limited_rotation(transaction, (GOSSIP_SCOPE,), "node left", now)
 
 
 class Statuses:
