@@ -144,6 +144,7 @@ class Membership:
             self.executor,
             self._report,
             memory=config.endpoints,
+            retired=config.retired_epochs,
             encap=config.data_path_udp,
             pair_key=pair_key,
             notice=self.session.notice,
@@ -245,6 +246,8 @@ class Membership:
         await self.executor.close()
         for memory in (self._config.endpoints, self._config.names):
             memory.unlink(missing_ok=True)
+        if not comes_back:
+            self._config.retired_epochs.unlink(missing_ok=True)
         try:
             await self._datapath.remove_all(comes_back=comes_back)
         finally:
