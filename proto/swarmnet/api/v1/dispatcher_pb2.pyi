@@ -403,12 +403,34 @@ Global___KeyReport: _TypeAlias = KeyReport  # noqa: Y015
 class ScopeReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class UnpublishedPairKeysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SCOPE_FIELD_NUMBER: _builtins.int
     INSTALLED_FIELD_NUMBER: _builtins.int
     SENDING_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     EXHAUSTED_FIELD_NUMBER: _builtins.int
     RETIRED_FIELD_NUMBER: _builtins.int
+    SPARE_PAIR_KEY_FIELD_NUMBER: _builtins.int
+    UNPUBLISHED_PAIR_KEYS_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
     sending: _builtins.int
     """epoch used to send; 0 = none"""
@@ -418,9 +440,15 @@ class ScopeReport(_message.Message):
     """an SA's soft limit fired: rotate"""
     retired: _builtins.int
     """this node refuses every epoch up to this one; 0 = none"""
+    spare_pair_key: _builtins.bytes
+    """X25519 public key for the next epoch of an encrypted network"""
     @_builtins.property
     def installed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """epochs that can be received"""
+
+    @_builtins.property
+    def unpublished_pair_keys(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
+        """epoch -> this node's public key, where EpochKey.pair_keys lacks it"""
 
     def __init__(
         self,
@@ -431,10 +459,12 @@ class ScopeReport(_message.Message):
         error: _builtins.str = ...,
         exhausted: _builtins.bool = ...,
         retired: _builtins.int = ...,
+        spare_pair_key: _builtins.bytes = ...,
+        unpublished_pair_keys: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "exhausted", b"exhausted", "installed", b"installed", "retired", b"retired", "scope", b"scope", "sending", b"sending", "spare_pair_key", b"spare_pair_key", "unpublished_pair_keys", b"unpublished_pair_keys"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1184,12 +1214,15 @@ class EpochKey(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     DERIVATION_FIELD_NUMBER: _builtins.int
     UNPAIRED_FIELD_NUMBER: _builtins.int
+    PAIR_KEYS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     role: _types_pb2.EpochRole.ValueType
     secret: _builtins.bytes
     """32 bytes"""
     derivation: _types_pb2.KeyDerivation.ValueType
     """as in Epoch"""
+    pair_keys: _builtins.bytes
+    """the holders' public keys for this epoch (core/epoch_pair_keys.py)"""
     @_builtins.property
     def unpaired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1200,10 +1233,11 @@ class EpochKey(_message.Message):
         secret: _builtins.bytes = ...,
         derivation: _types_pb2.KeyDerivation.ValueType = ...,
         unpaired: _abc.Iterable[_builtins.str] | None = ...,
+        pair_keys: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["derivation", b"derivation", "number", b"number", "role", b"role", "secret", b"secret", "unpaired", b"unpaired"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["derivation", b"derivation", "number", b"number", "pair_keys", b"pair_keys", "role", b"role", "secret", b"secret", "unpaired", b"unpaired"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
