@@ -52,6 +52,7 @@ def _swarm(session: Session) -> Iterator[Finding]:
     if swarm.raft.leader_id:
         yield swarm_health.versions(swarm)
         yield swarm_health.way_out(swarm)
+        yield swarm_health.key_exchange(swarm)
         request = control_pb2.GetHealthRequest()
         health = session.manager.GetHealth(request)
         yield from swarm_health.host_findings(health)

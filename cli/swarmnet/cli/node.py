@@ -191,6 +191,7 @@ def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str
 )
 @click.option("-f", "--force", is_flag=True, help="With drain: do not wait for the node.")
 @click.option("--accept-name", is_flag=True, help="Let it have a name that another worker had first.")
+@click.option("--accept-certificate", is_flag=True, help="List the next certificate that it shows.")
 @click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label.")
 @click.option("--label-rm", "remove_labels", multiple=True, metavar="KEY", help="Remove a label.")
 @click.pass_obj
@@ -202,6 +203,7 @@ def update(
     availability: str | None,
     force: bool,
     accept_name: bool,
+    accept_certificate: bool,
     labels: tuple[str, ...],
     remove_labels: tuple[str, ...],
 ) -> None:
@@ -212,6 +214,9 @@ def update(
 
     A worker that took the name of another one gets no task that is constrained to that name before
     --accept-name says that it may.
+
+    --accept-certificate is for a node that is refused since its disk or the managers' was restored from a
+    snapshot. Do not use it if somebody may have a copy of the node's key: remove the node instead.
 
     \b
     Example:
@@ -225,6 +230,7 @@ def update(
         role=_ROLES[role] if role else None,
         force=force,
         accept_name=accept_name,
+        accept_certificate=accept_certificate,
     )
     session.manager.UpdateNode(request)
     say(node_ref)

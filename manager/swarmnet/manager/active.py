@@ -140,6 +140,7 @@ class ActiveManager:
             self._wire.absence,
             partial(disk.room, self._settings.state_dir),
             self._dispatcher.hints.of,
+            self._security.key_exchange,
         )
         issuer = Issuer(self.store, self.peers.addresses)
         return {

@@ -76,9 +76,7 @@ class NodeNoun(Noun):
             for key in request.remove_labels:
                 node.labels.pop(key, None)
             node.labels.update(request.labels)
-            if request.accept_name and node.name_taken:
-                node.name_taken = False
-                transaction.tell(self._act("node-name-accept", (node.meta.id, node.hostname)))
+            self._accept(transaction, node, request)
             transaction.put(node)
             return node
 
@@ -123,6 +121,16 @@ class NodeNoun(Noun):
 
         await self._store.transact(decide)
         return control.ReportHostWorkerResponse()
+
+    def _accept(self, transaction: Transaction, node: types.Node, request: control.UpdateNodeRequest) -> None:
+        """Apply the operator's decisions to trust the node's name or its next certificate."""
+        subject = (node.meta.id, node.hostname)
+        if request.accept_name and node.name_taken:
+            node.name_taken = False
+            transaction.tell(self._act("node-name-accept", subject))
+        if request.accept_certificate:
+            node.ClearField("listed_keys")
+            transaction.tell(self._act("node-certificate-accept", subject))
 
     def _check_change(self, transaction: Transaction, node: types.Node) -> None:
         """FailedPrecondition unless the node can have the other role than it is wanted to have now."""

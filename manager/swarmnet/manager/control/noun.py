@@ -88,6 +88,8 @@ class ControlContext:
     """How full this manager's disk is; None if that cannot be told."""
     hint: Callable[[types.Task], str] = lambda task: ""
     """Why a running task may not answer, as its node says."""
+    key_exchange: Callable[[], str] = lambda: ""
+    """The TLS group that this manager's Raft prefers."""
 
 
 B = TypeVar("B", bound=Callable[..., object])

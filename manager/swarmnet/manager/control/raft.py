@@ -34,7 +34,7 @@ class RaftNoun(Noun):
         matched = dict(status.matched) if status.leads else await self._told_by_leader()
         if status.leads:
             matched[self._context.node_id] = status.last_index
-        rooms = await self._rooms(everywhere=request.disks)
+        hosts = await self._hosts(everywhere=request.disks)
         members = self._context.managers.members().values()
         return control.RaftStatus(
             node_id=self._context.node_id,
@@ -48,24 +48,25 @@ class RaftNoun(Noun):
             snapshot_bytes=sizes.snapshot_bytes,
             journal_bytes=sizes.journal_bytes,
             journal_entries=status.journal_entries,
-            members=[self._status_of(each, matched, rooms) for each in members],
+            members=[self._status_of(each, matched, hosts) for each in members],
         )
 
-    async def _rooms(self, *, everywhere: bool) -> dict[str, health.DiskRoom]:
-        """How full the disks are: this manager's, and those of managers that answer soon."""
-        managers = self._context.managers
-        rooms: dict[str, health.DiskRoom] = {}
-        if (own := self._context.room()) is not None:
-            rooms[self._context.node_id] = health.DiskRoom(free_bytes=own.free_bytes, low_bytes=own.low_bytes)
+    async def _hosts(self, *, everywhere: bool) -> dict[str, control.RaftMemberStatus]:
+        """Return what managers say of their own hosts: this one, and those that answer soon."""
+        managers, own = self._context.managers, control.RaftMemberStatus()
+        if (room := self._context.room()) is not None:
+            own.disk.CopyFrom(health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes))
+        own.key_exchange = self._context.key_exchange()
+        hosts = {self._context.node_id: own}
         if everywhere:
             others = [each for each in managers.members().values() if each.node_id != self._context.node_id]
             for answer in await asyncio.gather(
-                *(self._room_of(e) for e in others if managers.reachable(e.node_id))
+                *(self._host_of(e) for e in others if managers.reachable(e.node_id))
             ):
-                rooms |= answer
-        return rooms
+                hosts |= answer
+        return hosts
 
-    async def _room_of(self, member: Member) -> dict[str, health.DiskRoom]:
+    async def _host_of(self, member: Member) -> dict[str, control.RaftMemberStatus]:
         async with self._context.managers.dial(member) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
             try:
@@ -73,12 +74,13 @@ class RaftNoun(Noun):
             except grpc.aio.AioRpcError as error:
                 log.info("a manager did not tell how full its disk is", error=str(error.details()))
                 return {}
-        return {each.node_id: each.disk for each in status.members if each.HasField("disk")}
+        return {each.node_id: each for each in status.members if each.node_id == member.node_id}
 
     def _status_of(
-        self, member: Member, matched: Mapping[str, int], rooms: Mapping[str, health.DiskRoom]
+        self, member: Member, matched: Mapping[str, int], hosts: Mapping[str, control.RaftMemberStatus]
     ) -> control.RaftMemberStatus:
         node = self._store.state.get(types.Node, member.node_id)
+        host = hosts.get(member.node_id, control.RaftMemberStatus())
         status = control.RaftMemberStatus(
             node_id=member.node_id,
             hostname=node.hostname if node is not None else "",
@@ -86,7 +88,8 @@ class RaftNoun(Noun):
             reachable=self._context.managers.reachable(member.node_id),
             match_index=matched.get(member.node_id),
             absence=control.RaftAbsence.ValueType(self._context.absence(member.node_id)),
-            disk=rooms.get(member.node_id),
+            disk=host.disk if host.HasField("disk") else None,
+            key_exchange=host.key_exchange,
             double=self._context.managers.raft().double(member.node_id),
         )
         ago_s = self._context.managers.raft().heard_ago_s(member.node_id)

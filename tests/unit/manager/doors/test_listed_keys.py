@@ -152,6 +152,15 @@ async def test_after_a_restore_a_node_may_have_a_newer_key_but_no_older_one(swar
     assert swarm.accepts(listed, newer, swarm.signed(W1, WORKER, DAY / 2)) == [False, True, False]
 
 
+async def test_an_operator_lets_a_node_with_an_unlisted_key_back_in(swarm: Keys) -> None:
+    listed, restored = await swarm.report(swarm.signed(W1, WORKER)), swarm.signed(W1, WORKER, 9 * DAY)
+    set_caller(ROOT)
+    await swarm.api.UpdateNode(control.UpdateNodeRequest(ref=W1, accept_certificate=True), NO_CONTEXT)
+    await swarm.report(restored)
+    assert swarm.accepts(listed, restored) == [False, True]
+    assert swarm.acts() == [("node-certificate-accept", "root@m1")]
+
+
 async def test_a_new_swarm_accepts_only_the_clients_that_it_made(swarm: Keys) -> None:
     own = (await swarm.issue(ROOT, another=True)).public_bytes(Encoding.PEM)
     forged, of_a_copy = (
