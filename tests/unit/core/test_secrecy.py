@@ -33,7 +33,7 @@ PUBLIC = {
         "limits reservations placement_preferences max_replicas_per_node mounts health stop_signal "
         "hostname user workdir secrets configs endpoint force_update cap_add cap_drop read_only ulimits "
         "sysctls dns init groups container_labels aliases registry_auth mesh max_concurrent tty "
-        "oom_score_adj log_driver sent open_stdin entrypoint"
+        "oom_score_adj log_driver sent open_stdin"
     ),
     "Config": "meta name labels template_driver",
     "Secret": "meta name labels template_driver",
@@ -133,7 +133,7 @@ def test_redaction_keeps_only_the_names_of_variables_and_options(swarm: Store) -
     shown = redact(service)
     assert MARK not in str(shown)
     assert list(shown.spec.env) == ["NAME=[redacted]"]
-    assert list(shown.spec.command) == ["[redacted]"]
+    assert list(shown.spec.command) == list(shown.spec.entrypoint) == ["[redacted]"]
     assert dict(shown.spec.log_driver.options) == {"option": "[redacted]"}
     assert list(service.spec.env) == [f"NAME={MARK}"]
 
