@@ -1,7 +1,7 @@
 """The managers' signatures of endpoints, and how the key that makes them is replaced.
 
     the present key signs
-      |  a manager went that knew it, the swarm was restored, or its root replaced
+      |  a manager went that knew it, the swarm was restored, its root replaced, or it reached version 0.3
     the next key is told to all workers                 for TOLD_S
       |
     it signs, also anew whatever its predecessor did    both are believed, for BELIEVED_S at least
@@ -14,6 +14,7 @@ no number (core/endpoints.py), and is signed anew, too.
 
 from __future__ import annotations
 
+import secrets
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from ipaddress import ip_address
@@ -23,8 +24,11 @@ from typing import Final
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.addresses import bare
+from swarmnet.core.calls import ID_KEY_BYTES
+from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.endpoints import Endpoint, public_key, sign_all
 from swarmnet.core.ids import NO_SERVICE, service_mark
 from swarmnet.core.moment import steady
@@ -118,6 +122,9 @@ class EndpointKeys:
         cluster = next(iter(transaction.scan(types.Cluster)), None)
         if cluster is None:
             return None
+        if _needs_id_key(transaction, cluster):
+            _create_id_key(transaction, now)
+            return AGAIN
         keys = cluster.endpoint_keys
         if keys.next_public_key:
             if self._sign_some(transaction, keys.number + 1):
@@ -164,6 +171,20 @@ class EndpointKeys:
             for each in changed:
                 transaction.put(each)
         return bool(self._unsigned)
+
+
+def _needs_id_key(transaction: Transaction, cluster: types.Cluster) -> bool:
+    held = transaction.peek(store.ClusterSecrets, cluster.meta.id)
+    return held is not None and not held.id_key and is_enabled(transaction, Feature.KEYED_IDS)
+
+
+def _create_id_key(transaction: Transaction, now: float) -> None:
+    """End callers' choice of ids (core/calls.py). A worker may hold signatures for ids that it chose earlier,
+    so the key that signs endpoints is replaced too."""
+    held = transaction.edit(secrets_of(transaction))
+    held.id_key = secrets.token_bytes(ID_KEY_BYTES)
+    transaction.put(held)
+    replace_endpoint_key(transaction, now)
 
 
 def _is_signed_otherwise(task: types.Task, signed_by: int) -> bool:

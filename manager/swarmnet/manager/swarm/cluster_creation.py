@@ -14,6 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.calls import ID_KEY_BYTES
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.endpoints import public_key
 from swarmnet.core.errors import InvalidArgument
@@ -129,6 +130,7 @@ def create_cluster(
             worker_token_secret=secrets.token_bytes(TOKEN_BYTES),
             manager_token_secret=secrets.token_bytes(TOKEN_BYTES),
             endpoint_private_key=signing_key.reveal(),
+            id_key=secrets.token_bytes(ID_KEY_BYTES),
             unlock_key=wishes.unlock_key.reveal() if wishes.unlock_key is not None else b"",
         )
     )

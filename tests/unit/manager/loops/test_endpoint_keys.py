@@ -13,6 +13,7 @@ from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.endpoints import Endpoint, number_of, public_key, sign, verify
 from swarmnet.core.moment import Moment
 from swarmnet.core.secret import SecretBytes
@@ -100,6 +101,32 @@ def test_a_key_that_was_to_be_the_next_one_is_replaced_with_the_rest() -> None:
         local.commit(state, lambda t, later=later: replace_endpoint_key(t, now + later))  # type: ignore[misc]
     assert len(believed(state)) == 2
     assert local.settle(state, EndpointKeys().plan, now=now + TOLD_S) == now + 5 + TOLD_S
+
+
+def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
+    state, keys = swarm(1), EndpointKeys()
+    (genuine,) = local.tasks(state)
+    imitation = types.Task()
+    imitation.CopyFrom(genuine)  # stands for one that an older manager signed
+    imitation.meta.CopyFrom(types.Meta(id="w" * 16 + "imitation"))
+    imitation.service_id = ""
+    victim = local.service("victim", 0)
+    victim.meta.id = "s" * 16 + "imitation"
+    local.put(state, imitation, victim)
+    local.set_version(state, V0_2)
+    assert local.settle(state, keys.plan) is None
+    assert not private(state).id_key
+
+    local.set_version(state, V0_3)
+    due: float | None = local.NOW
+    while due is not None:
+        due = local.settle(state, keys.plan, now=due)
+    id_key = private(state).id_key
+    assert len(id_key) == 32
+    assert public_key(OLD) not in believed(state)
+    assert {task.meta.id for task in local.tasks(state) if task.attachments[0].signature} == {genuine.meta.id}
+    assert local.settle(state, EndpointKeys().plan) is None
+    assert private(state).id_key == id_key
 
 
 def test_numbers_grow_with_each_assignment_of_an_address() -> None:
