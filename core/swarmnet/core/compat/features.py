@@ -30,6 +30,7 @@ class Feature(Enum):
     PAIR_KEYS_REQUIRED = V0_2, Needs.ALL_NODES, "every new epoch has per-pair keys"
     LISTED_KEYS = V0_3, Needs.ALL_NODES, "a certificate is accepted only if the state lists its key"
     KEYED_IDS = V0_3, Needs.ALL_NODES, "no caller can choose the id of a service or an attachment"
+    EPOCH_PAIR_KEYS = V0_3, Needs.ALL_NODES, "ESP keys are derived from pair keys that last for one epoch"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
