@@ -3,9 +3,11 @@ nothing is skipped."""
 
 from __future__ import annotations
 
+import gc
 import signal
 import subprocess
 import sysconfig
+from collections.abc import Generator
 from functools import cache
 from pathlib import Path
 
@@ -34,6 +36,18 @@ def pytest_configure(config: pytest.Config) -> None:
     digests = Path(sysconfig.get_path("platlib"), "swarmnet/core/compiled.sha256")
     if _compiled() and subprocess.run(["sha256sum", "--check", "--status", digests], check=False).returncode:
         pytest.exit(f"compiled of older sources: `make setup`, or PYTHONPATH={SOURCES} to run these", 1)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep imported modules and collected tests out of garbage collection: they live until the run ends."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(5_000)
+        gc.enable()
 
 
 def _compiled() -> bool:
