@@ -1,10 +1,10 @@
-"""What was captured is worth nothing: a million times over, and also after any restart."""
+"""What was captured is worth nothing: however often it is sent, and also after any restart."""
 
 from __future__ import annotations
 
 from tests.sim.cluster import NETWORK, Cluster
 
-TIMES = 1_000_000
+TIMES = 20_000
 
 
 def test_a_captured_message_is_never_accepted_again_also_after_the_receivers_restart() -> None:

@@ -74,18 +74,22 @@ def pages() -> Iterator[tuple[str, str]]:
         yield from ((path.name, each) for each in (*NAMED.findall(text), *TYPED.findall(text)))
 
 
-@pytest.mark.parametrize("source", [messages, pages])
-def test_each_command_that_is_named_is_there(source: object) -> None:
+@pytest.mark.parametrize(
+    ("source", "example"),
+    [
+        (messages, ("errors.py", "service create --name NAME --network {} {}")),
+        (pages, ("tutorial.md", "node ls")),
+    ],
+    ids=["messages", "pages"],
+)
+def test_each_command_that_is_named_is_there(source: object, example: tuple[str, str]) -> None:
     named = list(source())  # type: ignore[operator]
     assert len(named) > 100
+    assert example in named
     missing = {
         f"{where}: {each}: {why}" for where, each in named if each != NOT_OURS and (why := wrong(each))
     }
     assert missing == set()
-
-
-def test_the_advice_of_a_refusal_is_looked_at() -> None:
-    assert ("errors.py", "service create --name NAME --network {} {}") in list(messages())
 
 
 def test_a_command_or_option_that_is_not_there_is_noticed() -> None:
