@@ -13,15 +13,18 @@ PYTEST := $(BIN)/python -m pytest -p no:cacheprovider
 UML := .venv/uml
 RUN_KERNEL := $(BIN)/swarmnet lab kernel --
 INSTALL := packaging/install-missing
+# Without its cache, every pytest process rewrites the asserts of all tests and plugins again.
+unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup compiled check test test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
 
 help:
 	@echo 'make demo           the main job, shown in a lab on this machine'
 	echo 'make product        swarmnet in .venv, with what a lab on this machine needs'
 	echo 'make test           every test; the ones marked "kernel" in a kernel with ESP'
+	echo 'make test-quick     unit, scenario and short simulation tests, in about a minute'
 	echo 'make test-host      only those for any kernel;   make test-kernel   only those that need ESP'
 	echo '                    ARGS="tests/kernel/test_x.py -k name" chooses'
 	echo 'make test-vm        the Debian package on two VMs with a stock kernel and systemd;   FROM_DEB=FILE   upgrade from that package'
@@ -64,9 +67,11 @@ help:
 	echo 'make setup          what all of these need: Debian packages, .venv'
 
 # --- setup: each step leaves a stamp and is done again only when its input changed
-# Bytecode beforehand: a lab starts many processes at once, and in user-mode-linux compiling is slow.
-setup: compiled .venv/bin/promtool $(UML)
-	@$(BIN)/python -m compileall -q proto core host client manager worker cli
+setup: bytecode compiled .venv/bin/promtool $(UML)
+
+# A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
+bytecode: .venv/.synced
+	@$(BIN)/python -m compileall -q -x '/test_[^/]*$$' proto core host client manager worker cli bench tests
 
 COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 
@@ -179,36 +184,65 @@ check: .venv/.synced .venv/bin/promtool
 	$(BIN)/python -m tests.sim.rotation_model
 	$(BIN)/mypy
 
-# All parts at once, so that two CPUs have something to do to the end. The ESP kernel, which has one CPU, takes longest and goes first. Then
-# come tests with daemons, which often wait: tests/e2e, two files at a time, and LONG. Simulations and unit tests take what these leave.
-LONG := $(wildcard $(addprefix tests/,attack chaos drills engine soak))
-COMPUTE := $(addprefix tests/,sim fuzz unit/manager)
-REST := $(filter-out %/__pycache__ tests/e2e tests/unit $(LONG) $(COMPUTE),$(patsubst %/,%,$(wildcard tests/*/ tests/unit/*/)))
+# Shell functions that run tests in parts, side by side. The parts share no test files, so each file is collected once.
+#   part NICENESS NAME TARGET [VARIABLE=VALUE...]   starts a part, with its output in out/test-NAME.txt
+#   results                                         follows the output of one part after the other, and fails if one failed
+define parts
+mkdir -p out
+pids=() names=()
+part() {
+  : >out/test-$$2.txt
+  nice -n $$1 $(MAKE) --no-print-directory --assume-old=setup "$${@:3}" >out/test-$$2.txt 2>&1 &
+  pids+=($$!) names+=($$2)
+}
+results() {
+  local status=0
+  for each in $${!pids[@]}; do
+    tail -n +1 -f -s 0.2 --pid=$${pids[each]} out/test-$${names[each]}.txt
+    wait $${pids[each]} || status=1
+  done
+  for each in $${names[@]}; do echo "$$each: $$(grep '^=.* in [0-9]' out/test-$$each.txt | tail -n 1)"; done
+  return $$status
+}
+endef
 
+FOLDERS := $(filter-out %/__pycache__ tests/unit,$(patsubst %/,%,$(wildcard tests/*/ tests/unit/*/)))
+MANAGER := tests/unit/manager
+CORE := $(addprefix tests/,unit/core scenarios sim)
+UNITS := $(filter-out $(MANAGER) $(CORE),$(filter tests/unit/%,$(FOLDERS)))
+LONG := $(addprefix tests/,attack chaos drills engine soak)
+OTHERS := $(filter-out tests/e2e $(MANAGER) $(CORE) $(UNITS) $(LONG),$(FOLDERS))
+ON_HOST := not kernel and not compose and not vm
+
+# The ESP kernel has one CPU and takes longest, so it has the highest priority. Tests with daemons often wait and come next.
+# Simulations and unit tests fill the gaps, and keep both CPUs busy at the end.
 test: setup
-	@mkdir -p out
-	part() {   # how much it leaves to others, its name, the target and its arguments
-	  renice -n $$1 -p $$BASHPID >/dev/null
-	  $(MAKE) --no-print-directory "$${@:3}" >out/test-$$2.txt 2>&1
-	}
-	part -5 kernel test-kernel & parts=$$!
-	part 0 long test-host ARGS="$(LONG)" & parts+=" $$!"
-	part 10 compute test-host ARGS="$(COMPUTE)" & parts+=" $$!"
-	part 10 units test-host ARGS="$(filter tests/unit/%,$(REST))" & parts+=" $$!"
-	part 10 others test-host ARGS="$(filter-out tests/unit/%,$(REST))" & parts+=" $$!"
-	status=0
-	$(MAKE) --no-print-directory test-host ARGS="-n 2 --dist loadfile --no-loadscope-reorder tests/e2e" | tee out/test-e2e.txt || status=1
-	for each in $$parts; do wait $$each || status=1; done
-	cat out/test-{kernel,long,compute,units,others}.txt
-	for each in e2e kernel long compute units others; do echo "$$each: $$(grep '^=.* in [0-9]' out/test-$$each.txt | tail -n 1)"; done
-	exit $$status
+	@+$(parts)
+	part 0 long test-host ARGS="$(LONG)"
+	part -5 kernel test-kernel
+	part 0 e2e test-host ARGS="-n 3 --dist loadfile --no-loadscope-reorder tests/e2e"
+	part 5 others test-host ARGS="$(OTHERS)"
+	part 10 units test-host ARGS="$(UNITS)"
+	part 10 manager test-host ARGS="$(MANAGER)"
+	part 10 core test-host ARGS="$(CORE)"
+	results
+
+# Compiling takes longer than these tests, so they run on the sources unless the compiled modules are current.
+test-quick: QUICK := test-host ON_HOST="$(ON_HOST) and not slow and not sources"
+test-quick: bytecode .venv/bin/promtool
+	@+$(parts)
+	sha256sum --check --status $(COMPILED) 2>/dev/null || export PYTHONPATH=$(CURDIR)/core:$(CURDIR)/manager
+	part 0 core $(QUICK) ARGS="$(CORE)"
+	part 0 manager $(QUICK) ARGS="$(MANAGER)"
+	part 0 units $(QUICK) ARGS="$(UNITS)"
+	results
 
 test-host: setup
 	@temporary=$$(mktemp -d /tmp/tests-XXXXXX)   # not shared with another run; kept when a test failed
-	$(PYTEST) -m "not kernel and not compose and not vm" --basetemp=$$temporary/t $(ARGS)
+	$(PYTEST) -m "$(ON_HOST)" --basetemp=$$temporary/t $(ARGS)
 	rm -rf $$temporary
 
-# One slow CPU, shared with the other tests; to read all tests there takes it half a minute.
+# The ESP kernel has one slow CPU, so it collects only the files that have such tests.
 test-kernel: setup
 	@$(RUN_KERNEL) $(PYTEST) -p no:xdist -m "kernel and not tools" --durations=10 $(or $(ARGS),$$(grep -rl --include='*.py' 'mark\.kernel' tests))
 

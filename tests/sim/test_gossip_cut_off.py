@@ -9,6 +9,7 @@ from tests.sim.cluster import Cluster
 
 from swarmnet.core.gossip.members import State
 
+pytestmark = pytest.mark.slow
 RETURNED_WITHIN_S = 30.0
 TOLD_WITHIN_S = 0.05
 """A few ways there and back, and far less than the time between two probes."""

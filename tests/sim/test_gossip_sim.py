@@ -26,6 +26,7 @@ def all_hold_dead(cluster: Cluster, name: str) -> bool:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.slow
 def test_after_any_faults_all_see_the_same_and_nothing_is_left_over() -> None:
     """See gossip_story for the faults, and for what has to hold. `make sim` tells more stories."""
     outcomes = [each for some in run_all(25, STORIES) for each in some]
@@ -39,6 +40,7 @@ def test_a_story_told_twice_is_the_same() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS[:2])
+@pytest.mark.slow
 def test_100_that_start_at_once_each_with_a_few_seeds_soon_know_all(seed: int) -> None:
     cluster = Cluster(seed, seeds=0)
     names = [f"n{number:03}" for number in range(100)]
@@ -140,6 +142,7 @@ def test_a_key_rotation_loses_nothing(seed: int) -> None:
     assert refused == [0] * 6
 
 
+@pytest.mark.slow
 def test_sixty_nodes_hear_of_an_endpoint_at_once_and_of_a_failure_in_seconds() -> None:
     cluster = Cluster(SEEDS[0], 60)
     assert cluster.converges(5.0)
@@ -150,6 +153,7 @@ def test_sixty_nodes_hear_of_an_endpoint_at_once_and_of_a_failure_in_seconds() -
     assert cluster.run(3.5, lambda: all_hold_dead(cluster, "n007"))
 
 
+@pytest.mark.slow
 def test_nobody_is_held_for_dead_on_a_bad_wire() -> None:
     """A tenth of all datagrams is lost, for as long as it takes each node to probe each other ten times."""
     cluster = Cluster(SEEDS[0], 20)
@@ -193,6 +197,7 @@ def test_clocks_that_differ_by_hours_and_run_at_other_speeds_do_no_harm() -> Non
     assert cluster.converges(5.0)
 
 
+@pytest.mark.slow
 def test_who_joins_a_network_of_many_endpoints_has_them_at_once() -> None:
     cluster = Cluster(SEEDS[0], 4)
     for number, name in enumerate(sorted(cluster.nodes)):

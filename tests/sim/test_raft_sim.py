@@ -34,12 +34,14 @@ def silence() -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 async def test_no_fault_breaks_a_rule() -> None:
     for seed in TOLD:
         outcome = run(seed)
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
 
+@pytest.mark.slow
 async def test_no_disk_that_is_put_back_breaks_a_rule() -> None:
     for seed in TOLD_WITH_COPIES:
         outcome = run(seed, copies=True)
@@ -57,6 +59,7 @@ async def test_a_disk_that_is_put_back_would_break_one(
     assert any(run(seed, copies=True).violation for seed in seeds)
 
 
+@pytest.mark.slow
 async def test_no_machine_that_goes_back_in_time_breaks_a_rule() -> None:
     for seed in TOLD_WITH_SNAPSHOTS:
         outcome = run(seed, snapshots=True)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def in_snapshot(requests: AppliedRequests) -> list[tuple[str, int]]:
 
 
 @given(st.integers(min_value=0, max_value=4 * BLOCK + 2))
+@pytest.mark.slow
 def test_a_snapshot_has_exactly_those_that_are_remembered(count: int) -> None:
     requests = AppliedRequests(LIMIT)
     for index in range(1, count + 1):

@@ -54,6 +54,7 @@ def epoch_of(v: dict[str, Any]) -> keys.EpochSecret:
     return keys.EpochSecret(v["scope"], v["epoch"], secret(v, "secret"))
 
 
+@pytest.mark.slow
 def test_openssl_and_bash_make_the_same_file_again() -> None:
     made = subprocess.run(["bash", str(DOCS / "test-vectors.sh")], capture_output=True, check=True).stdout
     assert made == (DOCS / "test-vectors.json").read_bytes()

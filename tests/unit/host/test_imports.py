@@ -25,6 +25,7 @@ def host(
 @pytest.mark.parametrize(
     "daemon", ["manager.main, swarmnet.manager.daemon", "worker.command, swarmnet.worker.node"]
 )
+@pytest.mark.slow
 def test_daemons_start_without_what_only_consoles_need(daemon: str) -> None:
     script = f"import sys, swarmnet.{daemon}; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
@@ -61,6 +62,7 @@ def test_a_hollow_module_that_is_used_at_once_is_the_whole_one() -> None:
 
 
 @pytest.mark.parametrize("noun", ["network", "node", "service", "key"])
+@pytest.mark.slow
 def test_a_list_is_printed_without_what_it_does_not_need(host: Host, noun: str) -> None:
     answer = getattr(control_pb2, f"List{noun.title()}sResponse")()
     host.manager().answers[f"List{noun.title()}s"] = [answer]

@@ -39,6 +39,7 @@ def tracing(told: InMemorySpanExporter) -> Iterator[Tracing]:
     provider.shutdown()
 
 
+@pytest.mark.slow
 def test_a_daemon_without_traces_imports_nothing_of_them() -> None:
     code = "import sys; import swarmnet.manager.daemon, swarmnet.manager.main; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 ROOTS = ("core", "host", "client", "manager", "worker", "cli")
 
@@ -24,6 +26,7 @@ def imported(node: ast.AST) -> Iterator[str]:
         yield from imported(child)
 
 
+@pytest.mark.slow
 def test_imports_have_no_circles() -> None:
     modules = {
         ".".join(path.relative_to(ROOT / root).with_suffix("").parts): path

@@ -110,6 +110,7 @@ class Story:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_any_two_nodes_believe_each_other_at_any_time(seed: int) -> None:
     story = Story(seed)
     actions = (story.follow, story.report, story.follow, story.report, story.look, story.join, story.leave)

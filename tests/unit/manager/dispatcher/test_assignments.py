@@ -108,6 +108,7 @@ def _change_service(state: State, network_id: str, rng: random.Random) -> None:
 
 
 @pytest.mark.parametrize(("seed", "nodes"), [(seed, (6, 12, 20)[seed % 3]) for seed in range(24)])
+@pytest.mark.slow
 def test_what_is_kept_up_is_what_a_new_one_would_be(
     seed: int, nodes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -197,6 +197,7 @@ async def test_a_manager_has_its_workers_for_as_long_as_it_leads() -> None:
         assert not has("node-w1")
 
 
+@pytest.mark.slow
 async def test_a_program_that_nobody_reads_from_has_to_wait(swarm: Swarm) -> None:
     async with swarm.operator() as channel:
         call = await begin(channel)

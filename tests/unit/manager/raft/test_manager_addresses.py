@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from tests.ports import free_port
 from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of, until
 
@@ -14,6 +15,7 @@ from swarmnet.manager.raft.known_addresses import MAX_PLACES, KnownAddresses
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.swarm.addresses import reconnect
 
+pytestmark = pytest.mark.slow
 X, ME = name_of(1), name_of(2)
 
 

@@ -16,6 +16,8 @@ from swarmnet.host import libc
 from swarmnet.manager.raft.anchor import drop_anchor, is_copy, since
 from swarmnet.manager.raft.disk import REAL_DISK, File, RealDisk
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def net(tmp_path: Path) -> Iterator[Net]:

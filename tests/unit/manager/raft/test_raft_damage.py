@@ -79,6 +79,7 @@ def test_a_changed_header_is_refused(offset: int) -> None:
     assert FOLDER.name in refusal(disk)
 
 
+@pytest.mark.slow
 def test_no_byte_of_a_closed_segment_can_change_unnoticed() -> None:
     disk = MemoryDisk()
     filled(disk, FOLDER, 20, b"x" * 100, SMALL)

@@ -263,6 +263,7 @@ def story(net: Managers, words: list[bytes]) -> None:
     words += net["A"].acknowledged[4:]
 
 
+@pytest.mark.slow
 async def test_a_power_cut_after_any_operation_loses_nothing_and_the_rest_is_done_later() -> None:
     whole = Managers("A")
     begun = len(whole.disks["A"].operations)

@@ -13,6 +13,8 @@ from tests.unit.raft_cluster import Cluster, cluster, eventually, until
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.manager.raft.handover import HANDOVER_S, Handover
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_handover_asks_again_and_ends_by_itself() -> None:
     handover = Handover()

@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from random import Random
 
+import pytest
 from tests.sim.memory_disk import MemoryDisk, PowerCut
 from tests.unit.raft_log import (
     KEK,
@@ -202,6 +203,7 @@ def begun(run: Run) -> bool:
     return run.opened is not None
 
 
+@pytest.mark.slow
 def test_a_power_cut_after_any_operation_loses_nothing_that_was_promised() -> None:
     total = len(run_until_cut(None, 0).disk.operations)
     assert total > 120
@@ -248,6 +250,7 @@ def test_a_founding_that_was_cut_off_is_done_again_or_found_done() -> None:
     assert outcomes == {False, True}
 
 
+@pytest.mark.slow
 def test_a_crash_while_opening_loses_nothing_either() -> None:
     total = len(run_until_cut(None, 0).disk.operations)
     for operations in range(0, total, 7):

@@ -23,6 +23,7 @@ from swarmnet.worker.tasks.image_service import ImageService
 from swarmnet.worker.tasks.images import HOST, ImageStore
 from swarmnet.worker.tasks.oci import this_architecture
 
+pytestmark = pytest.mark.slow
 FILES = [folder("bin"), file("bin/run", b"#!/bin/sh", 0o755)]
 
 

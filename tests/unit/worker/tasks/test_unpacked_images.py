@@ -19,6 +19,7 @@ from swarmnet.worker.tasks import oci, unpacked_images, unpacking
 from swarmnet.worker.tasks.images import ImageStore
 from swarmnet.worker.tasks.programs import program
 
+pytestmark = pytest.mark.slow
 FILES = 100
 
 

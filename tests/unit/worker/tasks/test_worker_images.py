@@ -18,6 +18,7 @@ from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.manager.loops.scheduler_filters import has_image
 from swarmnet.worker.tasks.images import DEFAULT_PATH, HOST, ImageStore, User, arguments_of
 
+pytestmark = pytest.mark.slow
 TASK = "task"
 
 
