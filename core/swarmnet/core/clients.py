@@ -5,7 +5,7 @@ their certificates. A removed client stays in the list, marked as removed, as lo
 could be valid. A restore removes all clients, also those that are not in the list: the state may be older
 than a removal.
 
-The list is in the table of scopes' secrets, under ids that no scope has, because managers of both releases
+The list is in the table of scopes' secrets, under ids that no scope has, because 0.1.0 managers, too,
 must apply every command the same way.
 """
 
@@ -98,7 +98,7 @@ def add_client(transaction: Transaction, client: types.Client, now: float, *, li
 
 
 def met_client(id_: str, now: float, *, read_only: bool = False) -> types.Client:
-    """The entry for a client of an earlier release. Its certificate was issued before now."""
+    """The entry for a client that 0.1.0 created. Its certificate was issued before now."""
     return types.Client(
         id=id_, read_only=read_only, created_at=stamp(now), expires_at=stamp(now + CERTIFICATE_LIFETIME_S)
     )

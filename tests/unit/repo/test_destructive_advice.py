@@ -71,8 +71,9 @@ SHOWN: Final = {
     ): "`--force-new-cluster` where one leads.",
     (
         "manager/control/releases.py",
-        "Upgrade it first",
+        "Upgrade it to",
     ): "One leads, and another cannot read what is asked for.",
+    ("cli/swarm_health.py", "Upgrade swarmnet on"): "One leads, and the node to remove is gone for good.",
     # What the operator has typed, and is told the price of
     ("manager/daemon.py", "--force-new-cluster keeps"): "It was given with other options.",
     ("manager/daemon.py", "Use --force-new-cluster on a manager"): "It was given outside of any swarm.",

@@ -91,7 +91,7 @@ def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
 
 
 def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
-    """A client that counts, by id, name or the beginning of its id; one of an earlier release by its whole
+    """A client that counts, by id, name or the beginning of its id; an unlisted one from 0.1.0 by its whole
     id."""
     there = [each for each in clients(transaction.scan(store.ScopeSecrets), now) if not each.removed]
     matches = [each for each in there if ref in (each.id, each.name)]

@@ -313,7 +313,7 @@ def _said_by_leader(error: grpc.aio.AioRpcError) -> SwarmnetError:
         return refusal
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return NotSupportedHere(
-            "the leading manager is of an earlier release, which cannot do this", hint="Upgrade it."
+            "the leading manager runs an older release, which cannot do this", hint="Upgrade it."
         )
     return _lost(error.code().name)
 

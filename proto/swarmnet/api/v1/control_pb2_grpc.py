@@ -438,7 +438,7 @@ class ControlServicer:
 
     def ListClients(self, request, context):
         """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-        One that an earlier release made is among them from its first call on.
+        One that release 0.1.0 made is among them from its first call on.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -66,7 +66,7 @@ class ControlStub:
     """The old token stops working at once; nodes that joined with it stay."""
     ListClients: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]
     """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-    One that an earlier release made is among them from its first call on.
+    One that release 0.1.0 made is among them from its first call on.
     """
     GetClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]
     """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
@@ -288,7 +288,7 @@ class ControlAsyncStub(ControlStub):
     """The old token stops working at once; nodes that joined with it stay."""
     ListClients: _aio.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]  # type: ignore[assignment]
     """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-    One that an earlier release made is among them from its first call on.
+    One that release 0.1.0 made is among them from its first call on.
     """
     GetClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]  # type: ignore[assignment]
     """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
@@ -555,7 +555,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListClientsResponse, _abc.Awaitable[_control_pb2.ListClientsResponse]]:
         """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-        One that an earlier release made is among them from its first call on.
+        One that release 0.1.0 made is among them from its first call on.
         """
 
     @_abc_1.abstractmethod
