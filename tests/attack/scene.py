@@ -34,13 +34,13 @@ from swarmnet.core.datapath.desired import (
     TaskAttachment,
     network_name,
 )
+from swarmnet.core.datapath.layout import VXLAN
 from swarmnet.core.datapath.ports import DAEMONS
 from swarmnet.core.endpoints import mac_of
 from swarmnet.core.epochs import Epoch, Role, epochs
 from swarmnet.core.keys import Derivation, EpochSecret, esp_key, spi
 from swarmnet.core.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath.links import VXLAN
 from swarmnet.worker.datapath.namespaces import Namespaces
 
 T = TypeVar("T")

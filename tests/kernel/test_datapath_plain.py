@@ -33,6 +33,7 @@ from tests.patience import PATIENCE_S
 
 from swarmnet.core.datapath.balancing import Virtual
 from swarmnet.core.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.datapath.layout import VXLAN
 from swarmnet.core.endpoints import mac_of
 from swarmnet.worker.datapath import classifiers, entries, ipsec, probe, xfrm
 from swarmnet.worker.datapath import rtnetlink as rt
@@ -41,7 +42,6 @@ from swarmnet.worker.datapath.datapath import Capability
 from swarmnet.worker.datapath.entries import raw_mac
 from swarmnet.worker.datapath.firewall import Firewall, Iptables, Nftables, install
 from swarmnet.worker.datapath.guard import GUARD
-from swarmnet.worker.datapath.links import VXLAN
 from swarmnet.worker.datapath.namespaces import Namespaces
 from swarmnet.worker.datapath.netlink import Message
 

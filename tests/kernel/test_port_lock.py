@@ -13,11 +13,10 @@ from tests.kernel.hosts import NETWORK, PORT, TASK_PORT, VNI, Host, Lab, desired
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.datapath import ebpf
 from swarmnet.core.datapath.desired import network_name, task_namespace_name
-from swarmnet.core.datapath.layout import NetworkLinks
+from swarmnet.core.datapath.layout import VXLAN, NetworkLinks
 from swarmnet.core.endpoints import mac_of
 from swarmnet.worker.datapath import bpf, classifiers, entries
 from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.links import VXLAN
 from swarmnet.worker.datapath.namespaces import Namespaces
 from swarmnet.worker.datapath.netlink import Netlink
 

@@ -719,6 +719,22 @@ async def test_a_task_looks_up_what_runs_on_its_networks(bench: Bench) -> None:
     assert bench.views[TASK].find("own") == (ip_address("10.0.1.3"),)
 
 
+async def test_the_ingress_network_admits_the_mesh_to_published_ports(bench: Bench) -> None:
+    web, mesh = "s" * 25, "m" * 25
+    assignment = assigned(task(NET, service_id=web))
+    assignment.networks[0].network.ingress = True
+    assignment.networks[0].services.add(id=web, ports=[types.PublishedPort(published=8080, target=80)])
+    assignment.networks[0].services.add(id=mesh)
+    bench.gossip.heard = (
+        replace(ENDPOINT, task_id="u" * 16 + mesh[-9:], serving=False),
+        replace(ENDPOINT, task_id="v" * 16 + web[-9:], ip=ip_address("10.0.1.5"), mac="02:42:0a:00:01:05"),
+    )
+    await bench.after(assignment)
+    desired = bench.kernel.desired[-1]
+    assert desired.networks[0].mesh == {ENDPOINT.mac}
+    assert desired.tasks[0].ingress_ports == {("tcp", 80)}
+
+
 async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> None:
     """It is on the mesh's network with them, where nobody has a name."""
     service = "s" * 25

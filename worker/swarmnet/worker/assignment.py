@@ -84,12 +84,15 @@ def desired(
     opened = frozenset(
         each.network.meta.id for each in assignment.networks if has_open_egress(each.network.options)
     )
+    ingress_ports = _ingress_ports(assignment)
+    mesh_marks = _mesh_marks(assignment, ingress_ports)
     return Desired(
         node_id=assignment.node_id,
         node_index=assignment.node_index,
         address=underlay[0],
         networks=tuple(
-            _network(each, keys, heard, targets[each.network.meta.id]) for each in assignment.networks
+            _network(each, keys, heard, targets[each.network.meta.id], mesh_marks)
+            for each in assignment.networks
         ),
         tasks=tuple(
             DesiredTask(
@@ -99,6 +102,8 @@ def desired(
                 open_egress=any(each.network_id in opened for each in task.attachments),
                 ports=(ports := tuple(_published(assignment, targets)) if task.spec.mesh else ()),
                 host_ports=(*(HostPort(p.protocol, p.number, p.number) for p in ports), *_host_ports(task)),
+                is_mesh=task.spec.mesh,
+                ingress_ports=ingress_ports.get(task.service_id, frozenset()),
             )
             for task in tasks
         ),
@@ -119,8 +124,10 @@ def _network(
     keys: Mapping[str, Epochs],
     heard: Callable[[str], tuple[Endpoint, ...]],
     targets: Rotation,
+    mesh_marks: Collection[str],
 ) -> DesiredNetwork:
     network = assigned.network
+    mesh = (each.mac for each in heard(network.meta.id) if service_mark(each.task_id) in mesh_marks)
     return DesiredNetwork(
         id=network.meta.id,
         index=network.index,
@@ -136,7 +143,28 @@ def _network(
         endpoints=heard(network.meta.id),
         mtu=network.mtu,
         virtuals=tuple(virtual for each in assigned.services for virtual in _virtuals(each, targets)),
+        mesh=frozenset(mesh) if network.ingress else None,
     )
+
+
+def _mesh_marks(
+    assignment: dispatcher.Assignment, ingress_ports: Mapping[str, Collection[object]]
+) -> set[str]:
+    """Identify the routing mesh's service: by this node's task of it, and because every other service is on
+    the ingress network only while it publishes a port there."""
+    own = (each.task.service_id for each in assignment.tasks if each.task.spec.mesh)
+    without_ports = (service_id for service_id, ports in ingress_ports.items() if not ports)
+    return set(map(service_mark, (*own, *without_ports)))
+
+
+def _ingress_ports(assignment: dispatcher.Assignment) -> dict[str, frozenset[tuple[str, int]]]:
+    """Return the protocols and ports that the routing mesh forwards to, by service id."""
+    return {
+        service.id: frozenset((_PROTOCOLS[port.protocol], port.target) for port in service.ports)
+        for assigned in assignment.networks
+        if assigned.network.ingress
+        for service in assigned.services
+    }
 
 
 def _published(assignment: dispatcher.Assignment, targets: Mapping[str, Rotation]) -> Iterator[Published]:

@@ -5,6 +5,7 @@ the tasks see who it comes from, and it stays with its task whatever becomes of 
 
 A published port is answered by each node's own task of the routing mesh, in its namespace: connections to the
 port go on to a task of the service, as if they were the mesh's own, so that the answers come back this way.
+It forwards no connection that begins on the ingress network: tasks could use it to reach each other.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+INGRESS_LINK: Final = "eth0"
+"""The interface of a mesh task on the ingress network, which is its first network."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

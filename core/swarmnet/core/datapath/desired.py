@@ -51,7 +51,8 @@ class DesiredTask:
     `egress`: it has a way out as well (egress.py), as the interface after those; `open_egress`: one that
     leads everywhere.
     `ports`: published ones that its namespace leads on to other tasks; `host_ports`: those of the host that
-    lead to it. `answers`: questions for names are led to this worker's resolver.
+    lead to it. `answers`: questions for names are led to this worker's resolver. `is_mesh`: it is this
+    node's task of the routing mesh; `ingress_ports`: the protocols and ports at which the mesh may reach it.
     """
 
     task_id: str
@@ -61,6 +62,8 @@ class DesiredTask:
     ports: tuple[Published, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
     answers: bool = True
+    is_mesh: bool = False
+    ingress_ports: frozenset[tuple[str, int]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,7 @@ class DesiredNetwork:
     `epochs` are those of its scope: ESP is made of them if `encrypted`, else they matter to gossip only.
     `endpoints` are other nodes' tasks; their signatures have been verified.
     `mtu` is that of its tasks in bytes; 0: as large as the underlay allows. `virtuals`: of services on it.
+    `mesh` has the MACs of other nodes' tasks of the routing mesh; it is None except on the ingress network.
     """
 
     id: str
@@ -83,6 +87,7 @@ class DesiredNetwork:
     endpoints: tuple[Endpoint, ...] = ()
     mtu: int = 0
     virtuals: tuple[Virtual, ...] = ()
+    mesh: frozenset[str] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,12 +42,14 @@ from swarmnet.core.datapath.egress import (
     ways_out,
     without_address,
 )
+from swarmnet.core.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.datapath.xfrm import Policy, PolicyId, Sa, SaId, Sas, policies
 from swarmnet.core.endpoints import Endpoint, ipv6_beside
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.limits import MIN_TASK_MTU, MIN_TASK_MTU_V6
 from swarmnet.core.result_cache import ResultCache
 
+VXLAN: Final = "vx0"
 _IP_BYTES: Final = {4: 20, 6: 40}
 _VXLAN_BYTES: Final = 8 + 8 + 14
 _ESP_OUTSIDE_BYTES: Final = 8 + 8 + 16
@@ -110,6 +112,8 @@ class Layout:
     tasks: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
     egress: Gateway | None = None
     balancers: dict[str, Balancer] = field(default_factory=dict)
+    filters: dict[str, dict[str, bytes]] = field(default_factory=dict)
+    """The programs of ingress.py, by network and link."""
 
 
 def task_mtu(
@@ -234,6 +238,8 @@ class Layouts:
             own = frozenset(_own_addresses(desired.tasks, network.id))
             of = network.endpoints, network.peers, network.subnets, own
             wanted.forwards[name] = self._forwards.of(network.id, *of)
+            if network.mesh is not None:
+                wanted.filters[name] = _ingress_filters(desired.tasks, network.id, network.mesh)
             if network.encrypted:
                 made = self._sas.setdefault(network.id, Sas(self._pause)).of(desired, network)
                 wanted.sas |= {sa.id: sa for sa in made}
@@ -250,6 +256,16 @@ class Layouts:
             assert exits is not None, "nobody said where the way out leads"
             _let_out(wanted, desired.tasks, exits, underlay_mtu)
         return wanted
+
+
+def _ingress_filters(tasks: Iterable[DesiredTask], network_id: str, mesh: frozenset[str]) -> dict[str, bytes]:
+    attached = [
+        (task, each.mac) for task in tasks for each in task.attachments if each.network_id == network_id
+    ]
+    local = frozenset(mac for task, mac in attached if task.is_mesh)
+    others = (task for task, _ in attached if not task.is_mesh)
+    ports = {task_namespace_name(task.task_id): port_filter(task.ingress_ports) for task in others}
+    return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
 def _let_out(wanted: Layout, tasks: Iterable[DesiredTask], exits: Exits, mtu: int) -> None:

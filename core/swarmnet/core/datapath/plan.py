@@ -14,13 +14,13 @@ anywhere has left no VXLAN device without its two guards.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from swarmnet.core.datapath.balancing import Balancer
 from swarmnet.core.datapath.egress import Gateway
-from swarmnet.core.datapath.layout import Forward, Interface, Layout, NetworkLinks
+from swarmnet.core.datapath.layout import VXLAN, Forward, Interface, Layout, NetworkLinks
 from swarmnet.core.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.keys import split_spi
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
@@ -131,6 +131,15 @@ class Balance:
     balancer: Balancer
 
 
+@dataclass(frozen=True, slots=True)
+class PutFilter:
+    """Install or atomically replace the filter of a link of the ingress network."""
+
+    network: str
+    link: str
+    code: bytes = field(repr=False)
+
+
 Step = (
     PutPolicy
     | DropPolicy
@@ -147,6 +156,7 @@ Step = (
     | ResizeTask
     | RemoveTask
     | Balance
+    | PutFilter
 )
 
 
@@ -189,6 +199,8 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
         else:
             rebuilt.add(network)
             yield BuildNetwork(network, links)
+    # Before the forwarding entries, which let a new mesh task's frames in.
+    yield from (step for step in _filters(wanted, actual, rebuilt) if step.link == VXLAN)
     for network, after in wanted.forwards.items():
         before = {} if network in rebuilt else actual.forwards.get(network, {})
         yield from (PutForward(network, forward) for _, forward in _new(after, before))
@@ -198,8 +210,19 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
         if task in actual.tasks and _resized(actual.tasks[task], interfaces):
             yield ResizeTask(task, interfaces)
         else:
+            rebuilt.add(task)
             yield BuildTask(task, interfaces)
+    yield from (step for step in _filters(wanted, actual, rebuilt) if step.link != VXLAN)
     yield from (Balance(task, each) for task, each in _new(wanted.balancers, actual.balancers))
+
+
+def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:
+    """Yield the filters that differ, and those of networks and tasks whose links were `rebuilt`."""
+    for network, filters in wanted.filters.items():
+        present = actual.filters.get(network, {})
+        for link, code in filters.items():
+            if (network if link == VXLAN else link) in rebuilt or present.get(link) != code:
+                yield PutFilter(network, link, code)
 
 
 def _resized(before: tuple[Interface, ...], after: tuple[Interface, ...]) -> bool:

@@ -97,23 +97,27 @@ def _hops(
         for vip in service.virtual_addresses
         if not _is_mesh(state.get(types.Network, vip.network_id))
     }
+    entries = service.spec.endpoint.ports
+    forwarded = {each.target for each in entries if _is_tcp(each) and each.mode == types.PUBLISH_MODE_INGRESS}
     right = [bare(each) for each in virtual.values()]
     for network_id in dict.fromkeys(each.network_id for task in running for each in task.attachments):
         network = state.get(types.Network, network_id)
-        client = next((task for task in here if _address(task, network_id)), None)
+        is_mesh = _is_mesh(network)  # there, only the mesh's tasks reach others, at published ports
+        clients = (task for task in here if task.spec.mesh or not is_mesh)
+        client = next((task for task in clients if _address(task, network_id)), None)
         if network is None or client is None:
             continue
         start = Hop(task_id=client.meta.id, network=network.name)
-        if not _is_mesh(network):  # there are no names on the mesh's
+        if not is_mesh:  # there are no names on the mesh's
             yield _hop(start, HOP_KIND_NAME, service.spec.name, right)
-        for port in ports:
+        for port in (each for each in ports if each in forwarded or not is_mesh):
             if address := virtual.get(network_id):
                 yield _hop(start, HOP_KIND_ADDRESS, service.spec.name, [bare(address)], port)
             for task in running[:MOST_TASKS]:
                 if address := _address(task, network_id):
                     yield _hop(start, HOP_KIND_TASK, lookup.title(state, task), [bare(address)], port)
     has_task = any(each.node_id == node_id for each in running)
-    for entry in service.spec.endpoint.ports:
+    for entry in entries:
         if (
             _is_tcp(entry)
             and entry.target in ports

@@ -42,14 +42,17 @@ def make(*, tasks: int = 1, ports: Collection[int] = (80,)) -> Control:
     for number in range(tasks):
         _run(swarm, f"{number}", "node-w1", web.meta.id, number + 1)
     _run(swarm, "client", "node-w3", "other", 200)
+    _run(swarm, "mesh", "node-w1", "ingress", 201)
     return make_api(swarm, MadeUpManagers(), ask)
 
 
 def _run(swarm: object, id_: str, node_id: str, service_id: str, number: int) -> None:
     task = types.Task(meta=types.Meta(id=id_), node_id=node_id, service_id=service_id, slot=number)
     task.state = task.desired_state = types.TASK_STATE_RUNNING
-    task.spec.networks.append("net-front")
-    task.attachments.add(network_id="net-front", address=f"10.0.1.{number + 2}/24")
+    task.spec.mesh = service_id == "ingress"
+    if not task.spec.mesh:
+        task.spec.networks.append("net-front")
+        task.attachments.add(network_id="net-front", address=f"10.0.1.{number + 2}/24")
     if service_id != "other":
         task.attachments.add(network_id="net-mesh", address=f"10.9.0.{number + 2}/24")
     put(swarm.state, task)  # type: ignore[attr-defined]
@@ -64,7 +67,7 @@ async def test_each_node_tries_what_its_clients_would() -> None:
     host = ("", "web", "127.0.0.1", 8080)
     inside = [("web", "10.0.1.2", 0), ("web", "10.0.1.2", 80), ("web.1", "10.0.1.3", 80)]
     assert hops == {
-        "w1": [*(("0", *each) for each in inside), ("0", "web.1", "10.9.0.3", 80), host],
+        "w1": [*(("0", *each) for each in inside), ("mesh", "web.1", "10.9.0.3", 80), host],
         "w3": [*(("client", *each) for each in inside), host],
         "w4": [host],
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TypeVar
 
 from tests.unit.datapath_cases import remote
@@ -46,6 +47,18 @@ async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_pa
     assert all(each.answered and each.mtu > 1500 for each in reaches)
     assert all(each.round_trip.ToSeconds() + each.round_trip.nanos > 0 for each in reaches)
     assert not (await reachability.test(["another"])).reaches
+
+
+async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
+    plain = wish("ingress", "gone", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"))
+    (network,), (task,) = plain.networks, plain.tasks
+    ingress = replace(network, mesh=frozenset({network.endpoints[1].mac}))
+    reachability = Reachability(Here())
+    reachability.look(
+        replace(plain, networks=(ingress,), tasks=(task, replace(task, task_id="mesh", is_mesh=True)))
+    )
+    (only,) = (await reachability.test([])).reaches
+    assert (only.destination, only.answered) == ("127.0.0.9", True)
 
 
 async def test_a_task_that_has_gone_and_ip_versions_that_do_not_meet() -> None:

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from swarmnet.core.datapath.balancing import Balancer, Published
+from swarmnet.core.datapath.balancing import INGRESS_LINK, Balancer, Published
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.worker.datapath.firewall_state import IPV4_TABLES, ask, used_tables
 from swarmnet.worker.datapath.netlink import Netlink
@@ -23,9 +23,9 @@ _NAT_TABLE, RAW_TABLE = b"nat", b"raw"
 _HOOKS: Final = {_NAT_TABLE: (0, 1, 3, 4), RAW_TABLE: (0, 3)}
 """The numbers of the hooks: before routing, in, out, after routing."""
 _IN_COMING, _OUT, _LEAVING = 0, 3, 4
-_ACCEPT, _RETURN = -2, -5
+_DROP, _ACCEPT, _RETURN = -1, -2, -5
 
-_IP: Final = struct.Struct("=4s4s4s4s64xHBB")
+_IP: Final = struct.Struct("=4s4s4s4s16s16x16s16xHBB")
 _ENTRY: Final = struct.Struct("=84sIHHIQQ")
 _EXTENSION: Final = struct.Struct("=H29sB")
 _GET_INFO: Final = struct.Struct("=32sI5I5III")
@@ -37,6 +37,8 @@ _STATISTIC: Final = struct.Struct("=HHI16x")
 _CERTAIN: Final = 1 << 31
 _PORTS: Final = struct.Struct("=HHHH8x")
 """The first and the last port of the source, then of the destination."""
+_TO_LOCAL: Final = struct.pack("=HHI", 0, 1 << 2, 0)
+"""The match addrtype, revision 1: the destination is of the type RTN_LOCAL."""
 _NAME_BYTES: Final = 30
 _NUMBERS: Final = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 
@@ -102,7 +104,9 @@ def table(
 def _rules(balancer: Balancer, hook: int) -> Iterator[bytes]:
     if hook == _OUT:
         yield from _outgoing(balancer)
-    elif hook == _IN_COMING:
+    elif hook == _IN_COMING and balancer.ports:
+        yield _entry(_verdict(_ACCEPT), _extension("addrtype", _TO_LOCAL, 1), link=INGRESS_LINK)
+        yield _entry(_verdict(_DROP), link=INGRESS_LINK)
         for each in balancer.ports:
             yield from _published(each)
     elif hook == _LEAVING and balancer.ports:
@@ -131,10 +135,13 @@ def _shared(targets: Sequence[str]) -> Iterator[tuple[bytes, str]]:
         yield _extension("statistic", _STATISTIC.pack(0, 0, _CERTAIN // left)) if left > 1 else b"", target
 
 
-def _entry(target: bytes, match: bytes = b"", *, destination: str = "", protocol: int = 0) -> bytes:
+def _entry(
+    target: bytes, match: bytes = b"", *, destination: str = "", protocol: int = 0, link: str = ""
+) -> bytes:
     to = socket.inet_aton(destination) if destination else bytes(4)
     mask = b"\xff" * 4 if destination else bytes(4)
-    address = _IP.pack(bytes(4), to, bytes(4), mask, protocol, 0, 0)
+    link_mask = b"\xff" * (len(link) + 1) if link else b""
+    address = _IP.pack(bytes(4), to, bytes(4), mask, link.encode(), link_mask, protocol, 0, 0)
     target_at = _ENTRY.size + len(match)
     return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + match + target
 

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.core.datapath.layout import Layout, NetworkLinks
+from swarmnet.core.datapath.layout import VXLAN, Layout, NetworkLinks
 from swarmnet.core.datapath.plan import (
     Balance,
     BuildEgress,
@@ -20,6 +20,7 @@ from swarmnet.core.datapath.plan import (
     DropForward,
     DropPolicy,
     DropSa,
+    PutFilter,
     PutForward,
     PutPolicy,
     PutSa,
@@ -69,6 +70,7 @@ class Kernel:
             tasks={name: self._links.read_task(name, everywhere) for name in self._links.names(TASK_PREFIX)},
             egress=gateway,
             balancers=self._balancers.see(self._links.names(TASK_PREFIX)),
+            filters={name: each.filters for name, each in seen.items() if each.filters},
         )
 
     def execute(self, steps: Sequence[Step], actual: Layout, owners: Mapping[int, str]) -> dict[str, str]:
@@ -94,15 +96,20 @@ class Kernel:
                 self._put_forwards(network, group, outcome)
             case DropForward(network):
                 self._drop_forwards(network, group, outcome)
-            case BuildNetwork() | ResizeNetwork() | RemoveNetwork():
-                for step in group:
-                    self._network_step(step, outcome)
-            case BuildEgress() | RemoveEgress():
-                for step in group:
-                    self._egress_step(step, outcome)
             case _:
                 for step in group:
-                    self._task_step(step, outcome)
+                    self._take_one(step, outcome)
+
+    def _take_one(self, step: Any, outcome: Outcome) -> None:
+        match step:
+            case BuildNetwork() | ResizeNetwork() | RemoveNetwork():
+                self._network_step(step, outcome)
+            case PutFilter():
+                self._put_filter(step, outcome)
+            case BuildEgress() | RemoveEgress():
+                self._egress_step(step, outcome)
+            case _:
+                self._task_step(step, outcome)
 
     def _put_forwards(self, network: str, steps: list[PutForward], outcome: Outcome) -> None:
         if network in outcome.failures:
@@ -124,6 +131,13 @@ class Kernel:
                 else:
                     outcome.failed(network, f"forwarding to {step.forward.ip}: {answer.strerror}")
 
+    def _put_filter(self, step: PutFilter, outcome: Outcome) -> None:
+        owner = step.network if step.link == VXLAN else step.link
+        if owner not in outcome.failures:
+            with outcome.blaming(owner, "ingress filter"):
+                self._links.put_filter(step.network, step.link, step.code)
+                outcome.actual.filters.setdefault(step.network, {})[step.link] = step.code
+
     def _network_step(self, step: BuildNetwork | ResizeNetwork | RemoveNetwork, outcome: Outcome) -> None:
         name, actual = step.network, outcome.actual
         with outcome.blaming(name, "network"):
@@ -131,6 +145,7 @@ class Kernel:
                 self._links.remove_network(name)
                 actual.networks.pop(name, None)
                 actual.forwards.pop(name, None)
+                actual.filters.pop(name, None)
             elif isinstance(step, ResizeNetwork):
                 self._links.resize_network(name, step.links.mtu)
                 actual.networks[name] = step.links
@@ -158,6 +173,8 @@ class Kernel:
                 self._links.remove_task(name)
                 outcome.actual.tasks.pop(name, None)
                 outcome.actual.balancers.pop(name, None)
+                for filters in outcome.actual.filters.values():
+                    filters.pop(name, None)
             return
         down = [each.network for each in step.interfaces if each.network in outcome.failures]
         if down:

@@ -17,16 +17,16 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
 import structlog
 
 from swarmnet.core.datapath.egress import EGRESS, Gateway, barred
-from swarmnet.core.datapath.layout import Forward, Interface, NetworkLinks
+from swarmnet.core.datapath.layout import VXLAN, Forward, Interface, NetworkLinks
 from swarmnet.core.datapath.on_link import members_of, on_link
-from swarmnet.worker.datapath import egress, entries
+from swarmnet.worker.datapath import egress, entries, ingress
 from swarmnet.worker.datapath import rtnetlink as rt
 from swarmnet.worker.datapath.carrier import wait_for_carriers
 from swarmnet.worker.datapath.classifiers import Direction, Guard, guard_port, port_is_guarded
@@ -39,7 +39,6 @@ log = structlog.get_logger()
 NETWORK_PREFIX: Final = "sn-"
 TASK_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
-VXLAN: Final = "vx0"
 _OLD: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
 
 
@@ -62,6 +61,7 @@ class NetworkFound:
     links: NetworkLinks | None
     forwards: dict[str, Forward]
     ports: dict[str, Port]
+    filters: dict[str, bytes] = field(default_factory=dict)
 
 
 class Links:
@@ -95,6 +95,7 @@ class Links:
     def build_network(self, name: str, wanted: NetworkLinks) -> None:
         """Make what is missing; a VXLAN device that is there is made anew."""
         self._namespaces.create(name)
+        self._namespaces.bypass_netfilter(name)
         netlink = self._namespaces.netlink(name)
         if (vxlan := rt.find_link(netlink, VXLAN)) is not None:
             netlink.execute(rt.delete_link(vxlan.index))
@@ -174,6 +175,9 @@ class Links:
             ],
         )
         return [None if answer is not None and answer.missing else answer for answer in answers]
+
+    def put_filter(self, name: str, link: str, code: bytes) -> None:
+        ingress.put(self._at(name), link, self._index(name, link), code)
 
     def _pairs(self, name: str, pairs: Sequence[tuple[Message, Message]]) -> list[NetlinkError | None]:
         answers = self._namespaces.netlink(name).batch([message for pair in pairs for message in pair])
@@ -314,6 +318,7 @@ class Links:
         return [name for name in self._namespaces.names() if name.startswith(prefix)]
 
     def read_network(self, name: str) -> NetworkFound:
+        self._namespaces.bypass_netfilter(name)  # br_netfilter may have been loaded since
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
         bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
@@ -334,7 +339,7 @@ class Links:
             each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
         }
         forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-        return NetworkFound(links, forwards, ports)
+        return NetworkFound(links, forwards, ports, ingress.read(netlink, present))
 
     def read_task(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
         """The task's working interfaces in order; one that lacks anything ends the list."""

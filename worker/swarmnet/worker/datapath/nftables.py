@@ -22,7 +22,7 @@ from functools import cache
 from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import Final
 
-from swarmnet.core.datapath.balancing import Balancer, Published, Virtual
+from swarmnet.core.datapath.balancing import INGRESS_LINK, Balancer, Published, Virtual
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.host.libc import check, libc
 from swarmnet.worker.datapath import silence
@@ -211,6 +211,8 @@ def _published(ports: Sequence[Published]) -> str:
     return f"""\
   chain prerouting {{
     type nat hook prerouting priority -100; policy accept;
+    iifname "{INGRESS_LINK}" fib daddr type local accept
+    iifname "{INGRESS_LINK}" drop
 {rules}  }}
   chain postrouting {{
     type nat hook postrouting priority 100; policy accept;

@@ -89,6 +89,7 @@ class Link:
     checksum: bool = True
     learning: bool = False
     locked: bool = False
+    isolated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,6 +361,7 @@ def _link(body: bytes) -> Link:
         master=link.get_attr("IFLA_MASTER", 0),
         peer=link.get_attr("IFLA_LINK", 0),
         locked=at_bridge and bool(info.get_attr("IFLA_INFO_SLAVE_DATA").get_attr(_LOCKED)),
+        isolated=at_bridge and bool(info.get_attr("IFLA_INFO_SLAVE_DATA").get_attr("IFLA_BRPORT_ISOLATED")),
         **_vxlan(info.get_attr("IFLA_INFO_DATA")) if kind == "vxlan" else {},
     )
 

@@ -48,11 +48,13 @@ class Reachability:
         self._here: tuple[DesiredTask, ...] = ()
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         """The endpoints of other nodes, by network."""
+        self._mesh: dict[str, frozenset[str]] = {}
 
     def look(self, wish: Desired) -> None:
         """The data path is this now. It has keys in it, which nobody may keep."""
         self._here = wish.tasks
         self._endpoints = {network.id: network.endpoints for network in wish.networks}
+        self._mesh = {network.id: network.mesh for network in wish.networks if network.mesh is not None}
 
     async def test(self, network_ids: Collection[str]) -> health.NodeReach:
         """Tests these networks, or all if none is named; takes up to some seconds."""
@@ -64,11 +66,19 @@ class Reachability:
 
         wanted = [
             pair
-            for network_id, endpoints in self._endpoints.items()
+            for network_id in self._endpoints
             if not network_ids or network_id in network_ids
-            for pair in _pairs(self._here, network_id, endpoints)
+            for pair in self._pairs_on(network_id)
         ]
         return health.NodeReach(reaches=await asyncio.gather(*map(one, wanted)))
+
+    def _pairs_on(self, network_id: str) -> Iterator[Pair]:
+        """On the ingress network only the tasks of the routing mesh can ping each other."""
+        here, endpoints = self._here, self._endpoints[network_id]
+        if (mesh := self._mesh.get(network_id)) is not None:
+            here = tuple(task for task in here if task.is_mesh)
+            endpoints = tuple(each for each in endpoints if each.mac in mesh)
+        return _pairs(here, network_id, endpoints)
 
     async def _try(self, pair: Pair) -> health.Reach:
         """A task that has just gone is one that reaches nobody."""

@@ -1,0 +1,199 @@
+"""Only the routing mesh reaches a task on the ingress network, and only on its published ports."""
+
+from __future__ import annotations
+
+import select
+import socket
+import subprocess
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import replace
+from typing import NamedTuple
+
+import pytest
+from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, task_id, task_ip
+from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
+from tests.patience import PATIENCE_S
+
+from swarmnet.core.datapath.balancing import HostPort, Published
+from swarmnet.core.datapath.desired import Desired, network_name
+from swarmnet.core.datapath.ingress import MAX_MESH_TASKS
+from swarmnet.core.endpoints import ipv6_beside, mac_of
+from swarmnet.worker.datapath import balancers
+from swarmnet.worker.datapath.iptables import Iptables
+from swarmnet.worker.datapath.namespaces import Namespaces
+from swarmnet.worker.datapath.netlink import family_of
+
+MESH, SHOP, OTHER = 1, 2, 3
+"""The slots of the tasks on each worker. The shop on w1 publishes TASK_PORT as PUBLISHED."""
+PUBLISHED, PRIVATE = 8080, 5432
+PORTS = frozenset({("tcp", TASK_PORT), ("udp", TASK_PORT)})
+
+
+class Swarm(NamedTuple):
+    one: Host
+    two: Host
+    client: Host
+    translates_ipv6: bool
+
+
+def addresses(host: Host, slot: int) -> tuple[str, str]:
+    return task_ip(host, slot), ipv6_beside(task_ip(host, slot), SUBNET_V6)
+
+
+def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) -> Desired:
+    peer = swarm.two if host is swarm.one else swarm.one
+    plain = desired(host, peer, encrypted=False, slots=3)
+    (network,) = plain.networks
+    subnets, macs = (*network.subnets, str(SUBNET_V6)), frozenset({mac_of(task_ip(peer, MESH))})
+    mesh, *others = (
+        replace(
+            task,
+            attachments=(replace(place, addresses=(*place.addresses, f"{addresses(host, slot)[1]}/64")),),
+        )
+        for slot, task in enumerate(plain.tasks, 1)
+        for place in task.attachments
+    )
+    mesh = replace(
+        mesh,
+        is_mesh=True,
+        egress=True,
+        ports=tuple(
+            Published(each, PUBLISHED, TASK_PORT, addresses(swarm.one, SHOP)) for each in ("tcp", "udp")
+        ),
+        host_ports=tuple(HostPort(each, PUBLISHED, PUBLISHED) for each in ("tcp", "udp")),
+    )
+    tasks = (mesh, *(replace(each, ingress_ports=ports) for each in others))
+    return replace(plain, networks=(replace(network, subnets=subnets, mesh=macs),), tasks=tasks)
+
+
+def unfiltered(wish: Desired) -> Desired:
+    """Return the data path of a previous release."""
+    return replace(wish, networks=tuple(replace(each, mesh=None) for each in wish.networks))
+
+
+@pytest.fixture(params=["nftables", "iptables", pytest.param("uml", marks=pytest.mark.kernel)])
+def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Swarm:
+    """Two workers whose ingress network has no filters yet."""
+    if request.param == "iptables":
+        monkeypatch.setattr(balancers, "Nftables", Iptables)
+    made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param == "nftables")
+    for host in (made.one, made.two):
+        assert host.apply(unfiltered(wanted(made, host))).tasks == {}
+    return made
+
+
+@contextmanager
+def inside(host: Host, name: str) -> Iterator[None]:
+    with Namespaces(host.datapath.task_namespace("").parent).entered(name):
+        yield
+
+
+def in_task(host: Host, slot: int) -> AbstractContextManager[None]:
+    return inside(host, host.datapath.task_namespace(task_id(host, slot)).name)
+
+
+def bound(host: Host, slot: int, address: str, port: int, kind: int) -> socket.socket:
+    with in_task(host, slot):
+        made = socket.socket(family_of(address), kind)
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    made.bind((address, port))
+    made.settimeout(PATIENCE_S)
+    if kind == socket.SOCK_STREAM:
+        made.listen()
+    return made
+
+
+def reaches_shop(swarm: Swarm, host: Host, slot: int, port: int, *, expected: bool) -> None:
+    """Assert for TCP and UDP of both IP versions whether the task reaches that port of the shop on w1."""
+    with ExitStack() as stack:
+        servers = []
+        for address in addresses(swarm.one, SHOP):
+            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+                servers.append(stack.enter_context(bound(swarm.one, SHOP, address, port, kind)))
+                with in_task(host, slot):
+                    client = stack.enter_context(socket.socket(family_of(address), kind))
+                client.setblocking(False)
+                client.connect_ex((address, port))
+                if kind == socket.SOCK_DGRAM:
+                    client.send(bytes(4000))
+        if expected:
+            assert all(select.select([each], [], [], PATIENCE_S)[0] for each in servers)
+        else:
+            assert select.select(servers, [], [], 0.2)[0] == []
+
+
+def test_only_the_mesh_reaches_a_task_and_only_on_published_ports(swarm: Swarm) -> None:
+    """The worker w2 stays unfiltered, as in a rolling upgrade, until the end."""
+    one, two = swarm.one, swarm.two
+    for host in (one, two):
+        reaches_shop(swarm, host, OTHER, PRIVATE, expected=True)
+    with bound(one, SHOP, task_ip(one, SHOP), TASK_PORT, socket.SOCK_STREAM) as server:
+        client = swarm.client.here(lambda: socket.create_connection((two.address, PUBLISHED), PATIENCE_S))
+        accepted = server.accept()[0]
+    with client, accepted:
+        one.restart()
+        assert one.apply(wanted(swarm, one)).tasks == {}
+        for host in (one, two):
+            reaches_shop(swarm, host, MESH, TASK_PORT, expected=True)
+            for slot, port in ((MESH, PRIVATE), (OTHER, TASK_PORT)):
+                reaches_shop(swarm, host, slot, port, expected=False)
+        assert two.apply(wanted(swarm, two)).tasks == {}
+        assert_published(swarm)
+
+        assert one.apply(wanted(swarm, one, frozenset())).tasks == {}
+        reaches_shop(swarm, two, MESH, TASK_PORT, expected=False)
+        client.sendall(b"in progress")
+        assert accepted.recv(100) == b"in progress"
+
+
+def assert_published(swarm: Swarm) -> None:
+    """A client outside gets its answer through each worker."""
+    add_ipv6(swarm.client)
+    for host in (swarm.one, swarm.two):
+        ends = zip((host.address, add_ipv6(host)), addresses(swarm.one, SHOP), strict=True)
+        for public, private in list(ends)[: 1 + swarm.translates_ipv6]:
+            with swarm.client.lab.namespaces.entered(swarm.client.name):
+                client = socket.socket(family_of(public), socket.SOCK_DGRAM)
+            with client, bound(swarm.one, SHOP, private, TASK_PORT, socket.SOCK_DGRAM) as server:
+                client.settimeout(PATIENCE_S)
+                client.sendto(bytes(1200), (public, PUBLISHED))
+                server.sendto(*server.recvfrom(5000))
+                assert len(client.recv(5000)) == 1200
+
+
+def test_a_mesh_task_forwards_nothing_for_other_tasks(swarm: Swarm) -> None:
+    one = swarm.one
+    assert one.apply(wanted(swarm, one)).tasks == {}
+    for shop, mesh in zip(addresses(one, SHOP), addresses(one, MESH), strict=True):
+        with in_task(one, OTHER):
+            subprocess.run(["ip", "route", "add", shop, "via", mesh], check=True)
+            client = socket.socket(family_of(shop), socket.SOCK_DGRAM)
+        with (
+            client,
+            bound(one, SHOP, shop, TASK_PORT, socket.SOCK_DGRAM) as server,
+            bound(one, MESH, mesh, PUBLISHED, socket.SOCK_DGRAM) as untranslated,
+        ):
+            client.sendto(b"through the mesh", (shop, TASK_PORT))
+            client.sendto(b"to the mesh", (mesh, PUBLISHED))
+            assert untranslated.recv(100) == b"to the mesh"
+            assert silent(server, 0.2)
+
+
+@pytest.mark.parametrize("swarm", ["nftables"], indirect=True)
+def test_the_filters_of_the_largest_mesh_are_adopted_and_repaired(swarm: Swarm) -> None:
+    one, two = swarm.one, swarm.two
+    wish = wanted(swarm, one, PORTS | {(each, 10000 + n) for each in ("tcp", "udp") for n in range(249)})
+    (network,) = wish.networks
+    macs = {mac_of(f"{9 + 2 * (n % 2)}.0.{n // 256}.{n % 256}") for n in range(MAX_MESH_TASKS - 1)}
+    wish = replace(wish, networks=(replace(network, mesh=frozenset({*macs, mac_of(task_ip(two, MESH))})),))
+    assert one.apply(wish).tasks == {}
+    assert one.run(one.datapath.reconcile()).repairs == {}
+    port = one.datapath.task_namespace(task_id(one, SHOP)).name
+    for damage in ("tc qdisc del dev vx0 clsact", f"bridge link set dev {port} isolated off"):
+        with inside(one, network_name(NETWORK)):
+            subprocess.run(damage.split(), check=True)
+        assert "ingress filter reinstalled" in one.run(one.datapath.reconcile()).repairs[NETWORK]
+    reaches_shop(swarm, two, MESH, TASK_PORT, expected=True)
+    for host in (one, two):
+        reaches_shop(swarm, host, OTHER, TASK_PORT, expected=False)
