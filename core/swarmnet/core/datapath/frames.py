@@ -88,7 +88,7 @@ OWNER: Final = "owner"
 
 def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> tuple[Line, ...]:
     """The program; nothing may go to the subnets that are `barred`, or come from another MAC than the `owner`
-    if there is one. `former`: the first release's."""
+    if there is one. `former`: the program of release 0.1.0."""
     subnets = [ip_network(each) for each in barred]
     return (
         Step(HALF, SOURCE_MAC),
