@@ -62,7 +62,7 @@ async def _wait(docker: Docker, rounds: int) -> None:
 async def _measure(clients: int, rounds: int) -> float:
     """Percent of a CPU."""
     with TemporaryDirectory(prefix="docker-api-") as folder:
-        async with managers(Path(folder), 1) as (manager,):
+        async with managers(Path(folder), 1, forked=False) as (manager,):
             await manager.init()
             host = manager.socket.replace("unix:", "unix://")
             async with gateway(Path(folder), host, "docker.sock") as docker:

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from tests.e2e.forked import Forked, fork_manager
 from tests.e2e.pauses import pauses
 from tests.e2e.typed import Result, typed
 from tests.patience import PATIENCE_S
@@ -39,7 +40,7 @@ class Host:
     kind: Kind
     folder: Path
     address: str
-    process: subprocess.Popen[bytes] | None = None
+    process: subprocess.Popen[bytes] | Forked | None = None
     finds_address: bool = False
     """It is told none, and takes that of the default route."""
     _manager: Manager | None = None
@@ -61,10 +62,12 @@ class Host:
         """Until it answers."""
         arguments = [f"--state-dir={self.folder}/state", f"--run-dir={self.run_dir}"]
         arguments += [f"--metrics-addr={self.metrics}", *([] if self.finds_address else self._addresses())]
-        with (self.folder / "log").open("ab") as log:
-            module = self.island.manager if self.kind == "manager" else "swarmnet.worker.main"
+        if module := self.island.manager if self.kind == "manager" else "swarmnet.worker.main":
             command = [sys.executable, "-m", module, *arguments]
-            self.process = subprocess.Popen(self.island.inside(command), stderr=log)
+            with (self.folder / "log").open("ab") as log:
+                self.process = subprocess.Popen(self.island.inside(command), stderr=log)
+        else:
+            self.process = fork_manager(arguments, self.folder / "log", self.island.namespace)
         eventually(lambda: self.daemon().call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()))
 
     def _addresses(self) -> list[str]:
@@ -130,11 +133,15 @@ class Island:
     folder: Path
     holder: subprocess.Popen[bytes]
     hosts: list[Host] = field(default_factory=list)
-    manager: str = "swarmnet.manager.main"
-    """The module that managers run."""
+    manager: str = ""
+    """A module to run instead of swarmnet-manager."""
+
+    @property
+    def namespace(self) -> str:
+        return f"/proc/{self.holder.pid}/ns/net"
 
     def inside(self, command: list[str]) -> list[str]:
-        return ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net", *command]
+        return ["nsenter", f"--net={self.namespace}", *command]
 
     def ip(self, line: str) -> None:
         subprocess.run(self.inside(["ip", *line.split()]), check=True)

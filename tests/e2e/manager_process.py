@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import grpc.aio
+from tests.e2e.forked import Forked, fork_manager
 from tests.e2e.pauses import pauses
 from tests.patience import PATIENCE_S
 from tests.ports import free_port
@@ -34,7 +35,9 @@ class Manager:
     port: int = field(default_factory=free_port)
     bootstrap_port: int = field(default_factory=free_port)
     raft_port: int = field(default_factory=free_port)
-    process: asyncio.subprocess.Process | None = None
+    forked: bool = False
+    """Start from the fork server, which is quicker, instead of running the program."""
+    process: asyncio.subprocess.Process | Forked | None = None
 
     @property
     def socket(self) -> str:
@@ -61,10 +64,13 @@ class Manager:
         ]
 
     async def start(self) -> None:
-        with (self.folder / "log").open("ab") as log:
-            self.process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", "swarmnet.manager.main", *self.arguments(), stderr=log
-            )
+        if self.forked:
+            self.process = fork_manager(self.arguments(), self.folder / "log")
+        else:
+            with (self.folder / "log").open("ab") as log:
+                self.process = await asyncio.create_subprocess_exec(
+                    sys.executable, "-m", "swarmnet.manager.main", *self.arguments(), stderr=log
+                )
         await eventually(self.info)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
@@ -72,7 +78,7 @@ class Manager:
         assert self.process is not None
         if self.process.returncode is None:
             self.process.send_signal(number)
-        return await self.process.wait()
+        return await (self.process.ended() if isinstance(self.process, Forked) else self.process.wait())
 
     async def info(self) -> local_pb2.LocalInfo:
         async with grpc.aio.insecure_channel(self.socket) as channel:
@@ -136,9 +142,9 @@ class Manager:
 
 
 @asynccontextmanager
-async def managers(folder: Path, count: int) -> AsyncIterator[list[Manager]]:
+async def managers(folder: Path, count: int, *, forked: bool = True) -> AsyncIterator[list[Manager]]:
     """Started and outside of any swarm; killed at the end."""
-    made = [Manager(folder / f"m{number}") for number in range(1, count + 1)]
+    made = [Manager(folder / f"m{number}", forked=forked) for number in range(1, count + 1)]
     for manager in made:
         manager.folder.mkdir()
     try:

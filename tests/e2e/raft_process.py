@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import signal
 import sys
-from asyncio.subprocess import PIPE, Process
-from contextlib import suppress
 from dataclasses import dataclass, field
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
 
 import grpc.aio
 import structlog
+from tests.e2e.forked import Forked
 from tests.unit.raft_cluster import Manager, eventually, until
 
 from swarmnet.core.errors import SwarmnetError
@@ -24,7 +26,6 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.raft.node import Tuning
 
-ROOT = Path(__file__).parents[2]
 LINE_BYTES = 16 * 1024 * 1024
 
 
@@ -40,7 +41,8 @@ class RaftProcess:
     reasons: list[str] = field(default_factory=list)
     dumps: list[list[str]] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    process: Process | None = None
+    process: Forked | None = None
+    _commands: asyncio.WriteTransport | None = None
     _reader: asyncio.Task[None] | None = None
 
     async def start(self, **how: object) -> None:
@@ -60,12 +62,14 @@ class RaftProcess:
         if isinstance(other := how.get("join"), RaftProcess):
             config["join"] = [other.manager.node_id, other.manager.member.address]
         self.started = self.leads = False
-        module = [sys.executable, "-m", "tests.e2e.raft_process"]
-        self.process = await asyncio.create_subprocess_exec(
-            *module, cwd=ROOT, stdin=PIPE, stdout=PIPE, limit=LINE_BYTES
-        )
+        (stdin, commands), (answers, stdout) = Pipe(duplex=False), Pipe(duplex=False)
+        with stdin, stdout:
+            self.process = Forked(main, stdin, stdout)
+        loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(LINE_BYTES)
+        self._commands, _ = await loop.connect_write_pipe(asyncio.Protocol, commands)
+        await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), answers)
         self._write(json.dumps(config))
-        self._reader = asyncio.create_task(self._read(self.process))
+        self._reader = asyncio.create_task(self._read(lines))
         await until(lambda: self.started)
 
     def put(self, word: str, padding_bytes: int = 0) -> None:
@@ -86,9 +90,8 @@ class RaftProcess:
         """SIGKILL."""
         assert self.process is not None
         assert self._reader is not None
-        if self.process.returncode is None:
-            self.process.kill()
-        await self.process.wait()
+        self.process.send_signal(signal.SIGKILL)
+        await self.process.ended()
         await self._reader
         self.leads = False
         self.changed.set()
@@ -99,14 +102,12 @@ class RaftProcess:
         return pages * os.sysconf("SC_PAGESIZE") / 2**20
 
     def _write(self, line: str) -> None:
-        assert self.process is not None
-        assert self.process.stdin is not None
-        with suppress(ConnectionError):
-            self.process.stdin.write(f"{line}\n".encode())
+        assert self._commands is not None
+        if not self._commands.is_closing():  # it closes when the process ends
+            self._commands.write(f"{line}\n".encode())
 
-    async def _read(self, process: Process) -> None:
-        assert process.stdout is not None
-        async for raw in process.stdout:
+    async def _read(self, lines: asyncio.StreamReader) -> None:
+        async for raw in lines:
             if not raw.endswith(b"\n"):
                 return  # killed while it wrote this
             verb, *words = raw.decode().split()
@@ -138,10 +139,10 @@ async def put(manager: Manager, word: str, padding_bytes: int) -> None:
         say("no", word, error.reason)
 
 
-async def run() -> None:
+async def run(commands: Connection) -> None:
     loop = asyncio.get_running_loop()
     stdin = asyncio.StreamReader()
-    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), sys.stdin)
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(stdin), commands)
     config = json.loads(await stdin.readline())
     key = SecretBytes(config["key"].encode())
     mine = Identity(config["certificate"].encode(), key, config["root"].encode())
@@ -167,6 +168,7 @@ async def run() -> None:
     await manager.stop()
 
 
-if __name__ == "__main__":
+def main(stdin: Connection, stdout: Connection) -> None:
+    os.dup2(stdout.fileno(), 1)
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    asyncio.run(run())
+    asyncio.run(run(stdin))

@@ -56,6 +56,7 @@ async def test_outside_of_a_swarm_it_says_what_to_do(manager: Manager) -> None:
 
 async def test_a_swarm_outlives_its_manager_process(manager: Manager) -> None:
     made = await manager.init()
+    manager.forked = False  # only the program itself shows that the interpreter exits cleanly
     with pytest.raises(FailedPrecondition, match="already part of a swarm"):
         await manager.init()
     await manager.create_network("kept")
@@ -67,6 +68,7 @@ async def test_a_swarm_outlives_its_manager_process(manager: Manager) -> None:
     info = await manager.info()
     assert (info.state, info.node_id, info.cluster_id) == ("active", made.node_id, made.cluster_id)
     assert await eventually(manager.networks) == {"kept"}
+    assert await manager.stop() == 0
 
 
 async def test_a_manager_whose_certificate_expired_makes_itself_a_new_one(manager: Manager) -> None:
