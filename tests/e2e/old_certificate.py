@@ -58,13 +58,15 @@ def load(state_dir: Path, kind: str) -> Identity:
 
 
 async def try_everything(mine: Identity, host: str) -> dict[str, str]:
-    """Raft comes first: with a certificate that counts, one of the calls takes its manager out."""
+    """Try Raft and the standard services first: other calls remove a valid certificate's manager and root."""
     answers: dict[str, str] = {}
     for _ in range(_ATTEMPTS):
         answers["raft"] = await _raft(mine, host)
         if answers["raft"] != _NO_CONNECTION:
             break
     async with node_channel(mine, f"{host}:{MANAGER_PORT}") as channel:
+        for path, asked in _STANDARD.items():
+            answers[path] = await _call(channel, path, asked, ())
         for path, rpc in RPCS.items():
             if rpc.service in _ON_NO_PORT:
                 continue
@@ -77,8 +79,6 @@ async def try_everything(mine: Identity, host: str) -> dict[str, str]:
                 )
             answers[path] = await _call(channel, path, request, ())
             answers[f"{path} as an operator"] = await _call(channel, path, request, _AS_OPERATOR)
-        for path, asked in _STANDARD.items():
-            answers[path] = await _call(channel, path, asked, ())
     return answers
 
 

@@ -249,8 +249,9 @@ def opened(lab: Lab, old: Path, to: str, but: Mapping[str, set[str]] = ALLOWED) 
     }
 
 
-def test_the_tool_gets_in_with_a_certificate_that_counts(both: Swarm, tmp_path: Path) -> None:
-    answers = opened(both.lab, kept(both.lab, "m2", "manager", tmp_path), "m1", {})
+def test_the_tool_gets_in_with_a_certificate_that_counts(tmp_path: Path) -> None:
+    with running(tmp_path / "logs", "--managers", "2", "--workers", "0", "--host", "w2") as lab:
+        answers = opened(lab, kept(lab, "m2", "manager", tmp_path), "m1", {})
     assert answers["/swarmnet.api.v1.Control/ListNodes as an operator"].startswith("answered")
     assert answers["/grpc.health.v1.Health/Check"].startswith("answered")
     assert answers["raft"] == "welcome"

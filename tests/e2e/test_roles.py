@@ -15,10 +15,15 @@ from swarmnet.cli.lab.place import Kind, Lab
 KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 
 
+def sized(*, managers: int, workers: int) -> pytest.MarkDecorator:
+    """Choose the size of a test's `swarm`. Each host starts two daemons, so ask for few."""
+    options = ("--managers", str(managers), "--workers", str(workers))
+    return pytest.mark.parametrize("swarm", [options], indirect=True, ids=[f"{managers}+{workers}"])
+
+
 @pytest.fixture
-def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    logs = tmp_path_factory.mktemp("logs")
-    with running(logs, "--both", "--managers", "3", "--workers", "2") as lab:
+def swarm(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Swarm]:
+    with running(tmp_path_factory.mktemp("logs"), "--both", *request.param) as lab:
         yield Swarm(lab)
 
 
@@ -70,6 +75,7 @@ def restart(lab: Lab, host: str, kind: Kind) -> None:
     lab.start_daemon(lab.host(host), kind)
 
 
+@sized(managers=3, workers=2)
 def test_workers_become_managers_and_managers_workers(swarm: Swarm) -> None:
     swarm.ask("network create --driver overlay net")
     swarm.ask("service create -q --name web --replicas 4 --network net host sleep infinity")
@@ -126,6 +132,7 @@ def test_what_is_refused_and_why(swarm_of_two: Swarm) -> None:
     assert sorted(nodes(swarm)) == ["m1", "w1"]
 
 
+@sized(managers=3, workers=0)
 def test_the_last_majority_is_protected(swarm: Swarm) -> None:
     swarm.lab.kill_daemon("m3")
     eventually(lambda: nodes(swarm)["m3"]["ManagerStatus"] == "Unreachable", "m3 is gone")
@@ -140,6 +147,7 @@ def test_the_last_majority_is_protected(swarm: Swarm) -> None:
     eventually(lambda: is_worker(swarm, "m3"), "it learns what it is when it comes back")
 
 
+@sized(managers=3, workers=1)
 def test_a_promotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
     """The host's port is closed, so that it stops at the last step, with the certificate in hand."""
     lab = swarm.lab
@@ -160,6 +168,7 @@ def test_a_promotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
     eventually(lambda: is_manager(elsewhere, first), "the killed leader is back")
 
 
+@sized(managers=1, workers=1)
 def test_a_promotion_is_taken_back(swarm: Swarm) -> None:
     lab = swarm.lab
     lab.kill_daemon("w1", STOP, "manager")
@@ -169,9 +178,10 @@ def test_a_promotion_is_taken_back(swarm: Swarm) -> None:
     lab.kill_daemon("w1", GO_ON, "manager")
     assert inspected(swarm, "w1")["Spec"]["Role"] == "worker"
     swarm.ask("service create -q --name web --mode global host sleep infinity")
-    assert sorted(task["Node"] for task in swarm.running_tasks("web")) == ["w1", "w2"]
+    assert [task["Node"] for task in swarm.running_tasks("web")] == ["w1"]
 
 
+@sized(managers=3, workers=0)
 def test_a_demotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
     lab, first = swarm.lab, leader(swarm)
     demoted = next(name for name in ("m1", "m2", "m3") if name != first)
@@ -188,6 +198,7 @@ def test_a_demotion_goes_on_after_a_kill_of_any_daemon(swarm: Swarm) -> None:
     eventually(lambda: local(lab, demoted, "manager") == "inactive", "the manager is done")
 
 
+@sized(managers=2, workers=1)
 def test_a_new_manager_is_locked_as_the_others_and_a_worker_never_is(swarm: Swarm) -> None:
     lab = swarm.lab
     key = next(line.strip() for line in swarm.ask("swarm update --autolock").splitlines() if "SWMKEY" in line)
@@ -208,6 +219,7 @@ def test_a_new_manager_is_locked_as_the_others_and_a_worker_never_is(swarm: Swar
     eventually(lambda: is_worker(swarm, "w1"), "the worker has taken over")
 
 
+@sized(managers=1, workers=1)
 def test_a_worker_that_missed_its_promotion_is_told(swarm: Swarm) -> None:
     lab = swarm.lab
     swarm.ask("node promote w1")
