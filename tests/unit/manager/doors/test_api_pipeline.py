@@ -322,11 +322,11 @@ async def test_a_call_ends_with_its_time(stream: Stream, swarm: MadeUpSwarm) -> 
         asked(2, "UpdateConfig", update("write"), timeout_ms=100),
         asked(3, "GetConfig", get("patient"), timeout_ms=60_000),
     )
-    errors = []
-    for number in (1, 2):
-        (answer,) = await stream.hear()
-        assert answer.id == number
-        errors.append(decode(answer.error))
+    answers = [*await stream.hear()]
+    if len(answers) == 1:  # on a busy machine, both expire together and share a message
+        answers += await stream.hear()
+    assert [each.id for each in answers] == [1, 2]
+    errors = [decode(each.error) for each in answers]
     assert [type(each) for each in errors] == [DeadlineExceeded, DeadlineExceeded]
     assert "GetConfig did not end within 0.05 s" in str(errors[0])
     assert "may or may not have taken effect" not in str(errors[0])
