@@ -122,6 +122,7 @@ zpty -r -m shell seen '*rm backend*' && echo completed
 """
 
 
+@pytest.mark.slow
 def test_it_completes_in_a_real_zsh(host: Host, tmp_path: Path) -> None:
     """Which completes nowhere but at a terminal."""
     (tmp_path / "_swarmnet").write_text(host.swarmnet("completion", "zsh").out)

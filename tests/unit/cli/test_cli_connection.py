@@ -373,6 +373,7 @@ def test_a_certificate_file_that_is_not_there(host: Host, monkeypatch: pytest.Mo
     assert result.err.startswith("Error: cannot read /nowhere/")
 
 
+@pytest.mark.slow
 def test_help_and_bad_options_load_neither_grpc_nor_rich() -> None:
     code = "import sys; from swarmnet.cli.main import main; main(sys.argv[1:]); print(*sys.modules)"
     for line in (["--help"], ["nonsense"], ["network", "create", "--nonsense"]):

@@ -57,6 +57,7 @@ def kernel(of: Snapshot, node: str) -> encryption.NodeEncryption:
 # --- the view
 
 
+@pytest.mark.slow
 def test_of_300_nodes_whose_tunnels_are_all_alike_each_network_takes_one_line() -> None:
     dashboard = shown(snapshot(300))
     assert {each["state"] for each in dashboard["remarks"]} == {"ok"}

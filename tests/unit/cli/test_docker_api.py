@@ -130,6 +130,7 @@ def web(**container: object) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 def test_a_socket_of_systemds_is_served_and_stays(tmp_path: Path) -> None:
     """Tasks that have it mounted would not see a new one."""
     own, theirs = tmp_path / "own.sock", tmp_path / "docker.sock"

@@ -28,6 +28,7 @@ async def get_cluster(channel: grpc.aio.Channel) -> None:
 
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
+@pytest.mark.slow
 async def test_operators_are_served_and_silence_ends(port: str, tmp_path: Path) -> None:
     async with open_doors(MadeUpSwarm(), tmp_path) as doors, idle(getattr(doors, port), 300) as closed:
         async with node_channel(AS_CLIENT, doors.nodes) as channel:
@@ -52,6 +53,7 @@ async def test_a_port_takes_its_share_of_descriptors(
 
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
+@pytest.mark.slow
 async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
     port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ async def test_a_report_moves_a_task_on_and_causes_no_new_assignment(bench: Benc
     assert len(worker.received) == told
 
 
+@pytest.mark.slow
 async def test_changes_close_together_are_one_assignment(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,6 +116,7 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Net]:
 
 @pytest.mark.sources
 @pytest.mark.parametrize("restarted", [False, True])
+@pytest.mark.slow
 async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Path, restarted: bool) -> None:
     """C has only heard of B; A alone has what B forgot."""
     net.kill("B")
@@ -162,6 +163,7 @@ async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Pa
     assert all(b"agreed on" in net[name].applied for name in "ABC")
 
 
+@pytest.mark.slow
 async def test_an_only_manager_waits_after_a_boot_for_those_who_joined_since(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -214,6 +214,7 @@ async def test_a_manager_that_is_no_member_is_told_so() -> None:
         assert here._refused == {"PERMISSION_DENIED": 1}
 
 
+@pytest.mark.slow
 async def test_who_says_nothing_keeps_no_other_manager_out() -> None:
     async with wire_of(HERE, member(PEER)) as (here, heard):
         silent = [await Peer.connect(CERTIFICATES[STRANGER], here.me) for _ in range(70)]
@@ -416,6 +417,7 @@ async def seen_from_here(other: Member, wanted: Absence) -> None:
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_why_a_manager_is_away_is_seen_from_here() -> None:
     await seen_from_here(member(PEER, free_port()), Absence.STOPPED)
     with silent_address() as address:

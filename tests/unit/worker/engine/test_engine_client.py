@@ -82,6 +82,7 @@ async def test_a_container_whose_state_its_engine_cannot_read_is_lost(
     await client.close()
 
 
+@pytest.mark.slow
 async def test_a_task_that_comes_while_its_engine_is_upgraded_waits_for_it(
     engine: StandIn, tmp_path: Path
 ) -> None:
@@ -133,6 +134,7 @@ async def test_a_task_says_that_it_waits_for_its_engine(
     await client.close()
 
 
+@pytest.mark.slow
 async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_a_command(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +149,7 @@ async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_
     await client.close()
 
 
+@pytest.mark.slow
 async def test_an_engine_that_hangs_keeps_nobody_from_what_else_the_host_has(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
