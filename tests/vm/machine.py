@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-TIMEOUT_S = 600
-"""The limit of every wait. Under emulation on a busy host, a boot takes minutes."""
+TIMEOUT_S = 900
+"""The limit of every wait. Under emulation on a busy host, installing the package takes minutes."""
 _KVM_BOOT_S = 15
 _QEMU = ("setpriv", "--pdeathsig", "KILL", "qemu-system-x86_64", "-nodefaults", "-display", "none")
 KVM = ("-accel", "kvm", "-cpu", "host")
@@ -57,7 +57,10 @@ class Machine:
         self.number, self.name, self.address = number, f"vm{number}", f"192.0.2.{number}"
         self.disk = folder / f"{self.name}.img"
         subprocess.run(["cp", "--sparse=always", "--reflink=auto", image / "root.img", self.disk], check=True)
-        kernel_options = "root=/dev/vda rw console=ttyS0 quiet mitigations=off fsck.mode=skip"
+        kernel_options = "root=/dev/vda rw console=ttyS0 quiet fsck.mode=skip"
+        if accelerator == EMULATION:  # random addresses would make qemu translate each process's code again
+            kernel_options += " norandmaps mitigations=off init_on_alloc=0 tsc=reliable"
+            kernel_options += f" systemd.default_timeout_start_sec={TIMEOUT_S}"
         kernel_options += f" systemd.hostname={self.name} systemd.default_device_timeout_sec={TIMEOUT_S}"
         self._command = [
             *(*_QEMU, *accelerator, "-m", "2048", "-device", "virtio-rng-pci"),

@@ -56,12 +56,11 @@ def check_services(swarm: Swarm) -> None:
 def test_a_package_upgrade_loses_nothing(swarm: Swarm) -> None:
     """Runs first, so that with FROM_DEB all other tests see this checkout's package."""
     state = "dpkg-query -W swarmnet; systemctl show -P MainPID swarmnet-worker"
+    before = [vm.run(state).splitlines() for vm in swarm.vms]
     with lossless(swarm):
-        for vm in swarm.vms:
-            before = vm.run(state).splitlines()
-            vm.run("apt-get install ./next/swarmnet_*.deb")
-            assert set(before).isdisjoint(vm.run(state).splitlines())
-            swarm.wait_until_healthy()
+        swarm.on_both(lambda vm: vm.run("apt-get install ./next/swarmnet_*.deb"))
+    for vm, old in zip(swarm.vms, before, strict=True):
+        assert set(old).isdisjoint(vm.run(state).splitlines())
 
 
 def test_traffic_between_tasks_is_esp(swarm: Swarm) -> None:
