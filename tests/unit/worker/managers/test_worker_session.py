@@ -30,12 +30,16 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.key_chain import KeyOffer
 from swarmnet.core.limits import MAX_QUESTIONS
+from swarmnet.core.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.session_proof import is_signed_by
 from swarmnet.host import reach
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.managers import session as session_module
 from swarmnet.worker.managers.addresses import MAX_EARLIER, Managers
 from swarmnet.worker.managers.session import Session
 
+BOOT_KEY = PairKey(SecretBytes(bytes(range(32))))
 RUNNING = dispatcher.TaskStatus(task_id="t1", state=types.TASK_STATE_RUNNING)
 FAILED = dispatcher.TaskStatus(task_id="t2", state=types.TASK_STATE_FAILED, exit_code=1)
 KEYS = dispatcher.KeyReport(scopes=[dispatcher.ScopeReport(scope="gossip", installed=[1], sending=1)])
@@ -54,6 +58,7 @@ class Worker:
             self.got.put_nowait,
             random.Random(1),
             answer=self.answer,
+            sign=BOOT_KEY.sign,
         )
 
     async def answer(self, question: dispatcher.Question) -> dispatcher.Answer:
@@ -80,7 +85,8 @@ async def test_hello_comes_first_then_reports_as_they_change(manager: StandIn, t
     worker = Worker(tmp_path, manager)
     async with worker.running():
         stream = await manager.stream()
-        assert (await stream.next("hello")).hostname == "w1"
+        hello = await stream.next("hello")
+        assert (hello.hostname, is_signed_by(hello, BOOT_KEY.signing_key)) == ("w1", True)
         stream.assign(assignment(manager))
         await worker.got.get()
         worker.session.report({"t1": RUNNING}, KEYS)
