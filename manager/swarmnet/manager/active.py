@@ -196,6 +196,8 @@ class ActiveManager:
         """Raft's service checks membership itself: a node that is to become a manager is none yet."""
         if service != RAFT:
             self._check_member(caller, service)
+        elif not self.leads() and not self.peers.is_member(caller.node_id):
+            return  # a follower refuses it whatever its key
         try:
             self._local_keys.check(caller)
         except UnlistedKey as error:

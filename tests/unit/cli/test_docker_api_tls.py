@@ -31,7 +31,7 @@ from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.doors.identity import CallerRole
 
-CLUSTER = "c" * 25
+CLUSTER = "cluster"
 Connection: TypeAlias = "tuple[asyncio.StreamReader, asyncio.StreamWriter]"
 ALICE = Peer("alice", b"certificate")
 PING = b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n"

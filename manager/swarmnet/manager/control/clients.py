@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import is_anchored_directly, parsed
 from swarmnet.core.clients import add_client, clients, counts, known_client, met_client, remove_client
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import InvalidArgument, NotFound, Unauthenticated
+from swarmnet.core.errors import Internal, InvalidArgument, NotFound, Unauthenticated
 from swarmnet.core.ids import is_id
 from swarmnet.core.listed_keys import credential_of
 from swarmnet.core.state import Transaction
@@ -83,7 +83,12 @@ def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
         raise Unauthenticated(
             "the certificate is of another swarm, or of a root that was replaced", hint=hint
         )
-    subject = subject_of(certificate)
+    try:
+        subject = subject_of(certificate)
+    except Internal:
+        raise Unauthenticated("the certificate names no client", hint=hint) from None
+    if subject.cluster_id != cluster.meta.id:  # operators may give two swarms one root
+        raise Unauthenticated("the certificate is of another swarm", hint=hint)
     caller = Caller(subject.node_id, subject.role, credential=credential_of(certificate))
     if not caller.is_client or certificate.not_valid_after_utc <= datetime.now(UTC):
         raise Unauthenticated("the certificate has expired, or is not a client's", hint=hint)

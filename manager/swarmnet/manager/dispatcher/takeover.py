@@ -74,7 +74,8 @@ class Takeovers:
         finally:
             if self._holders.get(node_id) is holder:
                 del self._holders[node_id]
-                self._ended_at[node_id] = self._monotonic()
+                if self._state.get(types.Node, node_id) is not None:
+                    self._ended_at[node_id] = self._monotonic()
             holder.changed.set()
 
     async def _wait_for_turn(self, node_id: str, hello: dispatcher.Hello) -> None:

@@ -191,6 +191,15 @@ async def test_an_upgraded_swarm_lists_older_clients_until_their_end_or_a_root_r
         await swarm.check_client(unused)
 
 
+async def test_docker_api_gets_no_node_or_foreign_certificate_accepted_as_a_client(swarm: Keys) -> None:
+    swarm.upgrade()
+    foreign = Subject("f" * 25, CallerRole.CLIENT, "other")
+    of_another_swarm = swarm.root.issue(make_request().pem, foreign, datetime.now(UTC) - DAY)
+    for pem in (swarm.signed(W1, WORKER), swarm.root.root_pem, of_another_swarm):
+        with pytest.raises(Unauthenticated):
+            await swarm.check_client(pem)
+
+
 async def test_raft_refuses_an_unlisted_key_unless_this_manager_may_be_behind(swarm: Keys) -> None:
     listed_pem, unlisted_pem = await swarm.report(swarm.signed(HERE, MANAGER)), swarm.signed(HERE, MANAGER)
     listed, unlisted = (parsed(each)[0].public_bytes(Encoding.DER) for each in (listed_pem, unlisted_pem))
