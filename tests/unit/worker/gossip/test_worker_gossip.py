@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import socket
 import struct
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -156,6 +158,19 @@ async def test_a_silent_connection_is_closed_in_time(trio: Trio, monkeypatch: py
     async with asyncio.timeout(PATIENCE_S):
         assert len(await reader.read()) == CHALLENGE_BYTES
     writer.close()
+
+
+async def test_closing_the_listener_closes_a_connection_that_was_just_accepted() -> None:
+    """A socket left to the garbage collector causes a ResourceWarning, which fails the test."""
+    address = split_address(free_address())
+    listener = syncs.Listener(*address, lambda *_: None, Counter())
+    with socket.create_connection(address, PATIENCE_S) as client:
+        listener._accept()
+        await listener.close()
+        del listener
+        await asyncio.sleep(0)  # the loop still holds the cancelled task
+        gc.collect()
+        assert client.recv(1) == b""
 
 
 async def test_one_host_cannot_take_all_connections(trio: Trio) -> None:

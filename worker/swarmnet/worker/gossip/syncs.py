@@ -77,6 +77,7 @@ class Listener:
         task = asyncio.create_task(self._serve(connection, host))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: connection.close())  # a task cancelled before it starts runs no code
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
         """Whoever is not of the cluster gets nothing but a closed connection."""
