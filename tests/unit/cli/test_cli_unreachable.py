@@ -49,5 +49,5 @@ def test_the_host_itself_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         host_checks, "find_daemon", lambda _, kind: SimpleNamespace(call=lambda *_: said[kind])
     )
-    (finding,) = host_checks._troubles("/run/swarmnet", ["manager", "worker"])
+    (finding,) = host_checks._troubles("/run/swarmnet", ["manager", "worker"], {})
     assert (finding.subject, finding.message, finding.state) == ("worker", WHY, "problem")

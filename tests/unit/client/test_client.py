@@ -77,7 +77,7 @@ def test_every_unary_call_of_the_api_has_its_name_and_messages() -> None:
         method = wanted[name]
         assert rpc.request.DESCRIPTOR is method.input_type
         assert rpc.answer.DESCRIPTOR is method.output_type
-        assert rpc.reads == name.startswith(("Get", "List"))
+        assert rpc.reads == name.startswith(("Get", "List", "Check"))
 
 
 async def test_all_calls_share_one_stream(

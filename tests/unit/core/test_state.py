@@ -183,7 +183,7 @@ def test_the_parts_of_a_snapshot_are_made_one_by_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("kind", "open_ones"), [(store.ClusterSecrets, []), (store.ScopeSecrets, ["client"])]
+    ("kind", "open_ones"), [(store.ClusterSecrets, []), (store.ScopeSecrets, ["pair_keys", "client"])]
 )
 def test_every_secret_field_is_marked_for_redaction(
     kind: type[store.ClusterSecrets | store.ScopeSecrets], open_ones: list[str]

@@ -67,10 +67,10 @@ async def test_a_node_drained_by_force_is_told_to_have_nothing(bench: Bench) -> 
 
 
 async def test_what_an_older_session_still_says_of_keys_does_not_count(bench: Bench) -> None:
-    """It may be of before the host restarted, and under way for long."""
-    first = bench.worker(1)
+    """Its report may have been under way for long."""
+    first = bench.worker(1, life=b"one life")
     await first.until(lambda a: bool(a.keys))
-    second = bench.worker(1)
+    second = bench.worker(1, life=b"one life")  # without proof, it could not replace a session that answers
     first.acknowledge()  # handed to the manager at the same moment as the second's hello
     await second.until(lambda a: bool(a.keys))
     with pytest.raises(Unavailable):
