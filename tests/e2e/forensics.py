@@ -15,6 +15,8 @@ from itertools import permutations
 from pathlib import Path
 from typing import Final
 
+from tests.e2e.labs import run_dir
+
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.cli.lab.place import STATE_DIR, Lab
 from swarmnet.core.keys import EpochSecret, esp_key, gossip_key, gossip_pair_key
@@ -40,6 +42,8 @@ class Known:
     secrets: Mapping[tuple[str, int], bytes]
     nodes: tuple[str, ...]
     pair_keys: Mapping[str, PairKey] = field(default_factory=dict)
+    epoch_pair_keys: Mapping[tuple[str, int, str], PairKey] = field(default_factory=dict)
+    """By scope, epoch and node."""
 
     def pieces(self, scope: str) -> Pieces:
         """Of all secrets of the scope, and of all keys that any node could make of them."""
@@ -58,9 +62,15 @@ class Known:
             yield f"ESP key without pair secret {way}", _cut(esp_key(secret, sender, receiver).reveal())
             if {sender, receiver} <= self.pair_keys.keys():
                 shared = self.pair_keys[sender].secret_with(self.pair_keys[receiver].public)
-                yield f"ESP key {way}", _cut(esp_key(secret, sender, receiver, shared).reveal())
+                yield f"ESP key of boot keys {way}", _cut(esp_key(secret, sender, receiver, shared).reveal())
                 gossiped = gossip_pair_key(secret, sender, receiver, shared)
                 yield f"gossip key {way}", _cut(gossiped.reveal())
+            own, other = (
+                self.epoch_pair_keys.get((secret.scope, secret.epoch, n)) for n in (sender, receiver)
+            )
+            if own is not None and other is not None:
+                key = esp_key(secret, sender, receiver, own.secret_with(other.public))
+                yield f"ESP key {way}", _cut(key.reveal())
 
 
 def _cut(key: bytes) -> tuple[bytes, ...]:
@@ -68,12 +78,14 @@ def _cut(key: bytes) -> tuple[bytes, ...]:
 
 
 def pair_key(lab: Lab, host: str) -> PairKey:
-    """The worker's own, from its disk."""
-    (file,) = Path(f"{lab.root()}/proc/{lab.host(host).pid}/root{STATE_DIR}").rglob("pair.key")
+    """Return the worker's boot key."""
+    file = Path(run_dir(lab, host), "pair.key")
     return PairKey(SecretBytes(file.read_bytes()[:PAIR_KEY_BYTES]))
 
 
-def known(record: Path, pair_keys: Mapping[str, PairKey]) -> Known:
+def known(
+    record: Path, pair_keys: Mapping[str, PairKey], epoch_pair_keys: Mapping[tuple[str, int, str], PairKey]
+) -> Known:
     """From the records of all nodes."""
     nodes = tuple(sorted(file.name for file in record.iterdir()))
     secrets = {
@@ -83,7 +95,7 @@ def known(record: Path, pair_keys: Mapping[str, PairKey]) -> Known:
         for scope in assignment.keys
         for epoch in scope.epochs
     }
-    return Known(secrets, nodes, pair_keys)
+    return Known(secrets, nodes, pair_keys, epoch_pair_keys)
 
 
 def sent(record: Path, node: str) -> list[dispatcher.Assignment]:

@@ -14,6 +14,9 @@ from tests.e2e import forensics
 from tests.e2e.forensics import found
 from tests.e2e.labs import Swarm, eventually, run_dir, running
 from tests.e2e.shown_tunnels import see_a_rotation
+from tests.epoch_pair_keys import pair_keys_in
+
+from swarmnet.core.pair_key import PairKey
 
 _RECORDER: Final = Path(__file__).with_name("recorder")
 _ON: Final = "service create -q --name {name} --network {network} {where} host sleep infinity"
@@ -27,6 +30,7 @@ class Scene:
         self.nodes = {row["Hostname"]: row["ID"] for row in swarm.rows("node ls")}
         workers = ("w1", "w2", "w3")
         self.pair_keys = {self.nodes[each]: forensics.pair_key(self.lab, each) for each in workers}
+        self.epoch_pair_keys: dict[tuple[str, int, str], PairKey] = {}
 
     def network(self, name: str, option: str) -> None:
         self.swarm.ask(f"network create --driver overlay {option} {name}")
@@ -45,7 +49,17 @@ class Scene:
         return all(row["Phase"] == "stable" for row in self.keys().values())
 
     def pieces(self, network: str) -> forensics.Pieces:
-        return forensics.known(self.record, self.pair_keys).pieces(self.keys()[network]["ID"])
+        id_ = self.keys()[network]["ID"]
+        self.note_pair_keys(id_)
+        return forensics.known(self.record, self.pair_keys, self.epoch_pair_keys).pieces(id_)
+
+    def note_pair_keys(self, network_id: str) -> None:
+        """Copy the pair keys of the live epochs before the workers erase them."""
+        for host in ("w1", "w2", "w3"):
+            for epoch, key in pair_keys_in(
+                Path(run_dir(self.lab, host), "epoch-pair-keys"), network_id
+            ).items():
+                self.epoch_pair_keys.setdefault((network_id, epoch, self.nodes[host]), key)
 
     def in_memory(self, host: str, network: str) -> set[str]:
         return found(forensics.memory(forensics.process_of(self.lab, host)), self.pieces(network))
@@ -89,6 +103,8 @@ def scene(tmp_path: Path, option: str) -> Iterator[Scene]:
             made.service("others", "elsewhere", "--mode global --constraint node.hostname!=w2")
             made.service("stays", "passing", "--constraint node.hostname==w1")
             made.service("goes", "passing", "--constraint node.hostname==w2")
+            for row in made.keys().values():
+                made.note_pair_keys(row["ID"])
             made.swarm.ask("key rotate")
             eventually(made.at_rest, "every key has rotated once")
             yield made
@@ -120,6 +136,10 @@ def check_where_keys_are(here: Scene, *, encrypted: bool) -> None:
     w1, w2 = here.nodes["w1"], here.nodes["w2"]
     pairs = {f"ESP key from {a} to {b}, epoch 2" for a, b in ((w1, w2), (w2, w1))}
     assert (pairs <= here.in_kernel("w2", "everywhere")) is encrypted
+    id_ = here.keys()["everywhere"]["ID"]
+    kept = pair_keys_in(Path(run_dir(here.lab, "w2"), "epoch-pair-keys"), id_)
+    assert kept.keys() == ({0, 2} if encrypted else set())
+    assert not encrypted or kept[2].public != here.epoch_pair_keys[id_, 1, w2].public
 
 
 def check_the_dashboard_shows_tunnels(here: Scene) -> None:

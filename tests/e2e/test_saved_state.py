@@ -62,7 +62,7 @@ def test_a_host_that_boots_needs_no_new_epoch(swarm: Swarm, tasks: tuple[dict[st
     """Its disk may have been put back. It makes keys of its own, with which all numbers are free."""
     before = epoch(swarm)
     swarm.lab.kill_daemon("w1")
-    file = "/var/lib/swarmnet/worker/certificates/pair.key"
+    file = "/run/swarmnet/pair.key"
     typed(swarm, f"ip xfrm state flush; truncate -s 32 {file}; head -c 16 /dev/zero >> {file}")
     swarm.lab.start_daemon(swarm.lab.host("w1"))
     eventually(lambda: swarm.reaches(*tasks), "they talk again")

@@ -163,7 +163,7 @@ class Scene:
             self.first.ok("secret", "create", name, str(folder / name))
         self.first.ok("service", "create", "-q", "--name", "web", "--network", "front", "--secret", "front",
                       "host", "sleep", "infinity")  # fmt: skip
-        (pair_key,) = (self.worker.folder / "state").rglob("pair.key")
+        pair_key = self.worker.run_dir / "pair.key"
         self.secrets = secrets_in(state_of(self.first, folder), pair_key.read_bytes()[:PAIR_KEY_BYTES])
 
     def client(self, name: str, *options: str) -> Path:
@@ -198,6 +198,7 @@ def memory(host: Host) -> Iterator[bytes]:
 
 def running_worker(scene: Scene) -> Iterator[bytes]:
     yield from memory(scene.worker)
+    yield (scene.worker.run_dir / "pair.key").read_bytes()
     (task,) = taskdir.directories(scene.worker.folder / "state")
     yield Path(f"/proc/{task.status().init}/root/run/secrets/front").read_bytes()
 

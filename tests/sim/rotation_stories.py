@@ -129,10 +129,12 @@ def named(fault: list[Event]) -> str:
 
 
 @asynccontextmanager
-async def world(names: Sequence[str], keyless: frozenset[str] = frozenset()) -> AsyncIterator[World]:
+async def world(
+    names: Sequence[str], keyless: frozenset[str] = frozenset(), *, upgraded: bool = True
+) -> AsyncIterator[World]:
     """At rest, with epoch 1 in use."""
     with tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder:
-        made = World(Path(folder), tuple(names), keyless)
+        made = World(Path(folder), tuple(names), keyless, upgraded=upgraded)
         await made.settles()
         yield made
 
@@ -159,7 +161,7 @@ class Story:
         random = Random(self.seed)
         names = NAMES[: random.choice([2, 2, 3])]
         keyless = frozenset(random.sample(names, random.choice([0, 0, 1, len(names)])))
-        async with world(names, keyless) as made:
+        async with world(names, keyless, upgraded=random.random() < 0.75) as made:
             for _ in range(length):
                 event = _any_event(random, names)
                 self.told.append(event)
@@ -186,6 +188,7 @@ def _any_event(random: Random, names: Sequence[str]) -> Event:
             ("silent", name),
             ("restart", name),
             ("upgrade", name),
+            ("raise version",),
             ("lose key", name),
             ("reboot", name),
             ("leader dies",),

@@ -7,6 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+from tests.epoch_pair_keys import pair_keys_in
 from tests.sim.fake_kernel import FakeKernel
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -25,6 +26,7 @@ from swarmnet.worker.datapath.firewall import Firewall
 from swarmnet.worker.datapath.ipsec import Ipsec
 from swarmnet.worker.datapath.kernel import Kernel
 from swarmnet.worker.datapath.ledger import Ledger
+from swarmnet.worker.swarm.epoch_pair_keys import erase
 from swarmnet.worker.tasks.executor import TaskSpec
 
 
@@ -36,7 +38,7 @@ class SimGateway(EgressGateway):
     """A way out that is open from the start."""
 
     def __init__(self) -> None:
-        self.firewall, self.refusal, self.shadowed = None, "", {}
+        self.firewall, self.isolation, self.refusal, self.shadowed = None, None, "", {}
         self.subnets = ("172.18.0.0/16", "fd73:6e65:1::/64")
 
     async def update(self, desired: Desired, beside: Firewall | None) -> None:
@@ -139,6 +141,7 @@ class SimWorker:
         self.kernel = FakeKernel()
         self.tasks = SimTasks()
         self._folder = folder
+        self._key_folder = folder / "run/epoch-pair-keys"
         self._boot = 0
         self.pair_key: PairKey | None = None
         self.start()
@@ -146,6 +149,10 @@ class SimWorker:
     @property
     def public_key(self) -> bytes:
         return self.pair_key.public if self.pair_key is not None else b""
+
+    def epoch_pair_keys(self, network_id: str) -> dict[int, PairKey]:
+        """Return the keys in the run directory by epoch; 0 is the spare."""
+        return pair_keys_in(self._key_folder, network_id)
 
     def replace_pair_key(self) -> None:
         """For the next process."""
@@ -165,11 +172,14 @@ class SimWorker:
             self.tasks,
             self._tell,
             memory=self._folder / "endpoints.json",
+            retired=self._folder / "retired-epochs.json",
             pair_key=self.pair_key,
+            epoch_pair_keys=self._key_folder,
         )
 
     def reboot(self) -> None:
         self.kernel.wipe()
+        erase(self._key_folder)
         self.tasks.known.clear()
         self.start()
 

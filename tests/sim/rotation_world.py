@@ -10,7 +10,8 @@ Checked after every event, and before every single change of any kernel:
     switch      an epoch becomes current only when every holder that is up can receive it: kernel and gossip
     sending     nobody sends with an SA that its peer does not have; no policy names an SA that is not there
     nonces      no sequence number is sent twice under one key, whatever restarts
-    pairs       every SA's key has the pair secret in it, if the epoch and both nodes say so
+    pairs       every SA's key has the pair secret in it, if the epoch and both nodes say so; no pair key
+                changes under traffic; at rest, a worker has the pair keys of no other epoch
     secrets     the managers keep exactly those of live epochs, and never two of one
 """
 
@@ -28,10 +29,14 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core import rotation
+from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.datapath.xfrm import Direction, Policy, Sa, SaId, fingerprint
+from swarmnet.core.endpoints import mac_of
 from swarmnet.core.entitlement import entitled
+from swarmnet.core.epoch_pair_keys import decode
 from swarmnet.core.keys import EpochSecret, esp_key, spi, split_spi
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
+from swarmnet.core.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.state import State, Transaction
 from swarmnet.core.timestamps import stamp
@@ -81,9 +86,15 @@ class World:
     """
 
     def __init__(
-        self, folder: Path, names: tuple[str, ...] = ("w1", "w2"), keyless: frozenset[str] = frozenset()
+        self,
+        folder: Path,
+        names: tuple[str, ...] = ("w1", "w2"),
+        keyless: frozenset[str] = frozenset(),
+        *,
+        upgraded: bool = True,
     ) -> None:
-        """`keyless`: workers of release 0.1.0, which has no pair keys."""
+        """`keyless`: workers of release 0.1.0, which has no pair keys. Without them, and if `upgraded`,
+        the cluster version is the current one from the start."""
         self.state, self.now = State(), local.NOW
         self.workers = {name: SimWorker(name, n, folder / name) for n, name in enumerate(names, 1)}
         self.sessions: dict[str, Session] = {}
@@ -96,6 +107,8 @@ class World:
         """Names whose process is new: gossip knows nothing until the next assignment."""
         self.replaced: set[str] = set()
         """Names of those that got another pair key: who has not heard of it cannot speak with them."""
+        self._rejoined: set[str] = set()
+        """Likewise, of those that got another key for a live epoch."""
         self._secrets: dict[int, bytes] = {}
         self._used: dict[bytes, list[range]] = {}
         for name in self.workers.keys() - keyless:
@@ -106,7 +119,13 @@ class World:
         keys = {name: worker.public_key for name, worker in self.workers.items()}
         nodes = [manager, *(local.node(name, n, pair_key=keys[name]) for n, name in enumerate(names, 1))]
         tasks = [_task(name) for name in names]
-        local.fill(self.state, *nodes, local.network("net", index=INDEX), *tasks)
+        local.fill(
+            self.state,
+            *nodes,
+            local.network("net", index=INDEX),
+            *tasks,
+            version=CURRENT if upgraded and not keyless else 0,
+        )
         self._new_leader()
         for worker in self.workers.values():
             worker.kernel.before = lambda _: self.check_kernels()
@@ -133,6 +152,14 @@ class World:
 
     def rotate(self) -> None:
         self._commit(lambda t: request_rotation(t, [NET], "requested"))
+
+    def raise_version(self) -> None:
+        if all(node.pair_key for node in self.state.all(types.Node) if node.role == types.ROLE_WORKER):
+            local.set_version(self.state, CURRENT)
+
+    def roll_back(self, snapshot: bytes) -> None:
+        self.state.restore(snapshot)
+        self._new_leader()
 
     def pass_time(self, seconds: float) -> None:
         self.now += seconds
@@ -173,16 +200,45 @@ class World:
         self.catching_up[name] = self.returned_at[name] = self.state.index
 
     def _commit(self, decide) -> float | None:  # type: ignore[no-untyped-def]
-        before = self.current()
+        before, published = self.current(), self._published()
+        live = {each.number for each in self.scope().epochs}
         result: float | None = local.commit(self.state, decide, self.now)
         for name in self.workers:
             node = self.state.get(types.Node, _id(name))
             if node is not None and node.fenced:
                 self._went_away(name)
+        for (number, name), key in self._published().items():
+            if number in live and published.get((number, name)) != key:
+                self._changes_key(name)
         self._check_state()
         if before and self.current() != before:
             self._check_switch()
         return result
+
+    def _published(self) -> dict[tuple[int, str], bytes]:
+        """Return the pair keys in the state, by epoch and worker."""
+        held, names = self.state.get(store.ScopeSecrets, NET), list(self.workers)
+        assert held is not None
+        tables = ((number, decode(table)) for number, table in held.pair_keys.items())
+        return {(number, names[index - 1]): key for number, table in tables for index, key in table.items()}
+
+    def _changes_key(self, name: str) -> None:
+        """A live epoch has another key for the worker. Peers meet it again, so no task may depend on it."""
+        has_lost_keys = name in self.replaced
+        _demand(has_lost_keys or not self.workers[name].tasks.known, f"a key of {name} changes under traffic")
+        self._rejoined.add(name)
+        self._went_away(name)
+        if name in self.sessions:
+            self._comes_back(name)
+        self.returned_at[name] = self.state.index
+
+    def _is_joining(self, name: str) -> bool:
+        """Whether the worker waits for its keys to be published. It has no traffic yet."""
+        worker, published = self.workers[name], self._published()
+        mine = worker.epoch_pair_keys(NET)
+        numbers = (each.number for each in self.scope().epochs if each.number in mine)
+        waits = any(published.get((number, name)) != mine[number].public for number in numbers)
+        return waits and (name in self.replaced or not worker.tasks.known)
 
     # Sessions
 
@@ -193,8 +249,11 @@ class World:
             hostname=name,
             gossip_address=f"{worker.address}:7946",
             data_path_address=worker.address,
-            capabilities=types.NodeCapabilities(esp=True, images=["host"]),
+            capabilities=types.NodeCapabilities(
+                esp=True, images=["host"], cluster_version=CURRENT if worker.public_key else 0
+            ),
             pair_key=worker.public_key,
+            signing_key=worker.pair_key.signing_key if worker.pair_key else b"",
         )
         _demand(local.commit(self.state, lambda t: register(t, worker.node_id, hello)), "registered")
         self.sessions[name] = Session()
@@ -333,13 +392,13 @@ class World:
     def _check_switch(self) -> None:
         number = self.current()
         for name in self.holders():
-            if name in self.catching_up:
+            if name in self.catching_up or self._is_joining(name):
                 continue
             worker = self.workers[name]
             if name not in self.forgetful:
                 _demand(number in worker.gossip.installed(NET)[0], f"{name} cannot hear epoch {number}")
             for other in self.holders():
-                if other != name and (name, other) in self.acquainted:
+                if other != name and (name, other) in self.acquainted and not self._is_joining(other):
                     received = self._inbound(name, other, number)
                     _demand(received is not None, f"{name} cannot receive epoch {number} of {other}")
 
@@ -356,12 +415,16 @@ class World:
         policy = self._policy(sender, receiver)
         if policy is None or (receiver, sender) not in self.acquainted:
             return  # nothing leaves, or they are only getting to know each other
-        if self.replaced & {sender, receiver} and (sender, receiver) not in self.acquainted:
+        if (self.replaced | self._rejoined) & {sender, receiver} and (
+            sender,
+            receiver,
+        ) not in self.acquainted:
             return
         outbound = self._sas(sender).get(SaId(self.workers[receiver].address, policy.spi))
         _demand(outbound is not None, f"{sender} has no SA for what it sends to {receiver}")
         inbound = self._sas(receiver).get(SaId(self.workers[receiver].address, policy.spi))
         same = outbound is not None and inbound is not None and outbound.fingerprint == inbound.fingerprint
+        same = same or self._is_joining(sender) or self._is_joining(receiver)
         _demand(same, f"{sender} sends to {receiver} with an SA that it does not have: {policy.spi:#010x}")
 
     def _sas(self, name: str) -> dict[SaId, Sa]:
@@ -390,7 +453,12 @@ class World:
         }
         if not paired or one.pair_key is None or two.pair_key is None:
             return None
-        return one.pair_key.secret_with(two.pair_key.public)
+        published = self._published()
+        own = self._private(name).get(published.get((number, name), b""), one.pair_key)
+        return own.secret_with(published.get((number, other), two.pair_key.public))
+
+    def _private(self, name: str) -> dict[bytes, PairKey]:
+        return {each.public: each for each in self.workers[name].epoch_pair_keys(NET).values()}
 
     # To the end
 
@@ -410,6 +478,7 @@ class World:
                 scope = self.scope()
                 if (
                     scope.phase == rotation.STABLE
+                    and not any(map(self._is_joining, self.holders()))
                     and not scope.again
                     and len(self.sessions) == len(self.workers)
                 ):
@@ -428,6 +497,9 @@ class World:
             others = [each for each in self.workers if each != name and _id(each) in ids]
             pairs = 2 * len(others) if _id(name) in ids else 0
             _demand(len(worker.kernel.sas) == pairs, f"{name} has {len(worker.kernel.sas)} SAs, not {pairs}")
+            kept = worker.epoch_pair_keys(NET).keys()
+            _demand(kept <= ({0, self.current()} if _id(name) in ids else set()), f"{name} keeps keys {kept}")
+            _demand(bool(worker.tasks.known) == (_id(name) in ids), f"{name} runs {list(worker.tasks.known)}")
             for other in others if pairs else ():
                 _demand(self._inbound(name, other, self.current()) is not None, f"{name} hears {other}")
                 policy = self._policy(name, other)
@@ -440,6 +512,7 @@ def _id(name: str) -> str:
 
 
 def _task(name: str) -> types.Task:
+    ip = f"10.0.1.{name.removeprefix('w')}0"
     return types.Task(
         meta=types.Meta(id=f"task-{name}"),
         node_id=_id(name),
@@ -447,4 +520,5 @@ def _task(name: str) -> types.Task:
         desired_state=types.TASK_STATE_RUNNING,
         state_at=stamp(local.NOW),
         spec=types.ServiceSpec(name="web", image="host", networks=[NET]),
+        attachments=[types.Attachment(network_id=NET, address=f"{ip}/24", mac=mac_of(ip))],
     )

@@ -22,6 +22,7 @@ from swarmnet.core.datapath.plan import PutPolicy
 from swarmnet.core.datapath.xfrm import Sa
 from swarmnet.core.keys import EpochSecret
 from swarmnet.manager.dispatcher import registration
+from swarmnet.manager.store import joined
 from swarmnet.worker.datapath.ledger import Ledger
 
 TWO = stories.NAMES[:2]
@@ -132,6 +133,55 @@ async def test_without_the_note_of_it_something_would_be_lost(monkeypatch: pytes
     monkeypatch.setattr(registration, "keep_unpaired", lambda transaction, node_id: None)
     with pytest.raises(AssertionError, match="with an SA that it does not have"):
         await _a_late_worker_is_upgraded()
+
+
+def _pair_keys(world: World) -> set[bytes]:
+    """Return the public halves of the pair keys that the workers have for the current epoch."""
+    kept = (worker.epoch_pair_keys(NET).get(world.current()) for worker in world.workers.values())
+    return {each.public for each in kept if each is not None}
+
+
+async def test_each_epoch_has_fresh_pair_keys() -> None:
+    """`settles` checks that the SAs are derived from them, and that the earlier ones are erased."""
+    async with stories.world(TWO) as world:
+        seen = _pair_keys(world)
+        for epochs in (1, 2, 3):
+            assert len(seen) == epochs * len(TWO)
+            world.restart("w1")
+            await world.settles()
+            await _rotated(world)
+            seen |= _pair_keys(world)
+
+
+async def test_an_upgraded_swarm_gets_fresh_pair_keys_with_its_next_epoch() -> None:
+    async with stories.world(TWO, upgraded=False) as world:
+        world.raise_version()
+        await world.settles()
+        assert not _pair_keys(world)
+        await _rotated(world)
+        assert len(_pair_keys(world)) == len(TWO)
+
+
+@pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
+async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarted: bool) -> None:
+    async with stories.world(TWO) as world:
+        kernel, snapshot = world.workers["w1"].kernel, world.state.freeze(joined)()
+        retired = {sa.fingerprint for sa in kernel.seen_sas()}
+        for _ in range(2):
+            await _rotated(world)
+        world.roll_back(snapshot)
+        if restarted:
+            world.restart("w1")
+        for name in TWO:
+            world.register(name)
+        if restarted:  # it has no keys to go on with, so its traffic stops until the new epoch
+            world.catching_up["w1"] = 1 << 62
+        for event in [("exchange", *TWO), ("exchange", *TWO), ("plan",)] * 3:
+            await stories.happen(world, event)
+            assert retired.isdisjoint(sa.fingerprint for sa in kernel.seen_sas())
+        world.catching_up.clear()
+        await world.settles()
+        assert world.current() > 3
 
 
 @pytest.fixture

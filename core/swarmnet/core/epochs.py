@@ -6,12 +6,13 @@ A rotation moves every epoch through `next` (can be received, nobody sends), `cu
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from swarmnet.core.keys import EpochSecret
 from swarmnet.core.limits import EPOCH_BITS, MAX_LIVE_EPOCHS
+from swarmnet.core.pair_key import PairKey
 
 
 class Role(Enum):
@@ -22,8 +23,13 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
+    """`pair_keys` has the holders' public keys for this epoch by node index, and `own_pair_key` this node's
+    private one. A node without such a key uses its boot key."""
+
     secret: EpochSecret
     role: Role
+    pair_keys: Mapping[int, bytes] = field(default_factory=dict, hash=False, repr=False)
+    own_pair_key: PairKey | None = None
 
     @property
     def number(self) -> int:
@@ -71,11 +77,11 @@ def without_retired(offered: Epochs, held: Epochs | None, retired: int) -> Epoch
         return offered
     spi_bits = {each.number % (1 << EPOCH_BITS) for each in fresh}
     kept = [each for each in (held.live if held else ()) if each.number % (1 << EPOCH_BITS) not in spi_bits]
-    secrets = {each.number: each.secret for each in [*kept, *fresh][-MAX_LIVE_EPOCHS:]}
+    live = {each.number: each for each in [*kept, *fresh][-MAX_LIVE_EPOCHS:]}
     senders = (each.current for each in (offered, held) if each is not None)
-    current = next((each.number for each in senders if each is not None and each.number in secrets), 0)
+    current = next((each.number for each in senders if each is not None and each.number in live), 0)
 
     def role(number: int) -> Role:
         return Role.CURRENT if number == current else Role.NEXT if number > current else Role.PREVIOUS
 
-    return epochs(offered.scope, (Epoch(secret, role(number)) for number, secret in secrets.items()))
+    return epochs(offered.scope, (replace(each, role=role(number)) for number, each in live.items()))

@@ -1,4 +1,7 @@
-"""A worker's own X25519 key (RFC 7748), kept beside its certificate's, and what it shares with each peer.
+"""A worker's X25519 keys (RFC 7748), and the secret that one of them shares with each peer.
+
+The boot key lasts until the host reboots, and protects gossip. ESP uses a key for each network and epoch
+(epoch_pair_keys.py), and the boot key only until the swarm is upgraded.
 
 The private half never leaves the worker. The managers have the public one from the worker itself, over a
 stream that its certificate opened, and pass it on to the nodes that it shares networks with.
@@ -19,7 +22,7 @@ from swarmnet.core.secret import SecretBytes
 PAIR_KEY_BYTES: Final = 32
 """The size of either half."""
 _SECRETS_KEPT: Final = 1 << 14
-"""How many peers' secrets are kept. Each is made once, for all networks and epochs."""
+"""How many peers' secrets are kept. Each is made once for a key."""
 _LABEL_SIGNING: Final = b"swarmnet/1 signing"
 _ANY: Final = X25519PrivateKey.from_private_bytes(bytes(range(32)))
 

@@ -46,6 +46,7 @@ from swarmnet.worker.assignment import (
 from swarmnet.worker.datapath.report import NetworkReport, Report
 from swarmnet.worker.resolver.naming import views, zone_of, zones_of
 from swarmnet.worker.retired_epochs import RetiredEpochs
+from swarmnet.worker.swarm.epoch_pair_keys import EpochPairKeys
 from swarmnet.worker.tasks.executor import TaskSpec, has_ended, task_spec
 
 log = structlog.get_logger()
@@ -113,7 +114,7 @@ class Agent:
     takes the whole of what to tell the managers, `notice` what operators should know of, `name` what each
     task can look up; `dropped` is called when the keys of a network are; `memory` is a file for the endpoints
     of other nodes, which goes with the host as its kernel's state does; `retired` is the file of
-    RetiredEpochs."""
+    RetiredEpochs, `epoch_pair_keys` the folder of EpochPairKeys."""
 
     def __init__(
         self,
@@ -127,6 +128,7 @@ class Agent:
         retired: Path | None = None,
         encap: bool = False,
         pair_key: PairKey | None = None,
+        epoch_pair_keys: Path | None = None,
         notice: Notice = lambda _: None,
         name: Name = _nobody_asks,
         dropped: Callable[[], None] = lambda: None,
@@ -144,6 +146,7 @@ class Agent:
         self._wake = asyncio.Event()
         self._keys: dict[str, Epochs] = {}
         self._retired = RetiredEpochs(retired)
+        self._epoch_pair_keys = EpochPairKeys(epoch_pair_keys, pair_key)
         self._joined: dict[str, tuple[frozenset[str], list[tuple[Endpoint, bytes]]]] = {}
         self._seeds: list[tuple[str, str]] = []
         self._vouched: tuple[bytes, dict[str, bytes]] = b"", {}
@@ -314,6 +317,7 @@ class Agent:
         offered, self._senseless = keys_of(assignment)
         keys = await self._retired.admit(assignment.node_id, offered, self._keys)
         keys |= {scope: self._keys[scope] for scope in self._senseless.keys() & self._keys.keys()}
+        keys = self._epoch_pair_keys.assign(assignment, keys, self._tasks.is_alive)
         more = assignment.more_endpoint_public_keys
         self._gossip.set_endpoint_key(assignment.endpoint_public_key, *more)
         vouched = assignment.voucher, {each.node_id: each.pair_key for each in assignment.gossip_peers}
@@ -385,11 +389,16 @@ class Agent:
         for assigned in assignment.tasks:
             task_id = assigned.task.meta.id
             known = self._tasks.statuses().get(task_id)
-            if is_wanted(assigned.task) and known is None and not obstacle(assigned.task, report):
+            if is_wanted(assigned.task) and known is None and self._may_start(assigned.task, report):
                 namespace = self._kernel.task_namespace(task_id)
                 self._tasks.start(task_spec(assigned.task, assigned.service_name, namespace, blobs))
             elif not is_wanted(assigned.task) and known is not None and not has_ended(known):
                 self._see_off(assigned.task, known)
+
+    def _may_start(self, task: types.Task, report: Report) -> bool:
+        """Report whether the task is connected, and peers can derive the keys of its networks."""
+        unpublished = self._epoch_pair_keys.unpublished
+        return not obstacle(task, report) and all(a.network_id not in unpublished for a in task.attachments)
 
     def _see_off(self, task: types.Task, status: dispatcher.TaskStatus) -> None:
         """Stop a task, once those that would connect to it know better."""
@@ -412,6 +421,7 @@ class Agent:
         keys = key_report(
             self._keys, encrypted, report.networks, held, self._senseless, retired=self._retired.refused
         )
+        self._epoch_pair_keys.add_to(keys)
         self._told = statuses, keys
         self._report(statuses, keys)
 

@@ -19,6 +19,7 @@ from swarmnet.core.datapath.desired import (
 )
 from swarmnet.core.dns_names import Rotation
 from swarmnet.core.endpoints import Endpoint, number_of
+from swarmnet.core.epoch_pair_keys import decode
 from swarmnet.core.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.ids import service_mark
 from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
@@ -50,7 +51,8 @@ def keys_of(assignment: dispatcher.Assignment) -> tuple[dict[str, Epochs], dict[
 
 
 def _epochs(keys: dispatcher.ScopeKeys) -> Epochs:
-    return epochs(keys.scope, (Epoch(_secret(keys.scope, each), _ROLES[each.role]) for each in keys.epochs))
+    live = (Epoch(_secret(keys.scope, e), _ROLES[e.role], decode(e.pair_keys)) for e in keys.epochs)
+    return epochs(keys.scope, live)
 
 
 def _secret(scope: str, key: dispatcher.EpochKey) -> EpochSecret:

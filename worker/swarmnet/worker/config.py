@@ -76,6 +76,11 @@ class Config:
         return self.state_dir / "retired-epochs.json"
 
     @property
+    def epoch_pair_keys(self) -> Path:
+        """The folder of this worker's private pair keys for the live epochs."""
+        return self.run_dir / "epoch-pair-keys"
+
+    @property
     def names(self) -> Path:
         """What tasks could look up last, for the next process on this host."""
         return self.run_dir / "names.json"

@@ -52,6 +52,7 @@ from swarmnet.worker.paths import Paths
 from swarmnet.worker.resolver.outside import Outside
 from swarmnet.worker.resolver.query_sockets import QuerySockets
 from swarmnet.worker.resolver.resolver import Resolvers
+from swarmnet.worker.swarm import epoch_pair_keys
 from swarmnet.worker.swarm.promotion import Promotion
 from swarmnet.worker.tasks.attachments import Attachments
 from swarmnet.worker.tasks.executors import make_executors
@@ -147,6 +148,7 @@ class Membership:
             retired=config.retired_epochs,
             encap=config.data_path_udp,
             pair_key=pair_key,
+            epoch_pair_keys=config.epoch_pair_keys,
             notice=self.session.notice,
             name=self._name,
             dropped=Sweeper().soon,
@@ -244,6 +246,7 @@ class Membership:
         await self._gossip.leave()
         await self._gossip.stop()
         await self.executor.close()
+        epoch_pair_keys.erase(self._config.epoch_pair_keys)
         for memory in (self._config.endpoints, self._config.names):
             memory.unlink(missing_ok=True)
         if not comes_back:

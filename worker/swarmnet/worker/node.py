@@ -67,7 +67,7 @@ class Worker:
         self._make_gossip = make_gossip
         self._rng = rng
         self._files = IdentityFiles(config.state_dir)
-        self._pair_key = PairKeyFile(config.state_dir)
+        self._pair_key = PairKeyFile(config.run_dir, config.state_dir)
         self._leaving = config.state_dir / "leaving"
         self._member: Membership | None = None
         self._prepared: Datapath | None = None

@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.core.datapath.desired import Desired, DesiredNetwork, Peer
 from swarmnet.core.epochs import Epoch
-from swarmnet.core.keys import EpochSecret, esp_key, spi
+from swarmnet.core.keys import esp_key, spi
 from swarmnet.core.secret import SecretBytes
 
 PEER_PRIORITY: Final = 1000
@@ -166,11 +166,12 @@ def inbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int
     return SaId(desired.address, spi(network.index, peer.node_index, epoch))
 
 
-def _pair_secret(desired: Desired, peer: Peer, epoch: EpochSecret) -> SecretBytes | None:
-    """What the peer does as well, going by the same words of the managers."""
-    if desired.pair_key is None or not peer.pair_key or not epoch.pairs(desired.node_id, peer.node_id):
+def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | None:
+    """Return the secret that the peer derives as well, from the same assignment."""
+    if desired.pair_key is None or not peer.pair_key or not epoch.secret.pairs(desired.node_id, peer.node_id):
         return None
-    return desired.pair_key.secret_with(peer.pair_key)
+    own = epoch.own_pair_key or desired.pair_key
+    return own.secret_with(epoch.pair_keys.get(peer.node_index, peer.pair_key))
 
 
 def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -> Iterator[Sa]:
@@ -179,7 +180,7 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
         (peer.node_id, desired.node_id, peer.address, inbound_id(desired, network, peer, epoch.number)),
         (desired.node_id, peer.node_id, desired.address, outbound_id(desired, network, peer, epoch.number)),
     )
-    pair_secret = _pair_secret(desired, peer, epoch.secret)
+    pair_secret = _pair_secret(desired, peer, epoch)
     for sender, receiver, source, (destination, number) in ends:
         key = esp_key(epoch.secret, sender, receiver, pair_secret)
         print_ = fingerprint(key.reveal())
@@ -198,7 +199,8 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
         )
 
 
-_Pairs = dict[Peer, tuple[Sa, ...]]
+_Pairs = dict[tuple[Peer, bytes | None], tuple[Sa, ...]]
+"""SAs by peer and its pair key of the epoch."""
 
 
 class Sas:
@@ -208,7 +210,7 @@ class Sas:
     def __init__(self, pause: Callable[[], None] = lambda: None) -> None:
         self._pause = pause
         self._ends: object = None
-        self._by_epoch: dict[int, tuple[EpochSecret, _Pairs]] = {}
+        self._by_epoch: dict[int, tuple[object, _Pairs]] = {}
 
     def of(self, desired: Desired, network: DesiredNetwork) -> list[Sa]:
         """One inbound and one outbound SA for each peer and live epoch."""
@@ -219,18 +221,19 @@ class Sas:
         before = self._by_epoch if ends == self._ends else {}
         self._ends, self._by_epoch = ends, {}
         for epoch in network.epochs.live:
-            known = before.get(epoch.number)
-            pairs = known[1] if known is not None and known[0] == epoch.secret else {}
-            self._by_epoch[epoch.number] = epoch.secret, self._pairs(desired, network, epoch, pairs)
+            known, inputs = before.get(epoch.number), (epoch.secret, epoch.own_pair_key)
+            pairs = known[1] if known is not None and known[0] == inputs else {}
+            self._by_epoch[epoch.number] = inputs, self._pairs(desired, network, epoch, pairs)
         return [sa for _, pairs in self._by_epoch.values() for pair in pairs.values() for sa in pair]
 
     def _pairs(self, desired: Desired, network: DesiredNetwork, epoch: Epoch, known: _Pairs) -> _Pairs:
         pairs: _Pairs = {}
         for peer in network.peers:
-            pair = known.get(peer)
+            key = peer, epoch.pair_keys.get(peer.node_index)
+            pair = known.get(key)
             if pair is None:
                 pair = tuple(_pair(desired, network, peer, epoch))
                 if len(pairs) % _PAIRS_BETWEEN_PAUSES == 0:
                     self._pause()
-            pairs[peer] = pair
+            pairs[key] = pair
         return pairs

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from typing import Final
+from itertools import islice
+from typing import Final, TypeVar
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -13,10 +14,12 @@ from swarmnet.core import rotation
 from swarmnet.core.entitlement import entitled
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS
+from swarmnet.core.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.rotation import Ack
 from swarmnet.core.state import State
 from swarmnet.manager.loops.slices import SLICE_S
 
+T = TypeVar("T")
 _NONE: Final[Mapping[str, Ack]] = {}
 _SILENT: Final = Ack()
 _INVALID: Final = Ack(error=f"it reported more than {MAX_LIVE_EPOCHS} installed epochs")
@@ -34,6 +37,39 @@ def _ack(report: dispatcher.ScopeReport) -> Ack:
     return _shared_ack(frozenset(report.installed), report.sending, report.exhausted, error, report.retired)
 
 
+class PairKeyOffers:
+    """The public pair keys in the latest reports, by scope and node. Keys of a wrong size are ignored."""
+
+    def __init__(self) -> None:
+        self._spares: dict[str, dict[str, bytes]] = {}
+        self._requests: dict[str, dict[str, dict[int, bytes]]] = {}
+
+    def spares(self, scope_id: str) -> Mapping[str, bytes]:
+        """Return each node's key for the scope's next epoch."""
+        return self._spares.get(scope_id, {})
+
+    def requests(self, scope_id: str) -> Mapping[str, Mapping[int, bytes]]:
+        """Return the keys that nodes want published in live epochs, by node and epoch."""
+        return self._requests.get(scope_id, {})
+
+    def put(self, node_id: str, report: dispatcher.ScopeReport) -> bool:
+        """Replace the node's keys in one scope. Return whether it has a new request."""
+        spare, asked = report.spare_pair_key, report.unpublished_pair_keys
+        _set(self._spares, report.scope, node_id, spare if len(spare) == PAIR_KEY_BYTES else b"")
+        keys = {n: key for n, key in islice(asked.items(), MAX_LIVE_EPOCHS) if len(key) == PAIR_KEY_BYTES}
+        is_new = bool(keys) and keys != self.requests(report.scope).get(node_id)
+        _set(self._requests, report.scope, node_id, keys)
+        return is_new
+
+
+def _set(table: dict[str, dict[str, T]], scope_id: str, node_id: str, value: T) -> None:
+    """Store the value, or remove the entry if the value is empty."""
+    if value:
+        table.setdefault(scope_id, {})[node_id] = value
+    elif table.get(scope_id, {}).pop(node_id, None) and not table[scope_id]:
+        del table[scope_id]
+
+
 class Acknowledgements:
     """The latest report of every node. `on_change` is called when `changed` has something to tell."""
 
@@ -47,6 +83,7 @@ class Acknowledgements:
         self._decisive: dict[str, str] = {}
         """Scopes of which not every report counts as a change, with what `expect` was told."""
         self._waiting: dict[str, dispatcher.KeyReport] = {}
+        self.pair_keys = PairKeyOffers()
         self.on_change: Callable[[], None] = lambda: None
 
     def offer(self, node_id: str, report: dispatcher.KeyReport) -> None:
@@ -73,14 +110,16 @@ class Acknowledgements:
     def put(self, node_id: str, report: dispatcher.KeyReport) -> None:
         """Replace the node's report. Scopes that do not exist are left out: it cannot grow at will."""
         reports = {
-            scope.scope: _ack(scope)
+            scope.scope: scope
             for scope in report.scopes
             if self._state.get(types.KeyScope, scope.scope) is not None
         }
         for scope_id in self._scopes.get(node_id, frozenset()) - reports.keys():
             self._drop(scope_id, node_id)
-        for scope_id, latest in reports.items():
-            known = self._reports.setdefault(scope_id, {})
+        for scope_id, scope in reports.items():
+            if self.pair_keys.put(node_id, scope):
+                self._changed.add(scope_id)
+            known, latest = self._reports.setdefault(scope_id, {}), _ack(scope)
             if known.get(node_id) != latest:
                 known[node_id] = latest
                 self._note(scope_id, node_id, latest)
@@ -100,6 +139,7 @@ class Acknowledgements:
         self._decisive.clear()
         self._changed.update(self._reports)
         self._reports.clear()
+        self.pair_keys = PairKeyOffers()
 
     def of(self, scope_id: str) -> Mapping[str, Ack]:
         """The reports on the scope as they are now, by the id of the node that gave them."""
@@ -135,6 +175,7 @@ class Acknowledgements:
     def _drop(self, scope_id: str, node_id: str) -> None:
         reports = self._reports[scope_id]
         del reports[node_id]
+        self.pair_keys.put(node_id, dispatcher.ScopeReport(scope=scope_id))
         if not reports:
             del self._reports[scope_id]
         self._note(scope_id, node_id)

@@ -321,6 +321,7 @@ class Assignments:
                 secret=secrets.secrets[epoch.number],
                 derivation=epoch.derivation,
                 unpaired=epoch.unpaired,
+                pair_keys=secrets.pair_keys.get(epoch.number, b""),
             )
             for epoch in scope.epochs
         )

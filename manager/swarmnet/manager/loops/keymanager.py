@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from itertools import islice
 from typing import Final
@@ -27,6 +27,7 @@ from swarmnet.core.state import Event, Transaction
 from swarmnet.core.timestamps import seconds
 from swarmnet.manager.dispatcher.acks import Acknowledgements, is_up, up
 from swarmnet.manager.loops.derivations import name_derivation
+from swarmnet.manager.loops.epoch_pair_keys import Publisher, first_table
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 
@@ -164,6 +165,7 @@ class KeyManager:
         self._acks = acks
         self._queue = WorkQueue(*KINDS, concerned=_concerned, everything=_all_scopes)
         self._last_steps = LastSteps()
+        self._publisher = Publisher(acks)
         self._deadline_s = 0.0
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
@@ -211,6 +213,8 @@ class KeyManager:
         """Take all the steps that can be taken now: several only while nobody holds the keys. Returns why
         there are no more; None for a scope that is gone."""
         reports = self._acks.of(scope_id)
+        before = transaction.peek(store.ScopeSecrets, scope_id)
+        retry_at = self._publisher.publish(transaction, scope_id, waited_on, now)
         taken = 0
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
             step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._last_steps.of(scope))
@@ -218,13 +222,16 @@ class KeyManager:
                 self._acks.expect(scope_id, step.decisive)
                 if not taken:
                     self._last_steps.note(scope, step.timers)
-                    self._queue.settle(scope_id, step.wake_at)
+                if (held := transaction.peek(store.ScopeSecrets, scope_id)) is not before:
+                    batch.add(held or scope)
+                elif not taken:
+                    self._queue.settle(scope_id, min(step.wake_at, retry_at))
                 return step
             if step.cause:
                 log.warning(
                     "worker caused a rotation", node=step.cause, scope=scope_id, reason=step.scope.reason
                 )
-            _put_scope(transaction, step.scope, step.create)
+            _put_scope(transaction, step.scope, step.create, spares=self._acks.pair_keys.spares(scope_id))
             batch.add(step.scope)
             taken += 1
         self._last_steps.forget(scope_id)
@@ -300,10 +307,15 @@ def _waited_on(transaction: Transaction, scope_id: str) -> frozenset[str]:
 
 
 def _put_scope(
-    transaction: Transaction, scope: types.KeyScope, create: int, before: types.KeyScope | None = None
+    transaction: Transaction,
+    scope: types.KeyScope,
+    create: int,
+    before: types.KeyScope | None = None,
+    spares: Mapping[str, bytes] | None = None,
 ) -> None:
     """Put the scope, and keep exactly the secrets of its live epochs. Its epoch `create` is new; 0 = none is.
-    `before`: the scope as it was, if that epoch replaces all that it had."""
+    `before`: the scope as it was, if that epoch replaces all that it had. `spares`: the holders' pair keys
+    for that epoch."""
     if create:
         name_derivation(transaction, scope, create, before)
     transaction.put(scope)
@@ -312,7 +324,11 @@ def _put_scope(
     fresh = secrets.token_bytes(EPOCH_SECRET_BYTES)
     wanted = rotation.kept_secrets(scope, held.secrets, create, fresh)
     if wanted.keys() != held.secrets.keys():
-        transaction.put(store.ScopeSecrets(meta=held.meta, secrets=wanted))
+        tables = {number: table for number, table in held.pair_keys.items() if number in wanted}
+        former = tables.get(rotation.number_of(scope, types.EPOCH_ROLE_CURRENT), b"")
+        if create and (table := first_table(transaction, scope.meta.id, spares or {}, former)):
+            tables[create] = table
+        transaction.put(store.ScopeSecrets(meta=held.meta, secrets=wanted, pair_keys=tables))
 
 
 def _name(transaction: Transaction, scope_id: str) -> str:
