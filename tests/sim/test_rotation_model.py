@@ -18,6 +18,7 @@ from swarmnet.core.rotation import HEARING_S, Ack, LastSteps, Terms
 from swarmnet.worker.assignment import keys_of
 from swarmnet.worker.retired_epochs import RetiredEpochs
 
+pytestmark = pytest.mark.slow
 _TERMS = Terms(period_s=1e6, deadline_s=2 * HEARING_S, grace_s=HEARING_S)
 _EVENT_S = 1 / 256
 """Time passes between events too, but all events of a run together take less than the shortest wait."""

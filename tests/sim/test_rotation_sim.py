@@ -55,11 +55,13 @@ async def test_a_rotation_without_faults_takes_the_steps_of_the_script() -> None
 
 
 @pytest.mark.parametrize("fault", list(stories.interruptions(TWO)), ids=stories.named)
+@pytest.mark.slow
 async def test_a_fault_at_any_step_breaks_nothing_and_ends(fault: list[stories.Event]) -> None:
     for at in range(len(SCRIPT) + 1):
         await stories.interrupted(SCRIPT, at, fault)
 
 
+@pytest.mark.slow
 async def test_a_late_message_breaks_nothing() -> None:
     for script in stories.with_a_late_message(SCRIPT):
         await stories.interrupted(script, 0, [])
@@ -72,6 +74,7 @@ async def test_a_laggard_is_waited_for_and_one_that_was_away_catches_up() -> Non
 
 @pytest.mark.parametrize("name", TWO)
 @pytest.mark.parametrize("then", stories.AFTER_A_KILL, ids=stories.named)
+@pytest.mark.slow
 async def test_a_worker_killed_at_any_change_of_its_kernel_goes_on(
     name: str, then: list[stories.Event]
 ) -> None:
