@@ -24,7 +24,7 @@ help:
 	@echo 'make demo           the main job, shown in a lab on this machine'
 	echo 'make product        swarmnet in .venv, with what a lab on this machine needs'
 	echo 'make test           every test; the ones marked "kernel" in a kernel with ESP'
-	echo 'make test-quick     unit, scenario and short simulation tests, in about a minute'
+	echo 'make test-quick     unit, scenario and short simulation tests, in under 90 seconds'
 	echo 'make test-host      only those for any kernel;   make test-kernel   only those that need ESP'
 	echo '                    ARGS="tests/kernel/test_x.py -k name" chooses'
 	echo 'make test-vm        the Debian package on two VMs with a stock kernel and systemd;   FROM_DEB=FILE   upgrade from that package'
@@ -232,9 +232,10 @@ test-quick: QUICK := test-host ON_HOST="$(ON_HOST) and not slow and not sources"
 test-quick: bytecode .venv/bin/promtool
 	@+$(parts)
 	sha256sum --check --status $(COMPILED) 2>/dev/null || export PYTHONPATH=$(CURDIR)/core:$(CURDIR)/manager
-	part 0 core $(QUICK) ARGS="$(CORE)"
 	part 0 manager $(QUICK) ARGS="$(MANAGER)"
-	part 0 units $(QUICK) ARGS="$(UNITS)"
+	part 0 cli $(QUICK) ARGS="tests/unit/cli"
+	part 0 units $(QUICK) ARGS="$(filter-out tests/unit/cli,$(UNITS))"
+	part 5 core $(QUICK) ARGS="$(CORE)"   # it never waits, so it fills the gaps
 	results
 
 test-host: setup

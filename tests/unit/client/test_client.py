@@ -208,6 +208,7 @@ async def test_a_lost_call_that_is_not_safe_is_unknown(
     assert second.answers.begun == []
 
 
+@pytest.mark.slow
 async def test_what_surely_did_nothing_is_asked_again(
     client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
 ) -> None:
@@ -218,6 +219,7 @@ async def test_what_surely_did_nothing_is_asked_again(
 
 
 @pytest.mark.parametrize("failure", [NoLeader(), NotFound("no such config: c")])
+@pytest.mark.slow
 async def test_an_open_try_stays_open_whatever_the_next_one_says(
     failure: SwarmnetError, client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
 ) -> None:
@@ -303,6 +305,7 @@ def blocking(swarms: list[tuple[MadeUpSwarm, Doors]], timeout_s: float = PATIENC
     return BlockingClient([doors.nodes for _, doors in swarms], IDENTITY, timeout_s)
 
 
+@pytest.mark.slow
 async def test_without_an_event_loop_the_same_calls_return_their_answers(
     swarms: list[tuple[MadeUpSwarm, Doors]],
 ) -> None:

@@ -19,6 +19,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.state import State, Transaction
 from swarmnet.manager import garbage
 
+pytestmark = pytest.mark.slow
+
 
 class Cycle:
     def __init__(self) -> None:

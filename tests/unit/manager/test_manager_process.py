@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 PREPARED = """
 from swarmnet.manager.main import prepare_grpc
 prepare_grpc()
@@ -14,6 +16,7 @@ grpc.insecure_channel("127.0.0.1:1").close()
 """
 
 
+@pytest.mark.slow
 def test_grpc_knows_every_setting_that_it_is_given() -> None:
     """It says what it does not know on stderr, whatever the level of its log."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC")}

@@ -74,6 +74,7 @@ async def test_a_node_that_joins_is_ready_and_nothing_else_meanwhile(bench: Benc
     assert raft.commands == commands + 1
 
 
+@pytest.mark.slow
 async def test_a_worker_of_a_restored_swarm_waits_for_an_operators_word(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
 
@@ -335,6 +336,7 @@ async def test_a_copy_that_comes_to_a_new_leader_first_does_not_get_the_place(be
 
 
 @pytest.mark.parametrize("orderly", [True, False])
+@pytest.mark.slow
 async def test_a_host_that_got_another_address_is_let_in_before_its_node_is_given_up(
     bench: Bench, *, orderly: bool
 ) -> None:

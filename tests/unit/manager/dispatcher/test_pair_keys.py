@@ -34,6 +34,7 @@ def peers(assignment: dispatcher.Assignment) -> dict[str, bytes]:
     return {peer.node_id: peer.pair_key for each in assignment.networks for peer in each.peers}
 
 
+@pytest.mark.slow
 async def test_peers_are_told_the_public_half_and_whenever_it_is_another(bench: Bench) -> None:
     second = bench.worker(2, pair_key=public(2))
     await second.until(lambda a: "node-w1" in peers(a))
@@ -120,6 +121,7 @@ def epochs(assignment: dispatcher.Assignment) -> list[tuple[int, list[str]]]:
     ]
 
 
+@pytest.mark.slow
 async def test_an_epoch_comes_with_its_derivation_and_who_got_a_key_under_way(bench: Bench) -> None:
     def name_it(transaction: Transaction) -> None:
         scope = transaction.get(types.KeyScope, "net-net")
@@ -137,6 +139,7 @@ async def test_an_epoch_comes_with_its_derivation_and_who_got_a_key_under_way(be
     assert epochs(told) == [(types.KEY_DERIVATION_PAIRS, ["node-w1"])]
 
 
+@pytest.mark.slow
 async def test_a_worker_gets_the_managers_word_on_its_keys_and_its_seeds_pair_keys(bench: Bench) -> None:
     keys = [PairKey(SecretBytes(bytes([seed]) * 32)) for seed in (1, 2)]
     for number, key in enumerate(keys, 1):

@@ -70,6 +70,7 @@ async def bench() -> AsyncIterator[Bench]:
         yield made
 
 
+@pytest.mark.slow
 async def test_its_networks_are_rekeyed_and_it_hears_why(bench: Bench) -> None:
     def phases() -> set[int]:
         scopes = [bench.store.state.get(types.KeyScope, each) for each in ("gossip", "net-net")]

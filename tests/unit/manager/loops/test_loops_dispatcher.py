@@ -94,6 +94,7 @@ async def test_changes_close_together_are_one_assignment(
     assert len(worker.received) <= told + 2
 
 
+@pytest.mark.slow
 async def test_a_second_session_ends_the_first(bench: Bench) -> None:
     first = bench.worker(1)
     await first.until(lambda a: True)

@@ -183,6 +183,7 @@ async def test_an_only_manager_waits_after_a_boot_for_those_who_joined_since(
         await until(lambda: first.machine.lines == [b"together"])
 
 
+@pytest.mark.slow
 async def test_a_machine_that_is_put_back_takes_part_again_by_itself(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         await made.put(b"before")

@@ -178,6 +178,7 @@ def test_a_restarted_log_is_the_state_and_one_member(tmp_path: Path) -> None:
     assert (stored.journal.term, stored.journal.commit_index) == (3, 5)
 
 
+@pytest.mark.slow
 def test_restarting_a_log_killed_at_any_step_is_done_or_not_begun(tmp_path: Path) -> None:
     """A copy of the directory is what a kill before each system call leaves."""
     log_of_three(tmp_path / "raft")
@@ -202,6 +203,7 @@ def test_restarting_a_log_killed_at_any_step_is_done_or_not_begun(tmp_path: Path
     assert all(each in (BEFORE, DONE) for each in outcomes)
 
 
+@pytest.mark.slow
 async def test_a_survivor_goes_on_with_all_that_it_has_and_the_others_are_refused(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()

@@ -67,6 +67,7 @@ async def test_nor_those_of_a_daemon_that_comes_after_the_task(bench: Bench) -> 
         assert Path(folder) in hidden[TASK]
 
 
+@pytest.mark.slow
 async def test_nor_while_a_manager_is_restarted(tmp_path: Path) -> None:
     manager = Manager(tmp_path)
     await manager.start()
