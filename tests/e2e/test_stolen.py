@@ -255,7 +255,8 @@ def unlock_key(scene: Scene) -> Iterator[bytes]:
 
 
 SCENES: Final[Mapping[str, Callable[[Scene], Blocks]]] = {
-    "a worker's disk": lambda scene: disk(scene.worker),
+    "a worker's disk, while that worker runs": lambda scene: disk(scene.worker),
+    "a worker's disk, while that worker is down": running_worker,  # the thief runs it
     "a worker that runs, or root on a task's host": running_worker,
     "a manager's disk": lambda scene: disk(scene.second),
     "a manager that runs": lambda scene: memory(scene.first),

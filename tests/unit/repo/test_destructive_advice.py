@@ -74,6 +74,10 @@ SHOWN: Final = {
         "Upgrade it to",
     ): "One leads, and another cannot read what is asked for.",
     ("cli/swarm_health.py", "Upgrade swarmnet on"): "One leads, and the node to remove is gone for good.",
+    (
+        "manager/doors/key_check.py",
+        "If somebody has a copy",
+    ): "A node's key is not listed. `node rm` needs a leader and a majority, which have all changes.",
     # What the operator has typed, and is told the price of
     ("manager/daemon.py", "--force-new-cluster keeps"): "It was given with other options.",
     ("manager/daemon.py", "Use --force-new-cluster on a manager"): "It was given outside of any swarm.",
@@ -103,6 +107,7 @@ SHOWN: Final = {
         "manager/dispatcher/registration.py",
         "If this host is a copy",
     ): "The same, told to the one that is refused.",
+    ("manager/dispatcher/takeover.py", "If this host is a copy"): "Two processes have one worker's key.",
     (
         "manager/loops/role_manager.py",
         "demoted: no swarmnet-worker",
