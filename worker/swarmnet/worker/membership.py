@@ -127,7 +127,9 @@ class Membership:
         self.executor = make_executors(config, self._task_changed)
         self._query_sockets = QuerySockets(datapath.inside)
         self._resolvers = Resolvers(self._query_sockets.sockets, Outside(config.resolv_conf), config.names)
-        self._renewal = Renewal(identity, IdentityFiles(config.state_dir), managers.to_ask, rng)
+        self._renewal = Renewal(
+            identity, IdentityFiles(config.state_dir), managers.to_ask, rng, sign=pair_key.sign
+        )
         self.session = Session(
             managers,
             self._connect,
@@ -163,6 +165,7 @@ class Membership:
             managers,
             self._connect,
             lambda: self.session.describe(self._capabilities()),
+            pair_key.sign,
         )
         self.attachments = Attachments(
             config.state_dir,

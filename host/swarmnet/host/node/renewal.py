@@ -20,6 +20,7 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import digest_of, is_anchored
 from swarmnet.core.errors import Internal, SwarmnetError, Unauthenticated, Unavailable
+from swarmnet.core.session_proof import renewal_message
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.enrol import granted, make_probe, presented_certificate
 from swarmnet.host.node.identity import Identity, make_request
@@ -47,7 +48,7 @@ class Renewal:
     """Holds the identity in use. New connections take what it is then; a running one stays.
 
     `managers` gives host:port of those to ask. `key_derivation`: what this node's release understands, if the
-    managers are to know.
+    managers are to know. `sign` signs with a worker's key of this boot.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Renewal:
         rng: random.Random,
         *,
         key_derivation: types.KeyDerivation.ValueType = types.KEY_DERIVATION_EPOCH,
+        sign: Callable[[bytes], bytes] = lambda message: b"",
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self.identity = identity
@@ -66,6 +68,7 @@ class Renewal:
         self._rng = rng
         self._key_derivation = key_derivation
         self._now = now
+        self._sign = sign
         self._point = rng.random()
         self._key_is_to_go = False
         self._cluster_version: int | None = None
@@ -159,6 +162,7 @@ class Renewal:
         """A new certificate for a new key; it is in use and on disk when this returns."""
         mine = await asyncio.to_thread(make_request)
         request = ca_pb2.RenewCertificateRequest(csr_pem=mine.pem.decode())
+        request.proof = self._sign(renewal_message(request.csr_pem))
         answer = await self._ask(lambda stub: stub.RenewCertificate(request, timeout=CALL_S))
         fresh, old = granted(answer, mine, self.identity.root_pem), self.identity
         if (fresh.node_id, fresh.role, fresh.cluster_id) != (old.node_id, old.role, old.cluster_id):

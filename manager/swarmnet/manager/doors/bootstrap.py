@@ -13,6 +13,7 @@ from swarmnet.core.compat.version import V0_1, check_supported, requested_versio
 from swarmnet.core.errors import Internal, InvalidArgument, PermissionDenied
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.listed_keys import add_node_key, confirm_node_key, credential_in
+from swarmnet.core.session_proof import is_renewal_signed_by
 from swarmnet.core.state import Transaction
 from swarmnet.core.tokens import JoinToken, parse_token
 from swarmnet.manager.ca.authority import Subject, subject_of
@@ -162,6 +163,8 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
         role = request.role or next(role for role, name in _ROLES.items() if name is caller.role)
         check_role(role)
         _check_entitled(self._caller(), role)
+        if caller.role is CallerRole.WORKER and is_enabled(self._store.state, Feature.LISTED_KEYS):
+            _check_proof(self._caller(), request)
         answer = self._issuer.answer(request.csr_pem, caller.node_id, _ROLES[role])
         answer.role = role
         if request.bootstrap_address:
@@ -225,6 +228,15 @@ class CertificateService(ca_pb2_grpc.CertificateAuthorityServicer):
         self, request: ca_pb2.RenewCertificateRequest, context: object
     ) -> ca_pb2.IssueCertificateResponse:
         return await self._clients.issue(request)
+
+
+def _check_proof(node: types.Node, request: ca_pb2.RenewCertificateRequest) -> None:
+    """Refuse a renewal by a copy of the worker's certificate, which would have the worker's key dropped."""
+    if node.signs_hello and not is_renewal_signed_by(request, node.signing_key):
+        raise PermissionDenied(
+            f"only the worker that has registered as node {node.meta.id} may renew its certificate",
+            hint="A worker that has just booted tries again once it has a session.",
+        )
 
 
 def _confirm_key(transaction: Transaction, node: types.Node, caller: Caller) -> None:

@@ -145,6 +145,7 @@ class RenewCertificateRequest(_message.Message):
     CSR_PEM_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     BOOTSTRAP_ADDRESS_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
     ANOTHER_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
@@ -153,6 +154,8 @@ class RenewCertificateRequest(_message.Message):
     """unset: the caller's"""
     bootstrap_address: _builtins.str
     """of the manager that the caller becomes: host:port"""
+    proof: _builtins.bytes
+    """A worker's: csr_pem, signed as Hello.proof is. Required if its last Hello had a proof; else PERMISSION_DENIED."""
     another: _builtins.bool
     """The next ones are of IssueClientCertificate.
     for a new client, which the caller makes
@@ -167,13 +170,14 @@ class RenewCertificateRequest(_message.Message):
         csr_pem: _builtins.str = ...,
         role: _types_pb2.Role.ValueType = ...,
         bootstrap_address: _builtins.str = ...,
+        proof: _builtins.bytes = ...,
         another: _builtins.bool = ...,
         name: _builtins.str = ...,
         read_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["another", b"another", "bootstrap_address", b"bootstrap_address", "csr_pem", b"csr_pem", "name", b"name", "read_only", b"read_only", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["another", b"another", "bootstrap_address", b"bootstrap_address", "csr_pem", b"csr_pem", "name", b"name", "proof", b"proof", "read_only", b"read_only", "role", b"role"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

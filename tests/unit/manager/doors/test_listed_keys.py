@@ -17,8 +17,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.certificates import parsed
 from swarmnet.core.clients import met_client, put_client
 from swarmnet.core.compat.version import CURRENT, V0_2
-from swarmnet.core.errors import Unauthenticated
+from swarmnet.core.errors import PermissionDenied, Unauthenticated
 from swarmnet.core.listed_keys import CLIENT_KEYS, PENDING_KEYS, credential_in, mark_keys_stale
+from swarmnet.core.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.session_proof import renewal_message
 from swarmnet.host.node.identity import make_request
 from swarmnet.manager.ca.authority import Authority, Subject, subject_of
 from swarmnet.manager.doors.identity import Caller, CallerRole, UnlistedKey, set_caller
@@ -61,9 +64,13 @@ class Keys(Swarm):
         await self.authority.ReportCertificate(request, NO_CONTEXT)
         return pem
 
-    async def renew(self, pem: bytes, role: types.Role.ValueType = types.ROLE_UNSPECIFIED) -> bytes:
+    async def renew(
+        self, pem: bytes, role: types.Role.ValueType = types.ROLE_UNSPECIFIED, signer: PairKey | None = None
+    ) -> bytes:
         set_caller(caller := caller_of(pem))
         request = ca_pb2.RenewCertificateRequest(csr_pem=make_request().pem.decode(), role=role)
+        if signer is not None:
+            request.proof = signer.sign(renewal_message(request.csr_pem))
         rpc = self.authority.IssueClientCertificate if caller.is_client else self.authority.RenewCertificate
         return (await rpc(request, NO_CONTEXT)).certificate_pem.encode()
 
@@ -97,6 +104,16 @@ async def test_a_copy_is_refused_once_the_node_uses_its_renewed_key(swarm: Keys)
     assert swarm.accepts(new, old, thiefs, swarm.signed(W1, WORKER)) == [True, False, False, False]
     with pytest.raises(UnlistedKey, match="lists another certificate"):
         await swarm.renew(old)
+
+
+async def test_a_copy_cannot_renew_a_registered_workers_certificate(swarm: Keys) -> None:
+    real, other = (PairKey(SecretBytes(bytes([each]) * 32)) for each in (1, 2))
+    current = await swarm.report(swarm.signed(W1, WORKER))
+    swarm.edit(W1, signs_hello=True, signing_key=real.signing_key, desired_role=types.ROLE_MANAGER)
+    for role, signer in ((types.ROLE_WORKER, None), (types.ROLE_WORKER, other), (types.ROLE_MANAGER, other)):
+        with pytest.raises(PermissionDenied, match="only the worker that has registered"):
+            await swarm.renew(current, role, signer)
+    assert swarm.accepts(await swarm.renew(current, signer=real)) == [True]
 
 
 async def test_a_kill_or_a_lost_answer_leaves_the_node_a_listed_key(swarm: Keys) -> None:

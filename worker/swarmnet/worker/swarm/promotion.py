@@ -19,6 +19,7 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.grpc_channels import DIRECT
+from swarmnet.core.session_proof import renewal_message
 from swarmnet.host.node.channel import ask_any, error_of
 from swarmnet.worker.managers.addresses import Managers
 
@@ -40,7 +41,8 @@ class Readiness(NamedTuple):
 
 
 class Promotion:
-    """`socket` is the manager daemon's; `changed` is called when its readiness has."""
+    """`socket` is the manager daemon's; `changed` is called when its readiness has. `sign` signs with the
+    worker's key of this boot."""
 
     def __init__(
         self,
@@ -48,11 +50,13 @@ class Promotion:
         managers: Managers,
         connect: Callable[[str], grpc.aio.Channel],
         changed: Callable[[], None],
+        sign: Callable[[bytes], bytes],
     ) -> None:
         self._socket = socket
         self._managers = managers
         self._connect = connect
         self._changed = changed
+        self._sign = sign
         self._wanted = False
         self._wake = asyncio.Event()
         self.readiness = Readiness(ready=False, reason="not looked at yet")
@@ -110,6 +114,7 @@ class Promotion:
         request = ca_pb2.RenewCertificateRequest(
             csr_pem=offer.csr_pem, role=types.ROLE_MANAGER, bootstrap_address=offer.bootstrap_address
         )
+        request.proof = self._sign(renewal_message(request.csr_pem))
         return await ask_any(
             self._managers.to_ask(),
             self._connect,
