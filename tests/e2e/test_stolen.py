@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -262,6 +263,9 @@ SCENES: Final[Mapping[str, Callable[[Scene], Blocks]]] = {
     "a manager that runs": lambda scene: memory(scene.first),
     "a backup": partial(backup, opened=False),
     "a backup and its passphrase": partial(backup, opened=True),
+    "a backup, its passphrase and a worker's disk": lambda scene: chain(
+        backup(scene, opened=True), disk(scene.worker)
+    ),
     "a worker's join token": running_worker,
     "a manager's join token": lambda scene: disk(scene.second),
     "an operator's certificate": with_certificate,
