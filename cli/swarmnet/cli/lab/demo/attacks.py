@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from swarmnet.cli.lab.cluster import READY_TIMEOUT_S
 from swarmnet.cli.lab.demo.stage import Stage, check, wait_for
 from swarmnet.cli.lab.demo.steps import NETWORK, Facts, Step
 from swarmnet.cli.lab.demo.wire import Capture, inject
@@ -42,7 +43,7 @@ def _refuse_join(stage: Stage) -> None:
     host = stage.lab.host(STRANGER)
     stage.lab.start_daemon(host, "worker")
     socket = stage.lab.run_dir(STRANGER) / "worker.sock"
-    wait_for(socket.exists, 30, "the stranger's swarmnet-worker does not start")
+    wait_for(socket.exists, READY_TIMEOUT_S, "the stranger's swarmnet-worker does not start")
     manager = f"{stage.lab.host('m1').address}:2378"
     genuine = stage.ask("swarmnet swarm join-token -q worker").strip()
     authentic_part, _, secret = genuine.rpartition("-")
