@@ -180,7 +180,7 @@ def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
 
 def progress(scope: types.KeyScope) -> tuple[int, int]:
     """How far the scope's rotations are: it never gets lower."""
-    # A leader of an earlier release may go back from RETIRE to SWITCH.
+    # A leader older than 0.3.0 may go back from RETIRE to SWITCH.
     return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
 
 

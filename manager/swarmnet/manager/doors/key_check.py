@@ -87,7 +87,7 @@ def _accepts_client(view: State | Transaction, caller: Caller) -> bool:
 
 
 async def list_older_client(store: Store, caller: Caller) -> None:
-    """On the leader: list an accepted client, and its key, if an earlier release issued its certificate."""
+    """On the leader: list an accepted client, and its key, if 0.1.0 or 0.2.0 issued its certificate."""
     if not caller.is_client or not caller.node_id or not _lacks_entry(store.state, caller):
         return
 
