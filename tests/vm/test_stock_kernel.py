@@ -199,9 +199,7 @@ def test_a_reboot_stops_tasks_in_order_and_the_swarm_recovers(swarm: Swarm, numb
     vm.run("rm -f /srv/probe/events")
     vm.reboot()
     assert vm.run("cat /srv/probe/events").splitlines() == ["SIGUSR1", "name resolved", "peer answered"]
-    shutdown = vm.run(
-        "journalctl --no-pager --boot -1 --output cat _PID=1 | grep -E '^(Stopp|Unmount)' | tail -60"
-    )
+    shutdown = vm.run("journalctl --no-pager --boot -1 --output cat _PID=1 | grep -E '^(Stopp|Unmount)'")
     for later in (
         "Stopping systemd-networkd.service",
         "Stopping nftables.service",
