@@ -19,7 +19,7 @@ MOST_OF_AN_ADDRESS: Final = 1024
 """Behind one address there may be many nodes, which all come at once to a new leader."""
 _EACH_S: Final = 1.0
 _SHARE: Final = 50
-"""The next look waits for so many times as long as this one took, so that no call waits for it."""
+"""A scan pauses for this multiple of the CPU time it used. Wall time would stall it on a busy host."""
 _AT_ONCE: Final = 100
 """Connections looked at in a turn of the event loop: a millisecond."""
 _OWN: Final = "/proc/self/fd"
@@ -64,13 +64,13 @@ class Crowds:
         if max(len(descriptors), len(known)) <= self._most:
             return
         listed: set[_Connection] = set()
-        began = time.monotonic()
+        began = time.thread_time()
         for number, descriptor in enumerate(map(int, descriptors), start=1):
             if (found := self._connection(descriptor)) is not None:
                 listed.add(found)
             if number % _AT_ONCE == 0:  # a thread would wait for the interpreter's lock at each of them
-                await asyncio.sleep(_SHARE * (time.monotonic() - began))
-                began = time.monotonic()
+                await asyncio.sleep(_SHARE * (time.thread_time() - began))
+                began = time.thread_time()
         self._ended &= listed  # gRPC closes them when it comes to it
         there = listed - self._ended
         self._known -= known - {each.peer for each in there}
