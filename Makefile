@@ -221,7 +221,7 @@ test: setup
 	part 0 long test-host ARGS="$(LONG)"
 	part -5 kernel test-kernel
 	part 0 e2e test-host ARGS="-n 3 --dist loadfile --no-loadscope-reorder tests/e2e"
-	part 5 others test-host ARGS="$(OTHERS)"
+	part 0 others test-host ARGS="$(OTHERS)"
 	part 10 units test-host ARGS="$(UNITS)"
 	part 10 manager test-host ARGS="$(MANAGER)"
 	part 10 core test-host ARGS="$(CORE)"

@@ -43,7 +43,7 @@ class EtcdClient:
         return str(pair.value.decode())
 
     async def status(self) -> Any:
-        return await self._maintenance.Status(etcd.StatusRequest(), timeout=1)
+        return await self._maintenance.Status(etcd.StatusRequest(), timeout=20)
 
     async def close(self) -> None:
         await self._channel.close()
