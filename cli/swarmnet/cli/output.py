@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import click
@@ -93,9 +93,9 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def first_few(names: Sequence[str], most: int = 5) -> str:
+def first_few(names: Collection[str], most: int = 5) -> str:
     """Join the first names, and count the rest."""
-    return ", ".join(names[:most]) + (f", and {len(names) - most} more" if names[most:] else "")
+    return ", ".join(list(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def ordered(pairs: Mapping[str, str]) -> dict[str, str]:

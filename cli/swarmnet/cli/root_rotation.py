@@ -8,6 +8,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.follow import later
 from swarmnet.cli.manager import Manager
+from swarmnet.cli.output import first_few
 from swarmnet.core.errors import Conflict
 
 _BAR_WIDTH: Final = 50
@@ -58,8 +59,7 @@ class RootRotation:
         ]
         late = sorted(_named(each) for each in nodes if not self._moved(each))
         if late:
-            more = f" and {len(late) - _NAMED} more" if len(late) > _NAMED else ""
-            lines.append(f"  waiting for: {', '.join(late[:_NAMED])}{more}")
+            lines.append(f"  waiting for: {first_few(late, _NAMED)}")
         return lines
 
     def _moved(self, node: types.Node) -> bool:

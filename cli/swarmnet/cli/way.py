@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.cli.findings import DEGRADED
-from swarmnet.cli.output import Listing, Row, counted, say
+from swarmnet.cli.output import Listing, Row, counted, first_few, say
 from swarmnet.cli.session import Session
 
 WAYS: Final = Listing(
@@ -61,7 +61,8 @@ def causes(name: str, nodes: Iterable[health.NodeHops]) -> Iterator[str]:
             hosts, ends = seen.setdefault(_described(name, hop), ({}, {}))
             hosts[node.hostname] = ends[hop.to] = None
     for (what, remedy), (hosts, ends) in seen.items():
-        yield f"From {_few(hosts)}: {what.replace('{}', _few(ends), 1)}\n  -> {remedy}"
+        failure = what.replace("{}", first_few(ends, _NAMED), 1)
+        yield f"From {first_few(hosts, _NAMED)}: {failure}\n  -> {remedy}"
 
 
 def _described(name: str, hop: health.Hop) -> tuple[str, str]:
@@ -82,11 +83,6 @@ def _described(name: str, hop: health.Hop) -> tuple[str, str]:
         return f"port {hop.port} of {{}}: refused. Nothing listens there, or only on 127.0.0.1", remedy
     remedy = f"`swarmnet connectivity test {hop.network}` tells whether packets pass between the hosts."
     return f"port {hop.port} of {{}} on network {hop.network}: {hop.error}", remedy
-
-
-def _few(names: Collection[str]) -> str:
-    more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
-    return ", ".join(list(names)[:_NAMED]) + more
 
 
 def _row(node: health.NodeHops) -> Row:

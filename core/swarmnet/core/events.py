@@ -97,7 +97,7 @@ class LoggedEvent:
         self.index = index
         self.number = number
         self.size = _size_of(facts)
-        self.shelf = _shelf_of(facts)
+        self.category = _category_of(facts)
         self.source = _source_of(facts)
         self._received = message is not None
         self._kept = marshal.dumps((at, *facts)) if message is None else message.SerializeToString()
@@ -150,7 +150,7 @@ def _size_of(facts: Facts) -> int:
     return size
 
 
-_SHELVES: Final[Mapping[str, int]] = {
+_CAPACITIES: Final[Mapping[str, int]] = {
     "keys": KEPT_KEY_EVENTS,
     "refusals": KEPT_REFUSALS,
     "notices": KEPT_NOTICES,
@@ -158,25 +158,25 @@ _SHELVES: Final[Mapping[str, int]] = {
     "executions": KEPT_EXECUTIONS,
     "others": KEPT_OTHER_EVENTS,
 }
-"""The sorts of events, and how many of each are kept. So neither refusals nor a faulty node can push out the
+"""The categories of events, and how many of each are kept. Neither refusals nor a faulty node push out the
 history, nor can a script that runs commands in tasks push out who took a backup."""
 
 
 class _Share:
-    """The events of one source in one sort, oldest first."""
+    """The events of one source in one category, oldest first."""
 
     def __init__(self) -> None:
         self.events: deque[LoggedEvent] = deque()
         self.size = 0
 
 
-class _Row:
-    """The events of one sort. Which one is dropped depends only on those that are kept, so a manager that
-    starts from a snapshot drops the same ones as the others."""
+class _Category:
+    """The events of one category. Which one is dropped depends only on those that are kept, so a manager
+    that starts from a snapshot drops the same ones as the others."""
 
-    def __init__(self, shelf: str) -> None:
+    def __init__(self, name: str) -> None:
         self.events: OrderedDict[LoggedEvent, None] = OrderedDict()
-        self._shelf = shelf
+        self._name = name
         self._size = 0
         self._shares: dict[str, _Share] = {}
         self._over_share: set[str] = set()
@@ -192,7 +192,7 @@ class _Row:
             self._over_share.add(event.source)
 
     def is_overfull(self) -> bool:
-        return len(self.events) > _SHELVES[self._shelf] or self._size > KEPT_EVENT_BYTES
+        return len(self.events) > _CAPACITIES[self._name] or self._size > KEPT_EVENT_BYTES
 
     def drop(self) -> LoggedEvent:
         """Remove and return the oldest event of a source that exceeds its share, or else the oldest one."""
@@ -209,28 +209,28 @@ class _Row:
         return event
 
     def _exceeds(self, share: _Share) -> bool:
-        too_many = len(share.events) * EVENT_SHARES > _SHELVES[self._shelf]
+        too_many = len(share.events) * EVENT_SHARES > _CAPACITIES[self._name]
         return too_many or share.size * EVENT_SHARES > KEPT_EVENT_BYTES
 
 
 class EventLog:
-    """The events that are kept. A full sort drops its oldest events, first those of a worker or client that
-    has more than its share."""
+    """The events that are kept. A full category drops its oldest events, first those of a worker or client
+    that has more than its share."""
 
     def __init__(self) -> None:
-        self._rows = {shelf: _Row(shelf) for shelf in _SHELVES}
+        self._categories = {name: _Category(name) for name in _CAPACITIES}
         self.begins = 0
         """All events after this Raft index are kept."""
 
     def add(self, event: LoggedEvent) -> None:
-        row = self._rows[event.shelf]
-        row.add(event)
-        while row.is_overfull():
-            self.begins = max(self.begins, row.drop().index)
+        category = self._categories[event.category]
+        category.add(event)
+        while category.is_overfull():
+            self.begins = max(self.begins, category.drop().index)
 
     def all(self) -> list[LoggedEvent]:
         """All events, oldest first."""
-        found = [each for row in self._rows.values() for each in row.events]
+        found = [each for category in self._categories.values() for each in category.events]
         return sorted(found, key=lambda each: (each.index, each.number))
 
 
@@ -252,7 +252,7 @@ def _source_of(facts: Facts) -> str:
     return node if facts.action in ("withdraw", "fence") or facts.reason == "task assigned" else _ROTATIONS
 
 
-def _shelf_of(facts: Facts) -> str:
+def _category_of(facts: Facts) -> str:
     if facts.type == types.EVENT_TYPE_NODE and facts.action in NOTICES:
         return "notices"
     if facts.type == types.EVENT_TYPE_SWARM:

@@ -159,7 +159,7 @@ NETWORK_REMOVAL_S: Final = 150.0
 ADDRESS_POOL: Final = "10.0.0.0/8"
 SUBNET_PREFIX_LENGTH: Final = 24
 
-# Events: the oldest of a sort go first. A rotation of 1,000 scopes takes about 300 kB.
+# Events: the oldest of a category go first. A rotation of 1,000 scopes takes about 300 kB.
 KEPT_KEY_EVENTS: Final = 10_000
 KEPT_REFUSALS: Final = 1_000
 KEPT_NOTICES: Final = 1_000
@@ -167,6 +167,6 @@ KEPT_ACCESSES: Final = 5_000
 KEPT_EXECUTIONS: Final = 1_000
 KEPT_OTHER_EVENTS: Final = 5_000
 KEPT_EVENT_BYTES: Final = 8 * 1024 * 1024
-"""The limit for each sort of events."""
+"""The limit for each category of events."""
 EVENT_SHARES: Final = 4
-"""When a sort is full, the events of one worker or client keep at most one of this many equal shares."""
+"""When a category is full, the events of one worker or client keep at most one of this many equal shares."""

@@ -87,7 +87,7 @@ class ActiveManager:
             files,
             lambda: [self._settings.address],  # our own port asks the leader, wherever that is
             random.Random(),  # noqa: S311 - spreads load, keeps no secret
-            key_derivation=types.KEY_DERIVATION_GOSSIP,  # a 0.2.0 leader would take us for 0.1.0 without
+            key_derivation=types.KEY_DERIVATION_GOSSIP,  # else a 0.2.0 leader assumes release 0.1.0
         )
         self.node_id, self.cluster_id = credentials.node_id, credentials.cluster_id
         self.store = Store()

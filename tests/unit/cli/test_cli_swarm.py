@@ -333,7 +333,7 @@ def test_info_shows_the_cluster_version_and_what_holds_it_back(host: Host) -> No
     info = local_pb2.LocalInfo(state="active", cluster_version=2, version_held_by=held_by)
     host.worker().answers["GetInfo"] = [info]
     text = " ".join(host.swarmnet("info").out.split())
-    assert f"Cluster version: 0.2 Held back by: {', '.join(held_by[:5])}, and 2 more" in text
+    assert f"Cluster version: 0.2 Held back by: {', '.join(held_by[:5])} and 2 more" in text
     swarm = json.loads(host.swarmnet("info", "--format", "json").out)["Swarm"]
     assert (swarm["ClusterVersion"], swarm["ClusterVersionHeldBy"]) == ("0.2", held_by)
 

@@ -251,7 +251,7 @@ def refused(state: State, count: int) -> None:
 
 def test_the_oldest_of_a_sort_go_first_and_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever is refused over and over pushes out refusals, and nothing else; also after a restart."""
-    monkeypatch.setitem(events._SHELVES, "refusals", 3)
+    monkeypatch.setitem(events._CAPACITIES, "refusals", 3)
     state = Swarm().state
     rest = told(state)
     refused(state, 2)
@@ -273,7 +273,7 @@ W1 = [types.EventSubject(id="w1")]
 
 
 @pytest.mark.parametrize(
-    ("shelf", "valuable", "noise"),
+    ("category", "valuable", "noise"),
     [
         ("accesses", _event(SWARM, "join-token-show"), _event(SWARM, "credentials-renew", subjects=W1)),
         ("keys", _event(KEY, "create", "scheduled"), _event(KEY, "issue", "task assigned", nodes=["w1"])),
@@ -284,9 +284,9 @@ W1 = [types.EventSubject(id="w1")]
     ],
 )
 def test_one_worker_or_reader_pushes_out_only_its_own_events(
-    monkeypatch: pytest.MonkeyPatch, shelf: str, valuable: types.Event, noise: types.Event
+    monkeypatch: pytest.MonkeyPatch, category: str, valuable: types.Event, noise: types.Event
 ) -> None:
-    monkeypatch.setitem(events._SHELVES, shelf, 8)
+    monkeypatch.setitem(events._CAPACITIES, category, 8)
     state, restored = State(), State()
 
     def tell(replica: State, event: types.Event, count: int) -> None:

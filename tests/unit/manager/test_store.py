@@ -138,7 +138,7 @@ async def test_who_asks_later_hears_the_same_in_the_same_order(
     assert [each.kind for each in seen or ()] == [types.Network, types.Event] * 2
     assert store.since(0, kinds) == seen
     assert store.since(1, kinds) == (seen or [])[2:]
-    monkeypatch.setitem(events._SHELVES, "others", 1)
+    monkeypatch.setitem(events._CAPACITIES, "others", 1)
     await create(3)
     assert store.since(1, kinds) is None
     assert len(store.since(2, kinds) or ()) == 2

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.durations import ago, rfc3339
 from swarmnet.cli.filters import Matcher, has_label
-from swarmnet.cli.output import Listing, Row, labels_text, shorten
+from swarmnet.cli.output import Listing, Row, first_few, labels_text, shorten
 from swarmnet.cli.service.document import replicas_text
 from swarmnet.cli.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
@@ -134,8 +134,7 @@ def hint_lines(rows: Iterable[Row]) -> Iterator[str]:
         if row["Hint"]:
             names.setdefault(row["Hint"], []).append(row["Name"])
     for hint, tasks in names.items():
-        more = f" and {len(tasks) - _NAMED_TASKS} more" if len(tasks) > _NAMED_TASKS else ""
-        yield f"{', '.join(tasks[:_NAMED_TASKS])}{more}: {hint}"
+        yield f"{first_few(tasks, _NAMED_TASKS)}: {hint}"
 
 
 def truncate_task(row: Row) -> Row:

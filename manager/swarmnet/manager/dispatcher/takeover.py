@@ -58,7 +58,7 @@ class Takeovers:
         self._ended_at.pop(node_id, None)
 
     def heard(self, session: WorkerSession) -> None:
-        """The worker sent a message in this session."""
+        """Record that the worker sent a message on its dispatcher stream."""
         if (holder := self._holders.get(session.node_id)) is not None and holder.session is session:
             holder.heard += 1
             holder.changed.set()

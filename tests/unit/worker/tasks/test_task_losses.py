@@ -158,7 +158,7 @@ class Disk:
 async def test_a_start_that_hangs_is_given_up_when_the_task_is_not_wanted(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("swarmnet.worker.tasks.executor._KILL_MARGIN_S", 0.1)
+    monkeypatch.setattr("swarmnet.worker.tasks.shims.KILL_MARGIN_S", 0.1)
     disk, went_on = Disk(), tmp_path.parent / "went-on"
     monkeypatch.setattr(bench.executor, "_begin", disk.slowed(bench.executor._begin))
     bench.start("touch", str(went_on), grace_s=0)

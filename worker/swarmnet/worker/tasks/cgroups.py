@@ -106,7 +106,7 @@ def keep_from_devices(joined: Sequence[Path], root: Path = ROOT) -> list[Path]:
     return []
 
 
-def adopt_shim(pid: int, root: Path = ROOT) -> None:
+def move_shim(pid: int, root: Path = ROOT) -> None:
     """Move a shim out of the worker's version 2 group, where systemd would report it as a leftover process at
     each restart of the worker. The task works the same if this fails."""
     if _second(root) == root:

@@ -57,8 +57,6 @@ from swarmnet.worker.tasks.volumes import NamedVolumes
 from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
-_KILL_MARGIN_S: Final = 5.0
-"""A shim that has not ended its task by then, after the grace period, is killed together with it."""
 _ADOPTION_POLL_S: Final = 0.01
 """How often to look at a shim that an earlier worker had only just started."""
 _LONGEST_POLL_S: Final = 0.5
@@ -370,7 +368,7 @@ class Executor:
             if ready >= 0:
                 await shims.readable(ready)
             await self._watch_start(run)
-        await self._threads.run(_detach, run.directory)
+        await self._threads.run(_move_shim_out_of_worker_cgroup, run.directory)
         await shims.readable(run.pidfd)
 
     async def _watch_start(self, run: Run) -> None:
@@ -388,7 +386,7 @@ class Executor:
 
     async def _final_status(self, run: Run) -> Status:
         """The status once nothing of the task is alive: a killed shim takes it along, but not at once."""
-        end = asyncio.get_running_loop().time() + _KILL_MARGIN_S
+        end = asyncio.get_running_loop().time() + shims.KILL_MARGIN_S
         while True:
             alive, last = await self._threads.run(run.directory.look)
             if not alive or asyncio.get_running_loop().time() > end:
@@ -414,7 +412,7 @@ class Executor:
         """SIGTERM; the shim keeps to the grace period, also when this worker dies meanwhile."""
         shims.tell(run.pidfd, signal.SIGTERM)
         try:
-            async with asyncio.timeout(run.grace_s + _KILL_MARGIN_S):
+            async with asyncio.timeout(run.grace_s + shims.KILL_MARGIN_S):
                 await run.ended.wait()
         except TimeoutError:
             if run.pidfd >= 0:
@@ -463,10 +461,10 @@ def has_ended(status: TaskStatus) -> bool:
     return status.state in _ENDED
 
 
-def _detach(directory: TaskDirectory) -> None:
+def _move_shim_out_of_worker_cgroup(directory: TaskDirectory) -> None:
     alive, status = directory.look()
     if alive and status.pid:
-        cgroups.adopt_shim(status.pid)
+        cgroups.move_shim(status.pid)
 
 
 def _close(run: Run) -> None:

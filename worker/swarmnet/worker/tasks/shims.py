@@ -28,6 +28,8 @@ log = structlog.get_logger()
 _PATIENCE_S: Final = 10.0
 """A fork server that takes longer is stopped, or starved."""
 _PID_BYTES: Final = 16
+KILL_MARGIN_S: Final = 5.0
+"""Time past the grace period after which a shim is killed together with its task."""
 
 
 def find(directory: TaskDirectory) -> int:

@@ -22,8 +22,6 @@ from swarmnet.worker.tasks.taskdir import Status, TaskDirectory
 log = structlog.get_logger()
 
 _MARKER: Final = "shutting-down"
-_KILL_MARGIN_S: Final = 5.0
-"""Time past the grace period after which a shim is killed together with its task."""
 _POLL_S: Final = 0.01
 
 
@@ -43,21 +41,17 @@ async def stop_tasks(state_dir: Path) -> None:
         (state_dir / _MARKER).touch()
     seen: set[str] = set()
     # Repeated, because the worker may have been in the middle of starting a task.
-    while tasks := [each for each in taskdir.directories(state_dir) if _is_new(each, seen)]:
+    while tasks := [t for t in taskdir.directories(state_dir) if t.task_id not in seen and t.is_alive()]:
         seen.update(each.task_id for each in tasks)
         log.info("stopping tasks for host shutdown", count=len(tasks))
         await asyncio.gather(*map(_stop, tasks))
-
-
-def _is_new(task: TaskDirectory, seen: set[str]) -> bool:
-    return task.task_id not in seen and task.is_alive()
 
 
 async def _stop(task: TaskDirectory) -> None:
     with suppress(OSError):
         task.mark_interrupted()
     try:
-        async with asyncio.timeout(task.kept().grace_s + _KILL_MARGIN_S):
+        async with asyncio.timeout(task.kept().grace_s + shims.KILL_MARGIN_S):
             await _terminate(task)
     except TimeoutError:
         log.warning("task did not stop within its grace period; killing it", task=task.task_id)

@@ -43,7 +43,7 @@ def _refuse_join(stage: Stage) -> None:
     host = stage.lab.host(STRANGER)
     stage.lab.start_daemon(host, "worker")
     socket = stage.lab.run_dir(STRANGER) / "worker.sock"
-    wait_for(socket.exists, READY_TIMEOUT_S, "the stranger's swarmnet-worker does not start")
+    wait_for(socket.exists, READY_TIMEOUT_S, "the outside host's swarmnet-worker does not start")
     manager = f"{stage.lab.host('m1').address}:2378"
     genuine = stage.ask("swarmnet swarm join-token -q worker").strip()
     authentic_part, _, secret = genuine.rpartition("-")
