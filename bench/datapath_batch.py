@@ -23,23 +23,23 @@ from typing import Final
 import structlog
 from bench.datapath_handmade import state_line
 
-from swarmnet.core.datapath.desired import Desired, DesiredNetwork, Peer
-from swarmnet.core.datapath.layout import Layout, layout
-from swarmnet.core.datapath.plan import plan
-from swarmnet.core.datapath.xfrm import Action, Policy, Sa
-from swarmnet.core.epochs import Epoch, Role, epochs
-from swarmnet.core.keys import EpochSecret
 from swarmnet.core.limits import ESP_SOFT_LIMIT_BYTES, ESP_SOFT_LIMIT_PACKETS
+from swarmnet.core.network.datapath.desired import Desired, DesiredNetwork, Peer
+from swarmnet.core.network.datapath.layout import Layout, layout
+from swarmnet.core.network.datapath.plan import plan
+from swarmnet.core.network.datapath.xfrm import Action, Policy, Sa
+from swarmnet.core.network.keys.derivation import EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.balancers import Balancers
-from swarmnet.worker.datapath.ipsec import Ipsec
-from swarmnet.worker.datapath.kernel import Kernel
-from swarmnet.worker.datapath.ledger import Ledger
-from swarmnet.worker.datapath.links import Links
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, NETLINK_XFRM, Netlink
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.network.datapath.kernel import Kernel
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.ipsec.ipsec import Ipsec
+from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, NETLINK_XFRM, Netlink
+from swarmnet.worker.network.overlay.links import Links
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _NETWORK: Final = "n" * 25
 

@@ -17,8 +17,8 @@ from typing import Final, Literal
 
 from tests.kernel.hosts import Host, Lab
 
-from swarmnet.core.datapath.layout import task_mtu
 from swarmnet.core.limits import ESP_ICV_BITS, ESP_REPLAY_WINDOW_PACKETS, PLAIN_VXLAN_PORT
+from swarmnet.core.network.datapath.layout import task_mtu
 
 Shape = Literal["bridged", "direct"]
 _PORT: Final = 20001

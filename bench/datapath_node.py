@@ -29,22 +29,22 @@ from bench.gossip_pieces import Friend, Lateness, current, join, new_node, table
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.epochs import Role
-from swarmnet.core.gossip.members import Rumor
 from swarmnet.core.ids import make_id
-from swarmnet.core.keys import GOSSIP_SCOPE
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.gossip.members import Rumor
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.epochs import Role
 from swarmnet.host.switch_interval import set_switch_interval
 from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.datapath import probe
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.datapath import Datapath
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
-from swarmnet.worker.datapath.report import Report
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
-from swarmnet.worker.tasks.executor import TaskSpec
+from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.worker.network.datapath.report import Report
+from swarmnet.worker.network.ipsec import probe
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 ROTATIONS: Final = 3
 PASSES: Final = 10

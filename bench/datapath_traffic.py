@@ -25,8 +25,8 @@ import structlog
 from bench.datapath_handmade import make_tunnel
 from tests.kernel.hosts import Lab, desired, task_id, task_ip
 
-from swarmnet.core.datapath.layout import task_mtu
-from swarmnet.worker.datapath.namespaces import Namespaces
+from swarmnet.core.network.datapath.layout import task_mtu
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 OURS: Final = "swarmnet"
 TURN_S: Final = 0.04

@@ -26,17 +26,17 @@ from typing import Any, Final
 
 import structlog
 
-from swarmnet.core.endpoints import Endpoint, mac_of, public_key, sign_all
-from swarmnet.core.epochs import Epoch, Epochs, Role, epochs
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.signatures import statement
 from swarmnet.core.ids import make_id
-from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign_all
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.signatures import statement
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.vouchers import vouch
-from swarmnet.worker.gossip.transport import Gossip
 from swarmnet.worker.memory import wipe_what_is_freed
+from swarmnet.worker.network.gossip.transport import Gossip
 
 NETWORK: Final = make_id(bytes(range(16)))
 SEEDS: Final = 3

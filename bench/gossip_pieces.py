@@ -29,11 +29,11 @@ from bench.gossip_process import ALONE
 from bench.report import Report, Target
 
 from swarmnet.api.v1 import gossip_pb2 as pb
-from swarmnet.core.endpoints import Endpoint
-from swarmnet.core.epochs import Epochs, Role
-from swarmnet.core.gossip import protocol, sync
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.messages import (
+from swarmnet.core.ids import make_id
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip import protocol, sync
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.messages import (
     DELTA,
     FRAME_HEAD_BYTES,
     Ping,
@@ -42,18 +42,18 @@ from swarmnet.core.gossip.messages import (
     rumor_frame,
     with_signature,
 )
-from swarmnet.core.gossip.outbox import SyncRequest
-from swarmnet.core.gossip.seal import CHALLENGE_BYTES, Sealer, receiver
-from swarmnet.core.gossip.signatures import Verifier, delta_statement
-from swarmnet.core.gossip.table import Delta, Entry
-from swarmnet.core.ids import make_id
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.pair_key import PairKey
-from swarmnet.core.vouchers import pair_key
-from swarmnet.worker.gossip.datagrams import split_address
-from swarmnet.worker.gossip.transport import Gossip
+from swarmnet.core.network.gossip.outbox import SyncRequest
+from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, Sealer, receiver
+from swarmnet.core.network.gossip.signatures import Verifier, delta_statement
+from swarmnet.core.network.gossip.table import Delta, Entry
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.epochs import Epochs, Role
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.keys.vouchers import pair_key
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
-from swarmnet.worker.remote_endpoints import RemoteEndpoints
+from swarmnet.worker.network.gossip.datagrams import split_address
+from swarmnet.worker.network.gossip.transport import Gossip
+from swarmnet.worker.network.remote_endpoints import RemoteEndpoints
 
 ROOT: Final = Path(__file__).parents[1]
 ENDPOINTS: Final = 10_000

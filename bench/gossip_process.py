@@ -11,9 +11,9 @@ from typing import Any, Final, Self
 
 from bench.gossip_fleet import NETWORK, Managers
 
-from swarmnet.core.gossip.messages import delta_frames
-from swarmnet.core.gossip.table import Delta, Entry
 from swarmnet.core.ids import make_id
+from swarmnet.core.network.gossip.messages import delta_frames
+from swarmnet.core.network.gossip.table import Delta, Entry
 
 ROOT: Final = Path(__file__).parents[1]
 OURS: Final = "swarmnet"

@@ -12,7 +12,7 @@ from tests.sim.cluster import Cluster, Node, settled
 from tests.sim.gossip_wire import Wire
 from tests.sim.gossip_years_runner import Span, live, live_all
 
-from swarmnet.core.gossip.outbox import EndpointsChanged, Event
+from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event
 
 FEW: Final = 25
 SMALL: Final = 100

@@ -33,7 +33,7 @@ from tests.ports import free_port
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.rotation import RETIRE, STABLE
+from swarmnet.core.network.keys.rotation import RETIRE, STABLE
 from swarmnet.manager.lag import REMEMBERED_S
 
 ROOT: Final = Path(__file__).parents[1]

@@ -27,13 +27,13 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.pair_key import PAIR_KEY_BYTES, PairKey
+from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
-from swarmnet.worker.managers.addresses import Managers
-from swarmnet.worker.managers.session import Session
+from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.stream import Session
 
 AT_ONCE = 20
 

@@ -27,8 +27,8 @@ from tests.kv.host import Host, create
 from tests.kv.servers import KINDS, running
 
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
-from swarmnet.worker.cluster_store.stores import address
-from swarmnet.worker.cluster_store.stores.open import open_store
+from swarmnet.worker.network.kvstore.stores import address
+from swarmnet.worker.network.kvstore.stores.open import open_store
 
 _FEW: Final = 2
 _HOSTS: Final = 10

@@ -26,9 +26,9 @@ from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit.engine_stand_in import StandIn, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.worker.engine.client import Engine
-from swarmnet.worker.engine.containers import TASK_LABEL, EngineContainers
-from swarmnet.worker.engine.files import Files
+from swarmnet.worker.orchestrator.docker.client import Engine
+from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
+from swarmnet.worker.orchestrator.docker.files import Files
 
 _LOG_BYTES: Final = 10 << 30
 _LINES: Final = {"long lines": 16_000, "short lines": 20}

@@ -18,16 +18,16 @@ from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.control.networks import put_network
-from swarmnet.manager.dispatcher.acks import Acknowledgements
-from swarmnet.manager.loops.allocator import Allocator
-from swarmnet.manager.loops.keymanager import KeyManager
 from swarmnet.manager.loops.loop import AGAIN
-from swarmnet.manager.loops.orchestrator import Orchestrator
-from swarmnet.manager.loops.reaper import Reaper
-from swarmnet.manager.loops.scheduler import Scheduler
+from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.keymanager import KeyManager
+from swarmnet.manager.orchestrator.allocator import Allocator
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
+from swarmnet.manager.orchestrator.reaper import Reaper
+from swarmnet.manager.orchestrator.scheduler import Scheduler
 
 WORKERS: Final = 100
 NETWORKS, SERVICES_EACH, TASKS_EACH = 100, 5, 6

@@ -18,7 +18,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher.liveness import FINDING_S
 
 SILENCE_S: Final = HEARTBEAT_PERIOD_S * HEARTBEATS_MISSED_DOWN

@@ -22,18 +22,18 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.backup_pb2 import BackupHeader
-from swarmnet.core import backup
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.endpoints import Endpoint, mac_of, sign_all
 from swarmnet.core.ids import make_id, make_task_id
-from swarmnet.core.networks import give_numbers
+from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
+from swarmnet.core.network.networks import give_numbers
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Applied, Object, State, Transaction
-from swarmnet.core.timestamps import duration, seconds, stamp
+from swarmnet.core.store import backup
+from swarmnet.core.store.state import Applied, Object, State, Transaction
+from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.ca.authority import Authority
+from swarmnet.manager.cluster.cluster_creation import checked, create_cluster
 from swarmnet.manager.control.cluster import secrets_of
-from swarmnet.manager.loops.keymanager import create_scope
-from swarmnet.manager.swarm.cluster_creation import checked, create_cluster
+from swarmnet.manager.network.keymanager import create_scope
 
 FILLING_HEARTBEAT_S: Final = 60.0
 """Of the restored swarm, until all workers are there: they cannot all come within three of the usual ones."""

@@ -25,10 +25,10 @@ from tests.e2e.manager_process import answered, eventually
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_ANSWER_BYTES
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.timestamps import duration
+from swarmnet.core.text.timestamps import duration
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Subject
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 MANAGERS: Final = 3
 PATIENCE_S: Final = 300.0

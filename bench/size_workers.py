@@ -34,14 +34,14 @@ from bench.size_state import hello
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import health_pb2 as health
-from swarmnet.core.encryption import sums_of
+from swarmnet.core.network.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.worker.managers.addresses import Managers
-from swarmnet.worker.managers.session import Session
+from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.stream import Session
 
 _TOLD_EVERY_S: Final = 0.05
 

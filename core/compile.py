@@ -21,12 +21,14 @@ from typing import Any, Final
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
-    *("gossip/*", "endpoints", "replay", "history", "placement", "requests", "state"),
-    *("audit", "entitlement", "events", "snapshot", "addresses", "references", "conflicts"),
+    "audit",
+    *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "gossip/*", "keys/replay")),
+    *(f"orchestrator/{each}" for each in ("placement", "references")),
+    *(f"store/{each}" for each in ("conflicts", "events", "history", "requests", "snapshot", "state")),
 )
 RAFT: Final = (
-    *("acceptance", "candidacy", "codec", "election", "engine", "entries", "guard", "node"),
-    *("outbox", "pending", "reads", "results", "rollback_detection", "seal", "segments"),
+    *("acceptance", "candidacy", "election", "engine", "entries", "guard", "node", "outbox", "pending"),
+    *("reads", "results", "rollback_detection", "storage/seal", "storage/segments", "transport/codec"),
 )
 GROUPS: Final = {
     "swarmnet_core": [f"core/swarmnet/core/{each}.py" for each in CORE],

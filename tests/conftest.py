@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from tests.on_sources import SOURCES, OnSources, serve
 
 from swarmnet.cli.lab import kernel
-from swarmnet.core.gossip import protocol
+from swarmnet.core.network.gossip import protocol
 
 _ON_SOURCES = pytest.StashKey[OnSources]()
 

@@ -6,7 +6,7 @@ import struct
 from functools import lru_cache
 from pathlib import Path
 
-from swarmnet.core.pair_key import PAIR_KEY_BYTES, PairKey
+from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 
 

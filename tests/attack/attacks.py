@@ -32,10 +32,10 @@ from tests.attack.scene import FORGED, HOSTILE_SLOT, MACHINES_OWN, NETS, A, B, N
 from tests.kernel.hosts import TASK_PORT, Host
 
 from swarmnet.cli.lab.demo.wire import udp
-from swarmnet.core.datapath.ports import DAEMONS
-from swarmnet.core.endpoints import mac_of
 from swarmnet.core.limits import ENCRYPTED_PORT_LAST, ESP_IN_UDP_PORT
-from swarmnet.worker.datapath import xfrm
+from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.ipsec import xfrm
 
 _OTHER_VNIS: Final = (0, 1, 9999, (1 << 24) - 1)
 _OTHER_PORTS: Final = (ENCRYPTED_PORT_LAST, 8472)

@@ -16,11 +16,11 @@ from tests.kernel.hosts import Host
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.datapath.xfrm import Sa
-from swarmnet.core.endpoints import Endpoint, mac_of, sign
+from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.core.network.endpoints import Endpoint, mac_of, sign
 from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.netlink import REPLACE, Message, packed
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.netlink.netlink import REPLACE, Message, packed
 
 _KNOWN: Final = FORGED.ljust(len(LEGIT))
 _NEW_AE: Final = 0x1E

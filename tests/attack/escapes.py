@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.tasks.rootfs import TERMINALS
-from swarmnet.worker.tasks.taskdir import Launch
+from swarmnet.worker.orchestrator.process.taskdir import Launch
+from swarmnet.worker.orchestrator.sandbox.rootfs import TERMINALS
 
 _ALLOW_ALL: Final = "060000000000ff7f"
 """A filter of one instruction: every system call is made."""

@@ -12,7 +12,7 @@ from zlib import crc32
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarmnet.cli.lab.demo.wire import checksum, ipv4, udp
-from swarmnet.core.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import ipv6_beside, mac_of
 from swarmnet.core.secret import SecretBytes
 
 IPV4: Final = 0x0800

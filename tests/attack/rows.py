@@ -13,8 +13,8 @@ from tests.attack import attacks, earlier
 from tests.attack.row import NOT_MEASURED, Row, Wanted
 from tests.attack.scene import A, B, Net, P, Scene
 
-from swarmnet.core.datapath.desired import network_name, task_namespace_name
-from swarmnet.core.datapath.egress import EGRESS
+from swarmnet.core.network.datapath.desired import network_name, task_namespace_name
+from swarmnet.core.network.datapath.egress import EGRESS
 
 
 def flush(scene: Scene, *commands: str) -> None:

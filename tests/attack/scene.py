@@ -26,7 +26,7 @@ from tests.kernel.hosts import TASK_PORT, Host, Lab
 from tests.unit.datapath_cases import remote
 
 from swarmnet.cli.lab.demo.wire import is_vxlan_port
-from swarmnet.core.datapath.desired import (
+from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredTask,
@@ -34,14 +34,14 @@ from swarmnet.core.datapath.desired import (
     TaskAttachment,
     network_name,
 )
-from swarmnet.core.datapath.layout import VXLAN
-from swarmnet.core.datapath.ports import DAEMONS
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.epochs import Epoch, Role, epochs
-from swarmnet.core.keys import Derivation, EpochSecret, esp_key, spi
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.layout import VXLAN
+from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.keys.derivation import Derivation, EpochSecret, esp_key, spi
+from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath.namespaces import Namespaces
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 T = TypeVar("T")
 LEGIT: Final = b"said by a task of ours "

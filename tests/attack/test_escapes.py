@@ -15,11 +15,12 @@ from pathlib import Path
 
 import pytest
 from tests.attack.escapes import ESCAPES, KEYCTL, PROCESSES, USER, Escape, run_of
-from tests.unit.worker.tasks.test_executor import Bench, bench, namespace
+from tests.unit.worker.orchestrator.test_executor import Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.tasks import cgroups, private
-from swarmnet.worker.tasks.taskdir import Launch, TaskDirectory
+from swarmnet.worker.orchestrator.process import private
+from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
+from swarmnet.worker.orchestrator.sandbox import cgroups
 
 __all__ = ["bench", "namespace"]
 

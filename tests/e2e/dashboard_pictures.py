@@ -27,7 +27,7 @@ from swarmnet.cli.dashboard.stream import Stream
 from swarmnet.cli.dashboard.tail import Tail
 from swarmnet.cli.dashboard.view import view
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 
 _IMAGES: Final = Path(__file__).parents[2] / "docs/images"
 _SIZE: Final = (1440, 900)

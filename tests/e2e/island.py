@@ -20,13 +20,13 @@ from tests.e2e.typed import Result, typed
 from tests.patience import PATIENCE_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
-from swarmnet.cli.daemons import Daemon, Kind
-from swarmnet.cli.endpoint import Endpoint
-from swarmnet.cli.manager import Manager
+from swarmnet.cli.connection.daemons import Daemon, Kind
+from swarmnet.cli.connection.endpoint import Endpoint
+from swarmnet.cli.connection.manager import Manager
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.tasks import taskdir
-from swarmnet.worker.tasks.taskdir import TaskDirectory
+from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.orchestrator.process import taskdir
+from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 
 _FIRST_ADDRESS: Final = "addr add 10.9.9.254/24 dev shore"
 """Of nobody: with the first address of a subnet, the kernel takes all others away."""

@@ -29,8 +29,8 @@ from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.doors.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS
-from swarmnet.manager.doors.peer_tls import PeerSecurity
+from swarmnet.manager.server.admission import FORWARDED_NODE, FORWARDED_ROLE, RPCS
+from swarmnet.manager.server.peer_tls import PeerSecurity
 
 _ATTEMPTS: Final = 25
 _NO_CONNECTION: Final = "no connection"

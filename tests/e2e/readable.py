@@ -10,8 +10,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.managers import Identity
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.manager.doors.admission import RPCS
-from swarmnet.manager.doors.forward import CONTROL
+from swarmnet.manager.server.admission import RPCS
+from swarmnet.manager.server.forward import CONTROL
 
 
 def main(folder: str, address: str, *refs: str) -> None:

@@ -11,13 +11,13 @@ from tests.e2e.island import Host
 from tests.unit.raft_opened import keys_in
 
 from swarmnet.api.v1 import store_pb2 as store
-from swarmnet.core import backup
-from swarmnet.core.secrecy import secrets_in
+from swarmnet.core.identity.unlock_key import parse_unlock_key
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import State
-from swarmnet.core.unlock_key import parse_unlock_key
+from swarmnet.core.store import backup
+from swarmnet.core.store.secrecy import secrets_in
+from swarmnet.core.store.state import State
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.raft import storage
+from swarmnet.manager.raft.storage import directory
 
 PASSPHRASE: Final = "a passphrase of tests"
 _SHORTEST: Final = 16
@@ -61,7 +61,7 @@ def identity_of(host: Host, unlock_key: str = "") -> ManagerFiles:
 
 def kek_of(host: Host, unlock_key: str = "") -> SecretBytes:
     """The one that opens its Raft directory now."""
-    return storage.fitting(host.folder / "state/raft", identity_of(host, unlock_key).lock.keks())
+    return directory.fitting(host.folder / "state/raft", identity_of(host, unlock_key).lock.keks())
 
 
 def secrets_of_manager(host: Host, unlock_key: str = "") -> set[bytes]:

@@ -8,9 +8,9 @@ import pytest
 from tests.patience import PATIENCE_S
 
 from swarmnet.api.v1.control_pb2 import ListKeysRequest, RotateKeysRequest
+from swarmnet.cli.commands.network.rotation import current_epoch
 from swarmnet.cli.dashboard.reader import Reader
 from swarmnet.cli.dashboard.view import View
-from swarmnet.cli.rotation import current_epoch
 from swarmnet.client.client import Client
 
 

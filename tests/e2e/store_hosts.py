@@ -19,13 +19,13 @@ from tests.kv.servers import command
 from tests.patience import PATIENCE_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
-from swarmnet.cli.connection import refusal
-from swarmnet.cli.daemons import Daemon
-from swarmnet.cli.endpoint import Endpoint
+from swarmnet.cli.connection.channels import refusal
+from swarmnet.cli.connection.daemons import Daemon
+from swarmnet.cli.connection.endpoint import Endpoint
+from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.lab.place import Lab
-from swarmnet.cli.manager import Manager
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.worker.cluster_store.stores.address import PORTS, SHORTEST_TTL_S
+from swarmnet.worker.network.kvstore.stores.address import PORTS, SHORTEST_TTL_S
 
 STORE: Final = "kv"
 HOSTS: Final = ("h1", "h2", "h3")

@@ -30,13 +30,13 @@ from swarmnet.core.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmnet.core.tokens import parse_token
+from swarmnet.core.identity.tokens import parse_token
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.enrol import enrol, prepare
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.e2e.labs import Swarm, eventually, run_dir, running
 from tests.e2e.shown_tunnels import see_a_rotation
 from tests.epoch_pair_keys import pair_keys_in
 
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.keys.pair_key import PairKey
 
 _RECORDER: Final = Path(__file__).with_name("recorder")
 _ON: Final = "service create -q --name {name} --network {network} {where} host sleep infinity"

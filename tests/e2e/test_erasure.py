@@ -13,7 +13,7 @@ from tests.e2e.typed import retire_soon
 from tests.unit.raft_opened import files_of, keys_in, opened
 
 from swarmnet.api.v1 import store_pb2 as store
-from swarmnet.core.secrecy import secrets_in
+from swarmnet.core.store.secrecy import secrets_in
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tests.e2e.manager_process import Manager, answered, eventually, managers
 from swarmnet.api.v1 import ca_pb2, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied
-from swarmnet.core.tokens import parse_token
+from swarmnet.core.identity.tokens import parse_token
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.enrol import enrol, prepare
 from swarmnet.host.node.identity import Identity

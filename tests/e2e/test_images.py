@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.e2e.labs import Swarm, eventually
 from tests.unit.image_layouts import file, packed
 
-from swarmnet.worker.tasks.oci import this_architecture
+from swarmnet.worker.orchestrator.images.oci import this_architecture
 
 
 def _saved(name: str) -> bytes:

@@ -28,11 +28,11 @@ from tests.unit.searched import files_under
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmLocked
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.pair_key import PAIR_KEY_BYTES
-from swarmnet.core.state import State
-from swarmnet.core.unlock_key import parse_unlock_key
-from swarmnet.worker.tasks import taskdir
+from swarmnet.core.identity.unlock_key import parse_unlock_key
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
+from swarmnet.core.store.state import State
+from swarmnet.worker.orchestrator.process import taskdir
 
 PAGE: Final = Path(__file__).parents[2] / "docs/security.md"
 HEAD: Final = ("stolen", "networks' keys", "traffic between tasks", "gossip", "services' secrets",

@@ -11,9 +11,9 @@ from unittest.mock import patch
 from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import control_pb2
-from swarmnet.cli.endpoint import Endpoint
+from swarmnet.cli.connection.endpoint import Endpoint
+from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.main import main
-from swarmnet.cli.manager import Manager
 from swarmnet.core.limits import MIN_RETIRE_GRACE_S
 
 

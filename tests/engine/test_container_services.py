@@ -17,7 +17,7 @@ from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine
 from tests.tools.client import gateway
 
-from swarmnet.core.registries import registry_of
+from swarmnet.core.orchestrator.registries import registry_of
 
 _HOST = "e1"
 

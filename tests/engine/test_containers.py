@@ -18,12 +18,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.worker.engine.client import Engine as Client
-from swarmnet.worker.engine.containers import EngineContainers
-from swarmnet.worker.engine.files import Files
-from swarmnet.worker.tasks import private
-from swarmnet.worker.tasks.executor import TaskSpec, has_ended
-from swarmnet.worker.tasks.usage import read_usage
+from swarmnet.worker.orchestrator.docker.client import Engine as Client
+from swarmnet.worker.orchestrator.docker.containers import EngineContainers
+from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.process import private
+from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended
+from swarmnet.worker.orchestrator.process.usage import read_usage
 
 TASK = "task0000000000000000000aa"
 NAME = f"web.1.{TASK}"

@@ -11,8 +11,8 @@ from aiodocker import Docker
 from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
 from tests.patience import PATIENCE_S
 
-from swarmnet.worker.engine import networks as shown
-from swarmnet.worker.engine.networks import PLUGINS, Networks
+from swarmnet.worker.orchestrator.docker import networks as shown
+from swarmnet.worker.orchestrator.docker.networks import PLUGINS, Networks
 
 DRIVER = f"swarmnet-{os.getpid()}"
 

@@ -18,15 +18,15 @@ from tests.fuzz.rounds import rounds
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, Cluster, scope_epochs, shared_cipher, signed
 
 from swarmnet.api.v1 import gossip_pb2 as pb
-from swarmnet.core.endpoints import Endpoint, public_key, verify
-from swarmnet.core.gossip import messages, sync
-from swarmnet.core.gossip.limits import MAX_DATAGRAM_BYTES
-from swarmnet.core.gossip.members import State
-from swarmnet.core.gossip.messages import DELTA, Ping, PingRequest, frame
-from swarmnet.core.gossip.seal import Sealer, receiver
-from swarmnet.core.gossip.signatures import Verifier
-from swarmnet.core.gossip.wire_ids import Malformed
-from swarmnet.core.keys import GOSSIP_SCOPE, EpochSecret
+from swarmnet.core.network.endpoints import Endpoint, public_key, verify
+from swarmnet.core.network.gossip import messages, sync
+from swarmnet.core.network.gossip.limits import MAX_DATAGRAM_BYTES
+from swarmnet.core.network.gossip.members import State
+from swarmnet.core.network.gossip.messages import DELTA, Ping, PingRequest, frame
+from swarmnet.core.network.gossip.seal import Sealer, receiver
+from swarmnet.core.network.gossip.signatures import Verifier
+from swarmnet.core.network.gossip.wire_ids import Malformed
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, EpochSecret
 
 CHALLENGE = bytes(16)
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.patience import PATIENCE_S
-from tests.unit.manager_doors import AS_CLIENT, MadeUpSwarm, open_doors, said
+from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_doors, said
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.pipe import PIPELINE

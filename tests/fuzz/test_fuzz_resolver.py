@@ -8,8 +8,8 @@ from random import Random
 import dns.message
 from tests.fuzz.rounds import rounds
 
-from swarmnet.core.dns_names import View, Zone
-from swarmnet.worker.resolver.answers import NotHere, answer, failure
+from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.worker.network.dns.answers import NotHere, answer, failure
 
 ADDRESS = ip_address("10.0.1.2")
 VIEW = View("web.1", (), (Zone("net", ("10.0.1.0/24",), {"web": (ADDRESS,)}, {ADDRESS: "web.net"}),))

@@ -18,10 +18,10 @@ from typing import Final, NamedTuple, Self
 
 from swarmnet.cli.lab.demo.wire import inside
 from swarmnet.cli.lab.place import Host, Lab
-from swarmnet.core.datapath.xfrm import Policy, Sa
-from swarmnet.core.keys import split_spi
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.netlink import NETLINK_XFRM, Netlink
+from swarmnet.core.network.datapath.xfrm import Policy, Sa
+from swarmnet.core.network.keys.derivation import split_spi
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink
 
 _GROUP_SA: Final = 1 << 2
 _NEW: Final = (0x10, 0x1A)

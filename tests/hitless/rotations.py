@@ -9,7 +9,7 @@ from typing import Final
 from tests.hitless.swarm import Broken, Swarm
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
+from swarmnet.core.network.keys import rotation
 
 PATIENCE_S: Final = 420.0
 """Above the deadline after which a straggler is fenced: a rotation that takes longer is stuck."""

@@ -12,8 +12,8 @@ from tests.hitless.swarm import Swarm, eventually
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.demo.wire import Target, inject
-from swarmnet.core import rotation
 from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.core.network.keys import rotation
 
 NETWORKS: Final = ("n1", "n2", "n3")
 ATTACKER: Final = "attacker"

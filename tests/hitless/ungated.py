@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
-from swarmnet.core.rotation import Ack
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.rotation import Ack
 from swarmnet.manager import main
 
 _gated = rotation.waiting_for

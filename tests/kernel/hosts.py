@@ -20,23 +20,23 @@ from tests.patience import PATIENCE_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.datapath.desired import (
+from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredTask,
     Peer,
     TaskAttachment,
 )
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.epochs import Epoch, Role, epochs
-from swarmnet.core.keys import EpochSecret
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.keys.derivation import EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath import entries
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.datapath import Capability, Datapath
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_XFRM, Netlink, family_of
-from swarmnet.worker.datapath.report import Report
+from swarmnet.worker.network.datapath.datapath import Capability, Datapath
+from swarmnet.worker.network.datapath.report import Report
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink, family_of
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 T = TypeVar("T")
 TIMEOUT_S = 120.0

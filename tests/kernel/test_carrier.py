@@ -9,11 +9,11 @@ from tests.kernel.test_egress import with_way_out
 from tests.kernel.test_strangers import with_ipv6
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.desired import task_namespace_name
-from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.worker.datapath import carrier
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.links import Links
+from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.overlay import carrier
+from swarmnet.worker.network.overlay.links import Links
 
 
 def not_running(netlink) -> set[str]:

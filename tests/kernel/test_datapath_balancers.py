@@ -15,15 +15,16 @@ from typing import Any, TypeVar
 import pytest
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import Balancer, Published, Virtual, balancer
-from swarmnet.core.endpoints import mac_of
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.worker.datapath import balancers, nftables
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.balancers import Balancers
-from swarmnet.worker.datapath.conntrack import forget_udp
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import family_of
+from swarmnet.core.network.datapath.balancing import Balancer, Published, Virtual, balancer
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.firewall import nftables
+from swarmnet.worker.network.nat import balancers
+from swarmnet.worker.network.nat.balancers import Balancers
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.conntrack import forget_udp
+from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 T = TypeVar("T")
 WEB, DB, TASKS = "10.0.1.2", "10.0.1.9", ("10.0.1.3", "10.0.1.4", "10.0.1.5")

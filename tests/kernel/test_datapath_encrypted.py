@@ -35,18 +35,19 @@ from tests.kernel.hosts import (
 )
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.datapath.layout import Layout, layout, task_mtu
-from swarmnet.core.datapath.plan import Step, plan
-from swarmnet.core.datapath.xfrm import peer_policy
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.epochs import Epoch, Role
-from swarmnet.core.keys import Derivation, esp_key, spi
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.layout import Layout, layout, task_mtu
+from swarmnet.core.network.datapath.plan import Step, plan
+from swarmnet.core.network.datapath.xfrm import peer_policy
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.keys.derivation import Derivation, esp_key, spi
+from swarmnet.core.network.keys.epochs import Epoch, Role
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath import datapath, xfrm
-from swarmnet.worker.datapath.datapath import Capability
-from swarmnet.worker.datapath.report import NetworkReport
+from swarmnet.worker.network.datapath import datapath
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.datapath.report import NetworkReport
+from swarmnet.worker.network.ipsec import xfrm
 
 pytestmark = pytest.mark.kernel
 Pair = tuple[Host, Host]

@@ -10,8 +10,8 @@ import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, task_id, task_ip
 from tests.patience import PATIENCE_S
 
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.netlink import NETLINK_XFRM
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM
 
 pytestmark = pytest.mark.kernel
 _ACQUIRES = 1

@@ -12,8 +12,8 @@ import pytest
 from pyroute2 import IPVS, IPVSDest, IPVSService
 from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, server, task
 
-from swarmnet.core.datapath.balancing import Balancer, Virtual, balancer
-from swarmnet.worker.datapath.iptables import Iptables
+from swarmnet.core.network.datapath.balancing import Balancer, Virtual, balancer
+from swarmnet.worker.network.firewall.iptables import Iptables
 
 __all__ = ["server", "task"]
 pytestmark = pytest.mark.kernel

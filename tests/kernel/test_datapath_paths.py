@@ -31,14 +31,14 @@ from tests.kernel.hosts import (
 )
 from tests.unit.datapath_cases import remote
 
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.endpoints import ipv6_beside, mac_of
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.encapsulation import Encapsulation
-from swarmnet.worker.datapath.netlink import family_of
-from swarmnet.worker.datapath.report import NetworkReport
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.worker.network.datapath.report import NetworkReport
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import family_of
 
 Change = Callable[[Desired], Desired]
 Sockets = tuple[socket.socket, socket.socket]

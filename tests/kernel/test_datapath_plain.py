@@ -31,19 +31,21 @@ from tests.kernel.hosts import (
 )
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import Virtual
-from swarmnet.core.datapath.desired import Desired, network_name, task_namespace_name
-from swarmnet.core.datapath.layout import VXLAN
-from swarmnet.core.endpoints import mac_of
-from swarmnet.worker.datapath import classifiers, entries, ipsec, probe, xfrm
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.classifiers import Direction, guard_port, port_is_guarded
-from swarmnet.worker.datapath.datapath import Capability
-from swarmnet.worker.datapath.entries import raw_mac
-from swarmnet.worker.datapath.firewall import Firewall, Iptables, Nftables, install
-from swarmnet.worker.datapath.guard import GUARD
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import Message
+from swarmnet.core.network.datapath.balancing import Virtual
+from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.layout import VXLAN
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.firewall.firewall import Firewall, Iptables, Nftables, install
+from swarmnet.worker.network.firewall.guard import GUARD
+from swarmnet.worker.network.ipsec import ipsec, probe, xfrm
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.entries import raw_mac
+from swarmnet.worker.network.netlink.netlink import Message
+from swarmnet.worker.network.overlay import classifiers
+from swarmnet.worker.network.overlay.classifiers import Direction, guard_port, port_is_guarded
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _DELETE_QDISC: Final = 37
 

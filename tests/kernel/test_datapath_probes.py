@@ -11,8 +11,8 @@ import pytest
 from tests.kernel.hosts import NETWORK, Host, Lab, desired
 
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.probes import PROBES, PeerProbes
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.ipsec.probes import PROBES, PeerProbes
 
 pytestmark = pytest.mark.kernel
 PROVED = (PROBES, PROBES, PROBES, PROBES, PROBES, 0, 0)

@@ -23,10 +23,10 @@ from tests.kernel.hosts import (
 )
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.epochs import Epoch
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.report import NetworkReport
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.keys.epochs import Epoch
+from swarmnet.worker.network.datapath.report import NetworkReport
+from swarmnet.worker.network.ipsec import xfrm
 
 pytestmark = pytest.mark.kernel
 LIMIT_PACKETS = 50

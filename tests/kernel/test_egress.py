@@ -26,12 +26,12 @@ from tests.kernel.hosts import (
 from tests.kernel.test_published_ports import publishing
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.desired import Desired, network_name, task_namespace_name
-from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.datapath import Datapath
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 
 def with_way_out(host: Host, *peers: Host, slots: int = 2) -> Desired:

@@ -15,12 +15,12 @@ from tests.kernel.test_egress import run
 from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from, serving
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import HostPort
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.datapath.egress import EGRESS
 from swarmnet.core.limits import MANAGER_PORT
-from swarmnet.worker.datapath import firewall
-from swarmnet.worker.datapath.netlink import family_of
+from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.worker.network.firewall import firewall
+from swarmnet.worker.network.netlink.netlink import family_of
 
 FLUSH_FILTER = "for c in iptables ip6tables iptables-legacy ip6tables-legacy; do $c -F || true; done"
 FLUSH_ALL = """nft flush ruleset

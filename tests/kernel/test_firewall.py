@@ -26,14 +26,14 @@ from tests.kernel.hosts import (
 )
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import HostPort
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.worker.datapath.egress_rules import isolation_rules
-from swarmnet.worker.datapath.firewall import Firewall, Iptables, Nftables, Rules, install_beside
-from swarmnet.worker.datapath.firewall_watch import watch
-from swarmnet.worker.datapath.guard import ARRIVALS, GUARD, install_guard
-from swarmnet.worker.datapath.port_rules import Forward, port_rules
+from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.worker.network.firewall.egress_rules import isolation_rules
+from swarmnet.worker.network.firewall.firewall import Firewall, Iptables, Nftables, Rules, install_beside
+from swarmnet.worker.network.firewall.firewall_watch import watch
+from swarmnet.worker.network.firewall.guard import ARRIVALS, GUARD, install_guard
+from swarmnet.worker.network.firewall.port_rules import Forward, port_rules
 
 
 @pytest.fixture

@@ -15,10 +15,10 @@ from tests.kernel.test_published_ports import publishing
 from tests.patience import PATIENCE_S
 
 from swarmnet.cli.lab.demo.wire import checksum
-from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, family_of
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _FLOOD = 6000
 _EXPERIMENTAL = 253

@@ -15,14 +15,14 @@ from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, t
 from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import HostPort, Published
-from swarmnet.core.datapath.desired import Desired, network_name
-from swarmnet.core.datapath.ingress import MAX_MESH_TASKS
-from swarmnet.core.endpoints import ipv6_beside, mac_of
-from swarmnet.worker.datapath import balancers
-from swarmnet.worker.datapath.iptables import Iptables
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import family_of
+from swarmnet.core.network.datapath.balancing import HostPort, Published
+from swarmnet.core.network.datapath.desired import Desired, network_name
+from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
+from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.worker.network.firewall.iptables import Iptables
+from swarmnet.worker.network.nat import balancers
+from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 MESH, SHOP, OTHER = 1, 2, 3
 """The slots of the tasks on each worker. The shop on w1 publishes TASK_PORT as PUBLISHED."""

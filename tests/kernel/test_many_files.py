@@ -8,9 +8,9 @@ from typing import Final
 
 _MANY: Final = """
 import os, resource, socket, threading
-from swarmnet.core.datapath.balancing import Virtual, balancer
+from swarmnet.core.network.datapath.balancing import Virtual, balancer
 from swarmnet.host.libc import check, libc
-from swarmnet.worker.datapath.nftables import Nftables
+from swarmnet.worker.network.firewall.nftables import Nftables
 
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -45,7 +45,7 @@ def test_addresses_are_translated_however_many_files_are_open() -> None:
 _OUTRUN: Final = """
 import os, threading
 from concurrent.futures import Future
-from swarmnet.worker.datapath import nftables
+from swarmnet.worker.network.firewall import nftables
 
 free, result = threading.Event(), Future.result
 

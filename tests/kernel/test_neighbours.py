@@ -8,7 +8,8 @@ import pytest
 from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab
 
-from swarmnet.worker.datapath import datapath, neighbours
+from swarmnet.worker.network.datapath import datapath
+from swarmnet.worker.network.overlay import neighbours
 
 
 def settings(sysctl: Path, version: str, *values: int) -> list[Path]:

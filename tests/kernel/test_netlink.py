@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.worker.datapath import entries
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.firewall_state import firewall_state
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.routes import list_destinations
+from swarmnet.worker.network.firewall.firewall_state import firewall_state
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.routes import list_destinations
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 MANY = 300
 """More than go to the kernel in one call."""

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import Host, Lab
 
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.pathmtu import path_bytes
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.overlay.pathmtu import path_bytes
 
 
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])

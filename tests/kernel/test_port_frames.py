@@ -17,15 +17,16 @@ from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, t
 from tests.patience import PATIENCE_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.datapath import ebpf
-from swarmnet.core.datapath.desired import Desired, network_name, task_namespace_name
-from swarmnet.core.datapath.egress import LOOPBACK, barred
-from swarmnet.core.endpoints import mac_of
-from swarmnet.worker.datapath import bpf, entries, links
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.classifiers import FD, Direction, attach, filters
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Message, Netlink, u32
+from swarmnet.core.network.datapath import ebpf
+from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.egress import LOOPBACK, barred
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.netlink import bpf, entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, u32
+from swarmnet.worker.network.overlay import links
+from swarmnet.worker.network.overlay.classifiers import FD, Direction, attach, filters
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _PACKET, _TX_RING = 263, 13
 _DATA_AT, _SEND = 32, 1

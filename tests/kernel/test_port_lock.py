@@ -11,14 +11,15 @@ from structlog.testing import capture_logs
 from tests.kernel.hosts import NETWORK, PORT, TASK_PORT, VNI, Host, Lab, desired, silent, task_id, task_ip
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.datapath import ebpf
-from swarmnet.core.datapath.desired import network_name, task_namespace_name
-from swarmnet.core.datapath.layout import VXLAN, NetworkLinks
-from swarmnet.core.endpoints import mac_of
-from swarmnet.worker.datapath import bpf, classifiers, entries
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import Netlink
+from swarmnet.core.network.datapath import ebpf
+from swarmnet.core.network.datapath.desired import network_name, task_namespace_name
+from swarmnet.core.network.datapath.layout import VXLAN, NetworkLinks
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.worker.network.netlink import bpf, entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import Netlink
+from swarmnet.worker.network.overlay import classifiers
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _READ = rt._link.__wrapped__
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.core.datapath.test_datapath_frames import ethernet, passes
+from tests.unit.core.network.datapath.test_datapath_frames import ethernet, passes
 
-from swarmnet.core.datapath import ebpf, frames
-from swarmnet.worker.datapath import bpf
+from swarmnet.core.network.datapath import ebpf, frames
+from swarmnet.worker.network.netlink import bpf
 
 _TEST_RUN = 10
 _ATTRIBUTES = struct.Struct("=IIIIQQII")

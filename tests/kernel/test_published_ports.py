@@ -29,14 +29,14 @@ from tests.kernel.hosts import (
 from tests.patience import PATIENCE_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.datapath.balancing import HostPort, Published
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.datapath.egress import EGRESS
-from swarmnet.core.endpoints import ipv6_beside, mac_of
-from swarmnet.worker.datapath import entries
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.core.network.datapath.balancing import HostPort, Published
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 SUBNET_V6 = IPv6Network("fd00:1::/64")
 

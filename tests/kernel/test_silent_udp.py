@@ -17,9 +17,9 @@ from tests.kernel.hosts import TASK_PORT, Host, desired, task_id, task_ip
 from tests.kernel.test_published_ports import add_ipv6, hosts, publishing, task_ipv6
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.balancing import HostPort, Published, Virtual
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.worker.datapath import silence
+from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.worker.network.nat import udp_timeouts
 
 __all__ = ["hosts"]
 
@@ -151,7 +151,7 @@ def test_one_port_leaves_room_for_others(
 ) -> None:
     """In the host's table of connections: each client has a new flow, as those of name servers have."""
     one, two, outside = hosts
-    monkeypatch.setattr(silence, "table_size", lambda: 1600)
+    monkeypatch.setattr(udp_timeouts, "table_size", lambda: 1600)
     ports = PORT, PORT + 1
     one.apply(publishing(one, two, *(HostPort("udp", port, TASK_PORT) for port in ports)))
     with one.task_socket(task_id(one)) as server:
@@ -164,6 +164,6 @@ def test_one_port_leaves_room_for_others(
             left_s = [int(row.split()[4]) for row in rows if f"dport={port} " in row]
             assert sum(each > 3600 for each in left_s) == lasting
         assert not one.run(one.datapath._mend_firewall()), "what packets have added is no change"
-    assert silence.TABLE in one.here(tables)
+    assert udp_timeouts.TABLE in one.here(tables)
     one.run(one.datapath.remove_all())
-    assert silence.TABLE not in one.here(tables)
+    assert udp_timeouts.TABLE not in one.here(tables)

@@ -17,11 +17,12 @@ from tests.attack.packets import IPV6 as IPV6_FRAME
 from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id, task_ip
 from tests.patience import PATIENCE_S
 
-from swarmnet.core.datapath.desired import Desired, DesiredTask
-from swarmnet.core.endpoints import ipv6_beside, mac_of
-from swarmnet.worker.datapath import entries, links, neighbour_share
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.core.network.datapath.desired import Desired, DesiredTask
+from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.overlay import links, neighbour_share
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _STRANGERS = 1000
 _SEND_BUFFER = 32

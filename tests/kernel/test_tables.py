@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Lab, desired, task_id, task_ip, udp_ports
 
-from swarmnet.worker.datapath import egress_gateway, flows, port_shares
-from swarmnet.worker.datapath.namespaces import Namespaces
-from swarmnet.worker.datapath.port_shares import port_share_rules
-from swarmnet.worker.datapath.rtnetlink import SOURCE_PORTS
+from swarmnet.worker.network.nat import egress_gateway, flows, port_shares
+from swarmnet.worker.network.nat.port_shares import port_share_rules
+from swarmnet.worker.network.netlink.rtnetlink import SOURCE_PORTS
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _FLOWS = 1000
 _TRACKED = Path("/proc/sys/net/netfilter/nf_conntrack_count")

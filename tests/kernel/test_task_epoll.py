@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.unit.worker.tasks.test_executor import Bench, _written, bench, namespace
+from tests.unit.worker.orchestrator.test_executor import Bench, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.tasks import launch_fields
+from swarmnet.worker.orchestrator.process import launch_fields
 
 __all__ = ["bench", "namespace"]
 pytestmark = pytest.mark.kernel

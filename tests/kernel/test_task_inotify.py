@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.worker.tasks.test_executor import Bench, bench, namespace
-from tests.unit.worker.tasks.test_inotify_instances import takes_its_own
+from tests.unit.worker.orchestrator.test_executor import Bench, bench, namespace
+from tests.unit.worker.orchestrator.test_inotify_instances import takes_its_own
 
 __all__ = ["bench", "namespace"]
 pytestmark = pytest.mark.kernel

@@ -29,11 +29,11 @@ from bench.report import Target, line
 from tests.kernel.hosts import TASK_PORT, Host, Lab
 from tests.kills.wish import Wish, ip, task_id, wishes
 
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.datapath.layout import layout
-from swarmnet.worker.datapath import rtnetlink as rt
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.datapath.layout import layout
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 
 _ROOT: Final = Path(__file__).parents[2]
 _PERIOD_S: Final = 0.01

@@ -10,7 +10,7 @@ import pytest
 from tests.kills.run import kills
 from tests.kills.wish import wishes
 
-from swarmnet.core.epochs import Role
+from swarmnet.core.network.keys.epochs import Role
 
 KILLS = 12
 

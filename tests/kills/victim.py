@@ -18,7 +18,7 @@ from typing import Any
 from tests.kills.wish import Wish
 
 from swarmnet.cli.lab import linux
-from swarmnet.worker.datapath.datapath import Datapath
+from swarmnet.worker.network.datapath.datapath import Datapath
 
 
 def main() -> None:

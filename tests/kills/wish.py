@@ -10,15 +10,15 @@ from typing import Any
 from tests.kernel.hosts import NETWORK, PORT, VNI, epoch
 from tests.unit.datapath_cases import remote
 
-from swarmnet.core.datapath.desired import (
+from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredTask,
     Peer,
     TaskAttachment,
 )
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.epochs import Role, epochs
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.keys.epochs import Role, epochs
 
 NUMBERS = {"w1": 1, "w2": 2}
 

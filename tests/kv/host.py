@@ -13,13 +13,13 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.cluster_store.desk import Desk
-from swarmnet.worker.cluster_store.keyring import Keyring
-from swarmnet.worker.cluster_store.local_endpoints import LocalEndpoints
-from swarmnet.worker.cluster_store.presence import Presence
-from swarmnet.worker.cluster_store.reaper import Reaper
-from swarmnet.worker.cluster_store.registry import Registry
-from swarmnet.worker.cluster_store.stores.store import KeyValueStore
+from swarmnet.worker.network.kvstore.keyring import Keyring
+from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
+from swarmnet.worker.network.kvstore.presence import Presence
+from swarmnet.worker.network.kvstore.reaper import Reaper
+from swarmnet.worker.network.kvstore.registry import Registry
+from swarmnet.worker.network.kvstore.service import Desk
+from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 
 
 class Host:

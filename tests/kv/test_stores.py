@@ -29,10 +29,10 @@ from swarmnet.core.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from swarmnet.worker.cluster_store.stores import open as open_module
-from swarmnet.worker.cluster_store.stores.address import parse
-from swarmnet.worker.cluster_store.stores.open import check_client, open_store
-from swarmnet.worker.cluster_store.stores.store import ABSENT, MAX_VALUE_BYTES, Entry, KeyValueStore
+from swarmnet.worker.network.kvstore.stores import open as open_module
+from swarmnet.worker.network.kvstore.stores.address import parse
+from swarmnet.worker.network.kvstore.stores.open import check_client, open_store
+from swarmnet.worker.network.kvstore.stores.store import ABSENT, MAX_VALUE_BYTES, Entry, KeyValueStore
 
 SHORT_TTL_S = 2.0
 """Of a lease whose end a test waits for. All others outlast any pause of a busy machine."""
@@ -50,7 +50,7 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a store may take seconds for a call, as etcd does to check a password."""
     for name in ("etcd", "consul", "zookeeper"):
-        monkeypatch.setattr(f"swarmnet.worker.cluster_store.stores.{name}.CALL_S", PATIENCE_S)
+        monkeypatch.setattr(f"swarmnet.worker.network.kvstore.stores.{name}.CALL_S", PATIENCE_S)
 
 
 def client(url: str) -> KeyValueStore:

@@ -23,8 +23,8 @@ import pytest
 from tests.sim.cluster import NETWORK, Cluster, scope_epochs
 from tests.sim.gossip_wire import groups
 
-from swarmnet.core.gossip.members import State
-from swarmnet.core.gossip.outbox import EndpointsChanged, Event, MemberChanged, MemberDown, MemberUp
+from swarmnet.core.network.gossip.members import State
+from swarmnet.core.network.gossip.outbox import EndpointsChanged, Event, MemberChanged, MemberDown, MemberUp
 
 FILES = sorted((Path(__file__).parent / "gossip").glob("*.txt"))
 _DASHES = "----"

@@ -14,21 +14,21 @@ from random import Random
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from tests.sim.gossip_wire import SEGMENTS_S, Wire
 
-from swarmnet.core.endpoints import Endpoint, mac_of, public_key, sign
-from swarmnet.core.epochs import Epoch, Epochs, Role, epochs
-from swarmnet.core.gossip import messages
-from swarmnet.core.gossip.members import State
-from swarmnet.core.gossip.outbox import Event, SyncRequest
-from swarmnet.core.gossip.pairing import gossip_cipher
-from swarmnet.core.gossip.protocol import Gossip
-from swarmnet.core.gossip.seal import CHALLENGE_BYTES, HEADER_BYTES, receiver
-from swarmnet.core.gossip.signatures import Verifier
-from swarmnet.core.gossip.timing import Timing
-from swarmnet.core.gossip.wire_ids import scope_tag
-from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign
+from swarmnet.core.network.gossip import messages
+from swarmnet.core.network.gossip.members import State
+from swarmnet.core.network.gossip.outbox import Event, SyncRequest
+from swarmnet.core.network.gossip.pairing import gossip_cipher
+from swarmnet.core.network.gossip.protocol import Gossip
+from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES, HEADER_BYTES, receiver
+from swarmnet.core.network.gossip.signatures import Verifier
+from swarmnet.core.network.gossip.timing import Timing
+from swarmnet.core.network.gossip.wire_ids import scope_tag
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.vouchers import vouch
 
 NETWORK = "net"
 MANAGERS_KEY = SecretBytes(bytes(range(32)))

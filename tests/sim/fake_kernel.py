@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from swarmnet.core.datapath.balancing import Balancer
-from swarmnet.core.datapath.egress import Gateway
-from swarmnet.core.datapath.layout import Forward, Interface, NetworkLinks
-from swarmnet.core.datapath.xfrm import Direction, Policy, Sa
-from swarmnet.worker.datapath import xfrm
-from swarmnet.worker.datapath.links import NetworkFound
-from swarmnet.worker.datapath.netlink import Message, NetlinkError, attributes
+from swarmnet.core.network.datapath.balancing import Balancer
+from swarmnet.core.network.datapath.egress import Gateway
+from swarmnet.core.network.datapath.layout import Forward, Interface, NetworkLinks
+from swarmnet.core.network.datapath.xfrm import Direction, Policy, Sa
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.netlink.netlink import Message, NetlinkError, attributes
+from swarmnet.worker.network.overlay.links import NetworkFound
 
 _SELECTOR_BYTES: Final = 56
 _POLICY_BYTES: Final = 168

@@ -9,8 +9,8 @@ from typing import Final
 from tests.sim.cluster import Clock, Cluster, Node, signed
 from tests.sim.gossip_wire import groups
 
-from swarmnet.core.gossip.outbox import Event, MemberDown, MemberUp
-from swarmnet.core.gossip.timing import Timing
+from swarmnet.core.network.gossip.outbox import Event, MemberDown, MemberUp
+from swarmnet.core.network.gossip.timing import Timing
 
 TIMING: Final = Timing(dead_keep_s=4.0, tombstone_keep_s=2.0, house_period_s=1.0, reconnect_period_s=2.0)
 """Memories are short, so that a story sees them end."""

@@ -23,9 +23,9 @@ from typing import Final
 from tests.sim.cluster import Cluster, Node, read
 from tests.sim.gossip_wire import SEGMENTS_S, Wire
 
-from swarmnet.core.gossip.messages import Ack, Ping, PingRequest
-from swarmnet.core.gossip.outbox import Event, MemberDown
-from swarmnet.core.gossip.timing import Timing
+from swarmnet.core.network.gossip.messages import Ack, Ping, PingRequest
+from swarmnet.core.network.gossip.outbox import Event, MemberDown
+from swarmnet.core.network.gossip.timing import Timing
 
 PROBED_S: Final = 0.6
 """In so much time a probe that was begun has come to nothing, and who was suspected has mostly refuted."""

@@ -33,7 +33,7 @@ _NameChange = Callable[[dict[Path, _Inode]], object]
 
 @dataclass
 class MemoryDisk:
-    """A `swarmnet.manager.raft.disk.Disk`.
+    """A `swarmnet.manager.raft.storage.disk.Disk`.
 
     `capacity_bytes` may be changed at any time. `cut_after`: the power goes when that many more operations
     were done. `fault` is asked before each operation (its name, its path) and may raise. `syncs` counts.

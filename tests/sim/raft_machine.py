@@ -18,15 +18,16 @@ from tests.unit.raft_opened import files_of, keys_in
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.errors import OutcomeUnknown, SwarmnetError
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import codec, frames, storage
-from swarmnet.manager.raft.compaction import Encode
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Entry
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.library import Tuning
 from swarmnet.manager.raft.member import LogEnd, Member
-from swarmnet.manager.raft.segments import Layout, Segments
-from swarmnet.manager.raft.storage import Storage
+from swarmnet.manager.raft.storage import directory, frames
+from swarmnet.manager.raft.storage.compaction import Encode
+from swarmnet.manager.raft.storage.directory import Storage
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.segments import Layout, Segments
+from swarmnet.manager.raft.transport import codec
 
 _KEK: Final = SecretBytes(b"k" * 32)
 _FOLDER: Final = Path("/raft")
@@ -143,10 +144,10 @@ class Machine:
     def _open(self) -> Storage:
         took_part = self.oracle.durable.get(self.name) or Segments.exist(self.disk, _FOLDER / "journal")
         if not took_part:
-            return storage.create(
+            return directory.create(
                 _FOLDER, _KEK, self._founders, self.disk, _LAYOUT, joined_at=self._joined_at
             )
-        return storage.open_existing(_FOLDER, _KEK, self.disk, _LAYOUT)
+        return directory.open_existing(_FOLDER, _KEK, self.disk, _LAYOUT)
 
 
 class Process:

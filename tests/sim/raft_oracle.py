@@ -11,7 +11,7 @@ from typing import Final
 from tests.sim.raft_world import World
 
 from swarmnet.manager.raft.entries import Entry
-from swarmnet.manager.raft.journal import Journal
+from swarmnet.manager.raft.storage.journal import Journal
 
 _STATE: Final = struct.Struct("<QQI")
 

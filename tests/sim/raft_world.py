@@ -15,7 +15,8 @@ from unittest.mock import patch
 from pysyncobj import syncobj
 from pysyncobj.node import Node
 
-from swarmnet.manager.raft import library, snapshot
+from swarmnet.manager.raft import library
+from swarmnet.manager.raft.storage import snapshot
 
 _TRACE_EVENTS: Final = 120
 _CHUNK_BYTES: Final = 100

@@ -1,4 +1,4 @@
-/* A model of key rotation in one scope: core/rotation.py, core/epochs.py and worker/retired_epochs.py.
+/* A model of key rotation in one scope: core/network/keys/rotation.py, core/network/keys/epochs.py and worker/network/keys/retired_epochs.py.
  *
  * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each look of the leader it reports
  * anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.

@@ -12,22 +12,22 @@ from tests.sim.fake_kernel import FakeKernel
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.endpoints import Endpoint
-from swarmnet.core.epochs import Epochs
-from swarmnet.core.gossip.members import Rumor
-from swarmnet.core.gossip.seal import Sealer
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip.members import Rumor
+from swarmnet.core.network.gossip.seal import Sealer
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.datapath.datapath import Capability, Datapath
-from swarmnet.worker.datapath.egress_gateway import EgressGateway
-from swarmnet.worker.datapath.firewall import Firewall
-from swarmnet.worker.datapath.ipsec import Ipsec
-from swarmnet.worker.datapath.kernel import Kernel
-from swarmnet.worker.datapath.ledger import Ledger
-from swarmnet.worker.swarm.epoch_pair_keys import erase
-from swarmnet.worker.tasks.executor import TaskSpec
+from swarmnet.worker.network.datapath.datapath import Capability, Datapath
+from swarmnet.worker.network.datapath.kernel import Kernel
+from swarmnet.worker.network.firewall.firewall import Firewall
+from swarmnet.worker.network.ipsec.ipsec import Ipsec
+from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.keys.epoch_pair_keys import erase
+from swarmnet.worker.network.nat.egress_gateway import EgressGateway
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 
 class Killed(BaseException):

@@ -28,23 +28,23 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.datapath.xfrm import Direction, Policy, Sa, SaId, fingerprint
-from swarmnet.core.endpoints import mac_of
-from swarmnet.core.entitlement import entitled
-from swarmnet.core.epoch_pair_keys import decode
-from swarmnet.core.keys import EpochSecret, esp_key, spi, split_spi
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.xfrm import Direction, Policy, Sa, SaId, fingerprint
+from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, spi, split_spi
+from swarmnet.core.network.keys.epoch_pair_keys import decode
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import stamp
-from swarmnet.manager.dispatcher.acks import Acknowledgements, up
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.registration import register
 from swarmnet.manager.dispatcher.session import message_of
-from swarmnet.manager.loops.keymanager import KeyManager, request_rotation
+from swarmnet.manager.network.acks import Acknowledgements, up
+from swarmnet.manager.network.keymanager import KeyManager, request_rotation
 
 NET = "net-net"
 INDEX, PORT = 1, 20001

@@ -15,15 +15,15 @@ import pytest
 from tests.sim.cluster import NETWORK, Cluster, scope_epochs, signed
 
 from swarmnet.api.v1 import gossip_pb2 as pb
-from swarmnet.core.endpoints import Endpoint
-from swarmnet.core.gossip import messages
-from swarmnet.core.gossip.limits import MAX_ENTRIES_PER_OWNER, MAX_JUMP, MAX_MEMBERS
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.outbox import MemberDown
-from swarmnet.core.gossip.seal import Sealer, receiver
-from swarmnet.core.gossip.table import Delta, Entry
-from swarmnet.core.gossip.wire_ids import handle_number
-from swarmnet.core.keys import GOSSIP_SCOPE
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip import messages
+from swarmnet.core.network.gossip.limits import MAX_ENTRIES_PER_OWNER, MAX_JUMP, MAX_MEMBERS
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.outbox import MemberDown
+from swarmnet.core.network.gossip.seal import Sealer, receiver
+from swarmnet.core.network.gossip.table import Delta, Entry
+from swarmnet.core.network.gossip.wire_ids import handle_number
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 HONEST = ("n000", "n001", "n003", "n004")
 AHEAD_MS = 1_000_000

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from tests.sim.cluster import Cluster
 
-from swarmnet.core.gossip.members import State
+from swarmnet.core.network.gossip.members import State
 
 pytestmark = pytest.mark.slow
 RETURNED_WITHIN_S = 30.0

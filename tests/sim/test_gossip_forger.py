@@ -13,16 +13,16 @@ import pytest
 from cryptography.exceptions import InvalidTag
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
 
-from swarmnet.core.endpoints import holds
-from swarmnet.core.gossip import messages, signatures
-from swarmnet.core.gossip.limits import MAX_FALSE_RUMORS
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
-from swarmnet.core.gossip.seal import Sealer, receiver
-from swarmnet.core.gossip.signatures import delta_statement, statement
-from swarmnet.core.gossip.table import Delta, Entry, Row
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.endpoints import holds
+from swarmnet.core.network.gossip import messages, signatures
+from swarmnet.core.network.gossip.limits import MAX_FALSE_RUMORS
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.messages import DELTA, FRAME_HEAD_BYTES, Ack, Ping, frame
+from swarmnet.core.network.gossip.seal import Sealer, receiver
+from swarmnet.core.network.gossip.signatures import delta_statement, statement
+from swarmnet.core.network.gossip.table import Delta, Entry, Row
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
 
 HONEST = ("n000", "n001", "n003")

@@ -7,9 +7,9 @@ from dataclasses import replace
 from tests.sim.cluster import NETWORK, settled, signed
 from tests.sim.gossip_wire import Wire
 
-from swarmnet.core.dns_names import rotation
-from swarmnet.core.gossip.limits import MAX_ORIGINALS
 from swarmnet.core.ids import make_id, make_task_id, service_mark
+from swarmnet.core.network.dns_names import rotation
+from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
 
 WEB = make_id(b"w" * 16)
 

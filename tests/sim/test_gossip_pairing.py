@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from tests.sim.cluster import NETWORK, Cluster, paired_epochs
 
-from swarmnet.core.epochs import Epochs
-from swarmnet.core.gossip.limits import MAX_ORIGINALS
-from swarmnet.core.gossip.outbox import MemberDown
-from swarmnet.core.gossip.pairing import COMMON, PAIRED
+from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
+from swarmnet.core.network.gossip.outbox import MemberDown
+from swarmnet.core.network.gossip.pairing import COMMON, PAIRED
+from swarmnet.core.network.keys.epochs import Epochs
 
 
 def tell(cluster: Cluster, epochs: Epochs) -> None:

@@ -13,8 +13,8 @@ from tests.sim.cluster import NETWORK, Clock, Cluster, scope_epochs, signed
 from tests.sim.gossip_runner import run_all
 from tests.sim.gossip_story import run
 
-from swarmnet.core.gossip.outbox import MemberDown
-from swarmnet.core.gossip.timing import Timing
+from swarmnet.core.network.gossip.outbox import MemberDown
+from swarmnet.core.network.gossip.timing import Timing
 
 SEEDS = [int(os.environ["SEED"])] if "SEED" in os.environ else list(range(1, 9))
 STORIES = range(1, 31)

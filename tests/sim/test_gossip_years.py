@@ -12,7 +12,7 @@ import pytest
 from tests.sim.cluster import Cluster
 from tests.sim.gossip_years import Years
 
-from swarmnet.core.gossip.timing import Timing
+from swarmnet.core.network.gossip.timing import Timing
 
 pytestmark = pytest.mark.slow
 NODES = 10

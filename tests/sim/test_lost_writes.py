@@ -15,11 +15,11 @@ from pysyncobj import journal
 from tests.sim.plain_library import PlainNet, PlainReplica, as_it_comes
 from tests.unit.raft_replay import Net, Replica
 
-from swarmnet.manager.raft import disk
 from swarmnet.manager.raft.guard import Guard, Message, Verdict
-from swarmnet.manager.raft.journal import LAYOUT
 from swarmnet.manager.raft.library import SnapshotStatus
-from swarmnet.manager.raft.segments import Layout
+from swarmnet.manager.raft.storage import disk
+from swarmnet.manager.raft.storage.journal import LAYOUT
+from swarmnet.manager.raft.storage.segments import Layout
 
 TINY = Layout(segment_bytes=1280, reserve_bytes=256, frame_bytes=512)
 """Several segments, so that there is something to cut."""

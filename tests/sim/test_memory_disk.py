@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from tests.sim.memory_disk import MemoryDisk, PowerCut
 
-from swarmnet.manager.raft.disk import replace_file
+from swarmnet.manager.raft.storage.disk import replace_file
 
 FOLDER = Path("/raft")
 PATH = FOLDER / "file"

@@ -12,15 +12,16 @@ from pysyncobj import SyncObj
 from tests.sim.raft_runner import quietly
 from tests.sim.raft_sim import run
 
-from swarmnet.manager.raft import entries, library, outbox, storage
+from swarmnet.manager.raft import entries, library, outbox
 from swarmnet.manager.raft.acceptance import Acceptance
-from swarmnet.manager.raft.disk import File
 from swarmnet.manager.raft.guard import Guard, Verdict
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.presumed_members import PresumedMembers
 from swarmnet.manager.raft.reads import Reads
 from swarmnet.manager.raft.rollback_detection import Ages
-from swarmnet.manager.raft.segments import Segments, _Segment
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.raft.storage.disk import File
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.segments import Segments, _Segment
 
 TOLD = (*range(20), 102, 121, 192, 285, 908)
 TOLD_WITH_COPIES = (*range(10), *range(46, 51))
@@ -50,7 +51,7 @@ async def test_no_disk_that_is_put_back_breaks_a_rule() -> None:
 
 @pytest.mark.sources
 @pytest.mark.parametrize(
-    ("where", "name", "seeds"), [(storage, "is_copy", range(5, 11)), (Journal, "join_at", range(50, 56))]
+    ("where", "name", "seeds"), [(directory, "is_copy", range(5, 11)), (Journal, "join_at", range(50, 56))]
 )
 async def test_a_disk_that_is_put_back_would_break_one(
     where: object, name: str, seeds: range, monkeypatch: pytest.MonkeyPatch

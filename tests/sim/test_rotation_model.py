@@ -12,11 +12,11 @@ import pytest
 from tests.sim.rotation_model import MODEL
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core import rotation
-from swarmnet.core.epochs import Epochs
-from swarmnet.core.rotation import HEARING_S, Ack, LastSteps, Terms
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.keys.rotation import HEARING_S, Ack, LastSteps, Terms
 from swarmnet.worker.assignment import keys_of
-from swarmnet.worker.retired_epochs import RetiredEpochs
+from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 
 pytestmark = pytest.mark.slow
 _TERMS = Terms(period_s=1e6, deadline_s=2 * HEARING_S, grace_s=HEARING_S)

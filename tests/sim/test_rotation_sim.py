@@ -16,14 +16,14 @@ from tests.sim import rotation_stories as stories
 from tests.sim.rotation_world import NET, World
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
-from swarmnet.core.datapath import plan as plan_module
-from swarmnet.core.datapath.plan import PutPolicy
-from swarmnet.core.datapath.xfrm import Sa
-from swarmnet.core.keys import EpochSecret
+from swarmnet.core.network.datapath import plan as plan_module
+from swarmnet.core.network.datapath.plan import PutPolicy
+from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.manager.dispatcher import registration
 from swarmnet.manager.store import joined
-from swarmnet.worker.datapath.ledger import Ledger
+from swarmnet.worker.network.ipsec.ledger import Ledger
 
 TWO = stories.NAMES[:2]
 SCRIPT = stories.rotation(TWO)

@@ -13,11 +13,11 @@ from tests.unit import local_raft as local
 from tests.unit.willing_workers import BAD, LOOPS, policy, running, update, web, work
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.placement import is_on_node
-from swarmnet.core.state import Rejected, State, Transaction
-from swarmnet.core.timestamps import stamp
-from swarmnet.manager.loops import updates
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.store.state import Rejected, State, Transaction
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.loops.loop import Plan
+from swarmnet.manager.orchestrator import updates
 
 _REPLICAS = 6
 _STEPS = 4000

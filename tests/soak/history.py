@@ -12,7 +12,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.client import Client
 from swarmnet.core.errors import AlreadyExists, DeadlineExceeded, NotFound, OutcomeUnknown, Unavailable
 from swarmnet.core.limits import KEPT_KEY_EVENTS
-from swarmnet.core.requests import REMEMBERED
+from swarmnet.core.store.requests import REMEMBERED
 
 _NETWORKS: Final = KEPT_KEY_EVENTS // 2 + 1
 """That each tells of a key when it comes and when it goes."""

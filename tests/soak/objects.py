@@ -16,7 +16,7 @@ from tests.soak.services import SHARED
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
+from swarmnet.core.network.keys import rotation
 
 _LIVES_S: Final = (0.5, 6.0)
 

@@ -17,10 +17,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.manager.control.noun import Ask, ControlContext, Talk
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.doors.identity import Caller, CallerRole, current_caller, set_caller
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
-from swarmnet.manager.raft.storage import Sizes
+from swarmnet.manager.raft.storage.directory import Sizes
+from swarmnet.manager.server.identity import Caller, CallerRole, current_caller, set_caller
 from swarmnet.manager.store import Store
 
 Call: TypeAlias = Callable[[Control], Awaitable[object]]

@@ -12,9 +12,9 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard.snapshot import Snapshot
-from swarmnet.cli.swarm_health import Swarm
-from swarmnet.core.restarts import WAITS
-from swarmnet.core.timestamps import duration, stamp
+from swarmnet.cli.doctor.swarm_health import Swarm
+from swarmnet.core.orchestrator.restarts import WAITS
+from swarmnet.core.text.timestamps import duration, stamp
 
 EPOCH: Final = 7
 SERVICES: Final = ("web", "api", "cache", "jobs")

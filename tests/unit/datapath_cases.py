@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
-from swarmnet.core.datapath.desired import (
+from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredTask,
     Peer,
     TaskAttachment,
 )
-from swarmnet.core.endpoints import Endpoint, mac_of
-from swarmnet.core.epochs import Epoch, Role, epochs
-from swarmnet.core.keys import EpochSecret
+from swarmnet.core.network.endpoints import Endpoint, mac_of
+from swarmnet.core.network.keys.derivation import EpochSecret
+from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
 
 SELF = "self"

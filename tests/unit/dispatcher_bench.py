@@ -13,7 +13,7 @@ from tests.unit.obedient_worker import ObedientWorker
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.store import Store
 

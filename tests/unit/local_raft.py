@@ -8,12 +8,12 @@ from typing import TypeVar
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import MAX_COMMAND_BYTES
-from swarmnet.core.state import Applied, M, State, Transaction
-from swarmnet.core.timestamps import duration, stamp
-from swarmnet.manager.loops.keymanager import create_scope
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store.state import Applied, M, State, Transaction
+from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.manager.loops.loop import AGAIN, Plan
+from swarmnet.manager.network.keymanager import create_scope
 from swarmnet.manager.store import Store
 
 T = TypeVar("T")

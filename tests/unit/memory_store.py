@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from itertools import count
 
-from swarmnet.worker.cluster_store.stores.store import ABSENT, Entry, Seen, unanswered, unreachable
+from swarmnet.worker.network.kvstore.stores.store import ABSENT, Entry, Seen, unanswered, unreachable
 
 
 class MemoryStore:

@@ -10,9 +10,9 @@ from tests.patience import PATIENCE_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.key_chain import Opener
+from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.manager.dispatcher.service import DispatcherService
-from swarmnet.manager.doors.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 
 
 class ObedientWorker:

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft.disk import Disk
 from swarmnet.manager.raft.entries import COMMAND, MEMBERSHIP, Change, Entry, encode_payload, to_proto
-from swarmnet.manager.raft.journal import LAYOUT, Journal
 from swarmnet.manager.raft.member import Member, message_of
-from swarmnet.manager.raft.seal import DataKey, DataKeys
-from swarmnet.manager.raft.segments import Layout
+from swarmnet.manager.raft.storage.disk import Disk
+from swarmnet.manager.raft.storage.journal import LAYOUT, Journal
+from swarmnet.manager.raft.storage.seal import DataKey, DataKeys
+from swarmnet.manager.raft.storage.segments import Layout
 
 KEY = DataKeys([DataKey(SecretBytes(b"d" * 32))], keep=lambda _keys: None)
 KEK = SecretBytes(b"k" * 32)

@@ -10,10 +10,10 @@ from cryptography.exceptions import InvalidTag
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import frames, seal
-from swarmnet.manager.raft.disk import REAL_DISK, Disk
-from swarmnet.manager.raft.seal import DataKey, DataKeys
-from swarmnet.manager.raft.snapshot import _CONTEXT
+from swarmnet.manager.raft.storage import frames, seal
+from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk
+from swarmnet.manager.raft.storage.seal import DataKey, DataKeys
+from swarmnet.manager.raft.storage.snapshot import _CONTEXT
 
 
 def files_of(directory: Path, disk: Disk = REAL_DISK) -> dict[Path, bytes]:

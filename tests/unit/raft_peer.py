@@ -12,8 +12,8 @@ from tests.patience import PATIENCE_S
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.doors.peer_tls import PeerSecurity
 from swarmnet.manager.raft.member import Member, host_and_port, message_of
+from swarmnet.manager.server.peer_tls import PeerSecurity
 
 
 @dataclass

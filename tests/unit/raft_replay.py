@@ -13,14 +13,15 @@ from typing import Generic, Protocol, TypeVar
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import codec, storage
-from swarmnet.manager.raft.compaction import Encode
-from swarmnet.manager.raft.disk import REAL_DISK, Disk
 from swarmnet.manager.raft.engine import Engine
-from swarmnet.manager.raft.journal import LAYOUT
 from swarmnet.manager.raft.library import Tuning
 from swarmnet.manager.raft.member import LogEnd, Member
-from swarmnet.manager.raft.segments import Layout
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.raft.storage.compaction import Encode
+from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk
+from swarmnet.manager.raft.storage.journal import LAYOUT
+from swarmnet.manager.raft.storage.segments import Layout
+from swarmnet.manager.raft.transport import codec
 
 KEK = SecretBytes(b"k" * 32)
 NEVER_S = 1e6
@@ -69,10 +70,10 @@ class Replica:
         self.net = net
         self.node_id = node_id
         if disk.is_folder(folder / node_id):
-            self.stored = storage.open_existing(folder / node_id, KEK, disk, layout)
+            self.stored = directory.open_existing(folder / node_id, KEK, disk, layout)
         else:
             at = net.joined_at.get(node_id)
-            self.stored = storage.create(folder / node_id, KEK, members, disk, layout, joined_at=at)
+            self.stored = directory.create(folder / node_id, KEK, members, disk, layout, joined_at=at)
         self.applied: list[bytes] = []
         self.acknowledged: list[bytes] = []
         self.refused: list[SwarmnetError] = []

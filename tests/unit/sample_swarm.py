@@ -18,8 +18,8 @@ from swarmnet.api.v1.images_pb2 import Image
 from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import NotFound
-from swarmnet.core.task_words import task_name
-from swarmnet.core.timestamps import duration, stamp
+from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.text.timestamps import duration, stamp
 
 NOW_S: Final = 1_800_000_000
 CLUSTER = "c" * 25

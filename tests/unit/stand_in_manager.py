@@ -15,13 +15,13 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, dispatcher_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import BadToken, SwarmnetError
+from swarmnet.core.identity.tokens import JoinToken, make_token
 from swarmnet.core.status import TRAILER, encode
-from swarmnet.core.tokens import JoinToken, make_token
 from swarmnet.host.node.identity import Identity, make_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.dispatcher.attachments import not_attachable
-from swarmnet.manager.doors.identity import CallerRole
-from swarmnet.manager.doors.tls import bootstrap_server, nodes_server
+from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.server.tls import bootstrap_server, nodes_server
 
 CLUSTER, WORKER, ATTACHED = "c" * 25, "w" * 25, "a" * 25
 _ROLES = {types.ROLE_MANAGER: CallerRole.MANAGER, types.ROLE_WORKER: CallerRole.WORKER}

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.placement import is_on_node
-from swarmnet.core.state import State
-from swarmnet.core.timestamps import duration, stamp
-from swarmnet.manager.loops import allocator, reaper, scheduler, updates
-from swarmnet.manager.loops.orchestrator import Orchestrator
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.store.state import State
+from swarmnet.core.text.timestamps import duration, stamp
+from swarmnet.manager.orchestrator import allocator, reaper, scheduler, updates
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 LOOPS = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
 BAD = "X=bad"

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from swarmnet.cli.nouns import Noun
-from swarmnet.cli.output import print_error, say
-from swarmnet.cli.session import Session
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import print_error, say
+from swarmnet.cli.parsing.groups import Noun
 from swarmnet.core.errors import Internal, InvalidArgument, SwarmnetError
 from swarmnet.host.imports import hollow
 
@@ -35,53 +35,84 @@ class _Lazy(NamedTuple):
 
 _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
     "The swarm": {
-        "swarm": _Lazy("swarmnet.cli.swarm:swarm", "Make, join, leave, back up and restore a swarm."),
-        "node": _Lazy("swarmnet.cli.node:node", "Manage the swarm's nodes."),
-        "raft": _Lazy("swarmnet.cli.raft:raft", "See how the managers agree, and who leads them."),
-        "context": _Lazy("swarmnet.cli.context:context", "Name swarms, and choose between them."),
+        "swarm": _Lazy(
+            "swarmnet.cli.commands.swarm.command:swarm", "Make, join, leave, back up and restore a swarm."
+        ),
+        "node": _Lazy("swarmnet.cli.commands.node:node", "Manage the swarm's nodes."),
+        "raft": _Lazy("swarmnet.cli.commands.raft:raft", "See how the managers agree, and who leads them."),
+        "context": _Lazy("swarmnet.cli.commands.context:context", "Name swarms, and choose between them."),
     },
     "Networks and what runs on them": {
-        "network": _Lazy("swarmnet.cli.network:network", "Manage networks."),
-        "service": _Lazy("swarmnet.cli.service.command:service", "Manage services and their tasks."),
-        "stack": _Lazy("swarmnet.cli.stack.command:stack", "Deploy services and networks from files."),
-        "ps": _Lazy("swarmnet.cli.ps:ps", "List the tasks of all services, node by node."),
-        "logs": _Lazy("swarmnet.cli.logs:logs", "Show what tasks wrote: of some services, or of all."),
-        "exec": _Lazy("swarmnet.cli.execute:execute", "Run a command inside of a task."),
-        "stats": _Lazy("swarmnet.cli.stats:stats", "Show what tasks use of their nodes."),
-        "config": _Lazy("swarmnet.cli.config:config", "Manage configs: small blobs that all managers keep."),
-        "secret": _Lazy("swarmnet.cli.secret:secret", "Manage secrets, for the tasks that use them alone."),
-        "image": _Lazy("swarmnet.cli.image:image", "Manage the images that nodes run without an engine."),
-        "volume": _Lazy("swarmnet.cli.volume:volume", "Manage the named volumes of nodes."),
-        "inspect": _Lazy("swarmnet.cli.objects:inspect", "Show an object of any kind in full, as JSON."),
-        "run": _Lazy("swarmnet.cli.run:run", "Run a command on an attachable network, outside of services."),
-        "attach": _Lazy("swarmnet.cli.attach:attach", "Connect a process to a network of the cluster store."),
+        "network": _Lazy("swarmnet.cli.commands.network.command:network", "Manage networks."),
+        "service": _Lazy("swarmnet.cli.commands.service.command:service", "Manage services and their tasks."),
+        "stack": _Lazy(
+            "swarmnet.cli.commands.stack.command:stack", "Deploy services and networks from files."
+        ),
+        "ps": _Lazy("swarmnet.cli.commands.ps:ps", "List the tasks of all services, node by node."),
+        "logs": _Lazy(
+            "swarmnet.cli.commands.logs:logs", "Show what tasks wrote: of some services, or of all."
+        ),
+        "exec": _Lazy("swarmnet.cli.commands.execute:execute", "Run a command inside of a task."),
+        "stats": _Lazy("swarmnet.cli.commands.stats:stats", "Show what tasks use of their nodes."),
+        "config": _Lazy(
+            "swarmnet.cli.commands.config:config", "Manage configs: small blobs that all managers keep."
+        ),
+        "secret": _Lazy(
+            "swarmnet.cli.commands.secret:secret", "Manage secrets, for the tasks that use them alone."
+        ),
+        "image": _Lazy(
+            "swarmnet.cli.commands.image.command:image", "Manage the images that nodes run without an engine."
+        ),
+        "volume": _Lazy("swarmnet.cli.commands.volume:volume", "Manage the named volumes of nodes."),
+        "inspect": _Lazy(
+            "swarmnet.cli.commands.objects:inspect", "Show an object of any kind in full, as JSON."
+        ),
+        "run": _Lazy(
+            "swarmnet.cli.commands.run:run", "Run a command on an attachable network, outside of services."
+        ),
+        "attach": _Lazy(
+            "swarmnet.cli.commands.network.attach:attach",
+            "Connect a process to a network of the cluster store.",
+        ),
     },
     "Docker's own tools": {
         "docker-api": _Lazy("swarmnet.cli.docker_api.command:docker_api", "Serve docker's API."),
     },
     "Encryption": {
-        "key": _Lazy("swarmnet.cli.key:key", "See and rotate the encryption keys."),
-        "encryption": _Lazy("swarmnet.cli.encryption:encryption", "See and prove what is encrypted."),
+        "key": _Lazy("swarmnet.cli.commands.network.key:key", "See and rotate the encryption keys."),
+        "encryption": _Lazy(
+            "swarmnet.cli.commands.network.encryption:encryption", "See and prove what is encrypted."
+        ),
     },
     "How it goes": {
-        "status": _Lazy("swarmnet.cli.status:status", "Tell whether the swarm is well."),
+        "status": _Lazy("swarmnet.cli.doctor.status:status", "Tell whether the swarm is well."),
         "dashboard": _Lazy("swarmnet.cli.dashboard.command:dashboard", "Show the swarm in a browser, live."),
-        "members": _Lazy("swarmnet.cli.members:members", "List who is there, as the nodes see each other."),
-        "doctor": _Lazy("swarmnet.cli.doctor:doctor", "Find what is wrong with this host and the swarm."),
-        "connectivity": _Lazy(
-            "swarmnet.cli.connectivity:connectivity", "Try whether tasks reach each other."
+        "members": _Lazy(
+            "swarmnet.cli.commands.members:members", "List who is there, as the nodes see each other."
         ),
-        "events": _Lazy("swarmnet.cli.events:events", "Tell what happens, to keys above all."),
-        "monitor": _Lazy("swarmnet.cli.monitor:monitor", "Show what this host's daemon logs."),
-        "debug": _Lazy("swarmnet.cli.debug:debug", "Collect what helps to find a fault."),
-        "info": _Lazy("swarmnet.cli.info:info", "Tell what this host's daemon is, and whether it works."),
-        "version": _Lazy("swarmnet.cli.version:version", "Print the versions of command and daemons."),
+        "doctor": _Lazy(
+            "swarmnet.cli.doctor.command:doctor", "Find what is wrong with this host and the swarm."
+        ),
+        "connectivity": _Lazy(
+            "swarmnet.cli.commands.network.connectivity:connectivity", "Try whether tasks reach each other."
+        ),
+        "events": _Lazy("swarmnet.cli.commands.events:events", "Tell what happens, to keys above all."),
+        "monitor": _Lazy("swarmnet.cli.commands.monitor:monitor", "Show what this host's daemon logs."),
+        "debug": _Lazy("swarmnet.cli.commands.debug:debug", "Collect what helps to find a fault."),
+        "info": _Lazy(
+            "swarmnet.cli.commands.info:info", "Tell what this host's daemon is, and whether it works."
+        ),
+        "version": _Lazy(
+            "swarmnet.cli.commands.version:version", "Print the versions of command and daemons."
+        ),
     },
     "On this machine": {
-        "help": _Lazy("swarmnet.cli.help:help_", "Tell how a command is used."),
+        "help": _Lazy("swarmnet.cli.commands.help:help_", "Tell how a command is used."),
         "lab": _Lazy("swarmnet.cli.lab.commands:lab", "Try a whole swarm on this one machine."),
         "demo": _Lazy("swarmnet.cli.lab.demo.commands:demo", "See the main job done in a lab, step by step."),
-        "completion": _Lazy("swarmnet.cli.completion:completion", "Let a shell complete commands and names."),
+        "completion": _Lazy(
+            "swarmnet.cli.commands.completion:completion", "Let a shell complete commands and names."
+        ),
     },
 }
 _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy in section.items()}
@@ -144,7 +175,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
 
 
 def _contexts(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-    from swarmnet.cli import names
+    from swarmnet.cli.parsing import names
 
     return names.contexts(ctx, param, incomplete)
 

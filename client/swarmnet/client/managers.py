@@ -18,7 +18,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.reach import in_reach
+from swarmnet.host.reachability import in_reach
 
 _CONNECT_S: Final = 2.0
 _GRACE_S: Final = 10.0

@@ -1,4 +1,5 @@
-"""Which of several managers can be reached, for programs without an event loop (with one: host/reach.py)."""
+"""Which of several managers can be reached, for programs without an event loop (with one:
+host/reachability.py)."""
 
 from __future__ import annotations
 
@@ -9,8 +10,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from swarmnet.core import hostport
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.text import hostport
 
 _ALONE_S: Final = 0.25
 _SILENT_S: Final = 3.0

@@ -11,7 +11,7 @@ from swarmnet.api.v1 import options_pb2 as options
 from swarmnet.client.client import Client
 from swarmnet.client.control import A, Dialogue, Q, Rpc, Stream
 from swarmnet.core.errors import PermissionDenied
-from swarmnet.core.secrecy import redact
+from swarmnet.core.store.secrecy import redact
 
 _METHODS = control.DESCRIPTOR.services_by_name["Control"].methods_by_name
 

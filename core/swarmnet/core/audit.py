@@ -19,13 +19,13 @@ from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.entitlement import entitled, scopes_of
-from swarmnet.core.events import CollectedEvents, Facts, Subject
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.placement import is_on_node
+from swarmnet.core.network.entitlement import entitled, scopes_of
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.store.events import CollectedEvents, Facts, Subject
 
 if TYPE_CHECKING:
-    from swarmnet.core.state import Event, State, Written
+    from swarmnet.core.store.state import Event, State, Written
 
 _KEY: Final = types.EVENT_TYPE_KEY
 _UNNAMED: Final = "requested"

@@ -47,7 +47,7 @@ def make_id(random16: bytes) -> str:
 def id_of_request(request_id: str, random16: bytes) -> str:
     """Return the id of the object that a request creates in a cluster store, or before cluster version 0.3.
 
-    The caller can choose such an id; see core/calls.py. A request without an id gets a random one.
+    The caller can choose such an id; see core/store/calls.py. A request without an id gets a random one.
     """
     from hashlib import sha256  # with OpenSSL, which most commands do without
 

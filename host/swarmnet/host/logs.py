@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from swarmnet.core.plain import plain
+from swarmnet.core.text.plain import plain
 from swarmnet.host.imports import without
 
 with without("rich"):  # for consoles, which daemons do not have: a quarter of what their start takes

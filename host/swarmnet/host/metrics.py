@@ -24,8 +24,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 from prometheus_client.registry import Collector
 
-from swarmnet.core import hostport
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
+from swarmnet.core.text import hostport
 from swarmnet.host import disk
 
 log = structlog.get_logger()

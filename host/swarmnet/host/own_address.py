@@ -9,8 +9,8 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-from swarmnet.core.datapath.egress import EGRESS
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.network.datapath.egress import EGRESS
 
 _SIOCGIFADDR: Final = 0x8915
 _SOMEWHERE: Final = ("192.0.2.1", 9)

@@ -18,7 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
 from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
 from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
-from swarmnet.core.listed_keys import credential_in
+from swarmnet.core.identity.listed_keys import credential_in
 from swarmnet.host import disk
 from swarmnet.host.manual import page
 from swarmnet.host.node.channel import answer_of
@@ -27,20 +27,36 @@ from swarmnet.host.node.renewal import Renewal
 from swarmnet.host.other_daemon import glance
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import trusted_roots
+from swarmnet.manager.cluster.addresses import follow_addresses, reconnect
+from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.cluster.encryption_at_rest import Locking, keep_forgetting, report_lock
+from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
+from swarmnet.manager.cluster.notices import ManagerNotices
+from swarmnet.manager.cluster.role_manager import RoleManager
+from swarmnet.manager.cluster.version_follower import follow_version
 from swarmnet.manager.control.noun import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService
-from swarmnet.manager.doors.admission import Rpc
-from swarmnet.manager.doors.bootstrap import BootstrapService, CertificateService, Issuer
-from swarmnet.manager.doors.crowds import Crowds
-from swarmnet.manager.doors.identity import Caller, UnlistedKey, current_caller
-from swarmnet.manager.doors.key_check import LocalKeyCheck, check_key, list_older_client, list_own_key
-from swarmnet.manager.doors.peer_tls import PeerSecurity
-from swarmnet.manager.doors.peers import Peers
-from swarmnet.manager.doors.pipeline import Pipelines
-from swarmnet.manager.doors.recognition import OpenStreams, check_may_join, check_recognized
-from swarmnet.manager.doors.refusals import Refusals
-from swarmnet.manager.doors.server import (
+from swarmnet.manager.lag import LoopLag
+from swarmnet.manager.loops.leader import Leader
+from swarmnet.manager.loops.leadership import Leadership
+from swarmnet.manager.metrics import RaftReading, Reading, read_swarm
+from swarmnet.manager.raft.member import Joined
+from swarmnet.manager.raft.node import RaftNode
+from swarmnet.manager.raft.storage import directory as storage
+from swarmnet.manager.raft.transport.service import RaftService
+from swarmnet.manager.raft.transport.wire import Wire
+from swarmnet.manager.server.admission import Rpc
+from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
+from swarmnet.manager.server.connection_limits import Crowds
+from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller
+from swarmnet.manager.server.key_check import LocalKeyCheck, check_key, list_older_client, list_own_key
+from swarmnet.manager.server.peer_tls import PeerSecurity
+from swarmnet.manager.server.peers import Peers
+from swarmnet.manager.server.pipeline import Pipelines
+from swarmnet.manager.server.refusals import Refusals
+from swarmnet.manager.server.role_check import OpenStreams, check_may_join, check_recognized
+from swarmnet.manager.server.server import (
     AUTHORITY,
     BOOTSTRAP,
     CONTROL,
@@ -52,24 +68,8 @@ from swarmnet.manager.doors.server import (
     make_nodes_server,
     most_of_an_address,
 )
-from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.loops.cluster_version import VersionMonitor
-from swarmnet.manager.loops.leader import Leader
-from swarmnet.manager.loops.leadership import Leadership
-from swarmnet.manager.loops.role_manager import RoleManager
-from swarmnet.manager.metrics import RaftReading, Reading, read_swarm
-from swarmnet.manager.raft import storage
-from swarmnet.manager.raft.member import Joined
-from swarmnet.manager.raft.node import RaftNode
-from swarmnet.manager.raft.service import RaftService
-from swarmnet.manager.raft.wire import Wire
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.store import Store
-from swarmnet.manager.swarm.addresses import follow_addresses, reconnect
-from swarmnet.manager.swarm.encryption_at_rest import Locking, keep_forgetting, report_lock
-from swarmnet.manager.swarm.host_worker import HostWorker, report_worker
-from swarmnet.manager.swarm.notices import ManagerNotices
-from swarmnet.manager.swarm.version_follower import follow_version
 
 log = structlog.get_logger()
 Join: TypeAlias = Callable[[], Awaitable[Joined]]

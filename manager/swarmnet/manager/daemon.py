@@ -13,7 +13,6 @@ import structlog
 
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.backup import unseal
 from swarmnet.core.compat.version import CURRENT, cluster_version, describe_node, nodes_below
 from swarmnet.core.errors import (
     BadUnlockKey,
@@ -24,9 +23,10 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unauthenticated,
 )
+from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Transaction
-from swarmnet.core.tokens import parse_token
+from swarmnet.core.store.backup import unseal
+from swarmnet.core.store.state import Transaction
 from swarmnet.host.metrics import MetricsServer
 from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request
 from swarmnet.host.node.take_over import taken_over
@@ -35,25 +35,25 @@ from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import token_of
-from swarmnet.manager.doors.forward import Swarm
-from swarmnet.manager.doors.identity import CallerRole
-from swarmnet.manager.doors.limiter import Attempts
-from swarmnet.manager.doors.local import LocalService
-from swarmnet.manager.doors.locked import LockedDoor
-from swarmnet.manager.doors.pipeline import Pipelines
-from swarmnet.manager.doors.server import STOP_GRACE_S, make_socket_server
+from swarmnet.manager.cluster.cluster_creation import checked
+from swarmnet.manager.cluster.demotion import demoted, hand_over
+from swarmnet.manager.cluster.departure import check_may_leave, depart
+from swarmnet.manager.cluster.exclusion import check_no_cluster_store, lock_state_dir
+from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, found_swarm, join_swarm
+from swarmnet.manager.cluster.own_identity import own_identity
+from swarmnet.manager.cluster.promotion import become_manager
+from swarmnet.manager.cluster.recovery import check_majority_lost, refound, restore_swarm, unconfirmed_workers
+from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
 from swarmnet.manager.metrics import Reading
-from swarmnet.manager.raft import storage
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.server.forward import Swarm
+from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.server.local import LocalService
+from swarmnet.manager.server.locked_listener import LockedDoor
+from swarmnet.manager.server.pipeline import Pipelines
+from swarmnet.manager.server.rate_limit import Attempts
+from swarmnet.manager.server.server import STOP_GRACE_S, make_socket_server
 from swarmnet.manager.settings import Settings
-from swarmnet.manager.swarm.cluster_creation import checked
-from swarmnet.manager.swarm.demotion import demoted, hand_over
-from swarmnet.manager.swarm.departure import check_may_leave, depart
-from swarmnet.manager.swarm.exclusion import check_no_cluster_store, lock_state_dir
-from swarmnet.manager.swarm.init_and_join import FIRST_LEAD_S, found_swarm, join_swarm
-from swarmnet.manager.swarm.own_identity import own_identity
-from swarmnet.manager.swarm.promotion import become_manager
-from swarmnet.manager.swarm.recovery import check_majority_lost, refound, restore_swarm, unconfirmed_workers
-from swarmnet.manager.swarm.role_change import RoleChange, RoleChangeFile
 
 log = structlog.get_logger()
 
@@ -259,7 +259,7 @@ class Daemon:
         await self._end_background()
         await active.stop()
         try:
-            kek = storage.fitting(self._settings.raft_dir, self._files.lock.keks())
+            kek = directory.fitting(self._settings.raft_dir, self._files.lock.keks())
             done = await asyncio.to_thread(refound, self._settings, active.node_id, kek)
         finally:
             active = await self._started_again()

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import uvloop
 
-from swarmnet.core import hostport
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT, METRICS_PORT, RAFT_PORT
+from swarmnet.core.text import hostport
 from swarmnet.host import logs, own_address
 from swarmnet.host.directories import claim, prepare
 from swarmnet.host.encoding import speak_utf8
@@ -114,8 +114,8 @@ class ManagerLoop(uvloop.Loop):
 
 async def _serve(settings: Settings) -> None:
     """Returns after SIGTERM or SIGINT; raises when a part of the daemon fails."""
+    from swarmnet.manager.cluster.address_change import follow_host
     from swarmnet.manager.daemon import Daemon
-    from swarmnet.manager.home import follow_host
 
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()

@@ -16,13 +16,13 @@ from prometheus_client.core import (
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
-from swarmnet.core.state import State
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.state import State
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.metrics import labelled
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.loops.slices import in_slices
 from swarmnet.manager.raft.status import Histogram, Measures, RaftStatus
-from swarmnet.manager.raft.storage import Sizes
+from swarmnet.manager.raft.storage.directory import Sizes
 
 K = TypeVar("K", bound=tuple[str, ...])
 

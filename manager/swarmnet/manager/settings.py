@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core import hostport
+from swarmnet.core.text import hostport
 from swarmnet.manager.raft.member import Member
 
 ADVERTISE: Final = "--advertise-addr"

@@ -16,10 +16,10 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import NO_CALL, Call, check_same_call
 from swarmnet.core.errors import Conflict, Internal, ResourceExhausted, SwarmnetError
 from swarmnet.core.limits import MAX_COMMAND_BYTES
-from swarmnet.core.state import (
+from swarmnet.core.store.calls import NO_CALL, Call, check_same_call
+from swarmnet.core.store.state import (
     WATCHABLE,
     Applied,
     Event,

@@ -335,7 +335,7 @@ def test_a_defect_of_our_own_is_told_without_a_traceback(host: Host, monkeypatch
     def broken(*_: object) -> None:
         raise ZeroDivisionError("division by zero")
 
-    monkeypatch.setattr("swarmnet.cli.network.Filter", broken)
+    monkeypatch.setattr("swarmnet.cli.commands.network.command.Filter", broken)
     result = host.swarmnet("network", "ls")
     assert (result.status, result.out) == (1, "")
     assert result.err.startswith("Error: unexpected ZeroDivisionError: division by zero\nThis is a defect")

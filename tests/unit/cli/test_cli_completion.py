@@ -11,7 +11,7 @@ import pytest
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
-from swarmnet.cli.completion import VARIABLE
+from swarmnet.cli.commands.completion import VARIABLE
 from swarmnet.cli.lab.place import search_path
 from swarmnet.cli.main import cli
 

@@ -23,9 +23,9 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
-from swarmnet.cli import connection
-from swarmnet.cli.connection import NOT_A_MANAGER
-from swarmnet.cli.endpoint import Endpoint, credentials_in, parse_endpoints
+from swarmnet.cli.connection import channels
+from swarmnet.cli.connection.channels import NOT_A_MANAGER
+from swarmnet.cli.connection.endpoint import Endpoint, credentials_in, parse_endpoints
 from swarmnet.core.errors import InvalidArgument, Unavailable
 
 DAY = timedelta(days=1)
@@ -241,8 +241,8 @@ class Relay:
 def test_a_manager_that_hangs_ends_what_was_followed_there(
     host: Host, monkeypatch: pytest.MonkeyPatch, *, local: bool
 ) -> None:
-    quickly = tuple((name, ms // 20) for name, ms in connection._KEEPALIVE)
-    monkeypatch.setattr(connection, "_KEEPALIVE", quickly)
+    quickly = tuple((name, ms // 20) for name, ms in channels._KEEPALIVE)
+    monkeypatch.setattr(channels, "_KEEPALIVE", quickly)
     authority = Authority()
     if local:
         fake, where = host.manager(), f"{host.run_dir}/manager.sock"

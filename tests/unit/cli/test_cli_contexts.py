@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from tests.unit.fake_swarm import Host, make_host
 
-from swarmnet.cli.endpoint import credentials_in
-from swarmnet.cli.session import Session
+from swarmnet.cli.connection.endpoint import credentials_in
+from swarmnet.cli.connection.session import Session
 from swarmnet.core.errors import InvalidArgument
 
 

@@ -18,10 +18,10 @@ from tests.unit.cli.test_cli_golden import COMMANDS, OBJECTS, forms, host  # noq
 from tests.unit.fake_swarm import END, Host
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli import output
-from swarmnet.cli.follow import Screen
+from swarmnet.cli.output import output
+from swarmnet.cli.output.follow import Screen
 from swarmnet.core.errors import NotFound, SwarmnetError
-from swarmnet.core.plain import plain
+from swarmnet.core.text.plain import plain
 
 HOSTILE: Final = "\x1b]0;title\x07\x1b[2J\r\x9b1A\u202eend"
 CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")
@@ -129,9 +129,11 @@ def test_progress_keeps_its_lines() -> None:
 def test_all_is_printed_in_one_place() -> None:
     """Who prints by `say` or a listing need not think of it. These do."""
     aware = {"output", "formatting", "completion", "findings", "logs"}
-    folder = Path(output.__file__).parent
+    folder = Path(output.__file__).parents[1]
     modules = set()
-    for file in (*folder.glob("*.py"), *folder.glob("service/*.py")):
+    for file in folder.rglob("*.py"):
+        if file.relative_to(folder).parts[0] in {"dashboard", "docker_api", "lab"}:
+            continue
         for node in ast.walk(ast.parse(file.read_text())):
             if isinstance(node, ast.Call) and ast.unparse(node.func) in {
                 "click.echo", "click.secho", "print", "sys.stdout.write", "sys.stderr.write"

@@ -11,7 +11,7 @@ from tests.unit.fake_swarm import Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import encryption_pb2 as encryption
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 
 IDS = {"w1": "a" * 25, "w2": "b" * 25}
 

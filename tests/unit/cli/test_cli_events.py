@@ -11,7 +11,7 @@ from tests.unit.fake_swarm import BREAK, END, FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.durations import parse_time
+from swarmnet.cli.output.durations import parse_time
 from swarmnet.core.errors import InvalidArgument
 
 NET, W1, W2 = "netfr" + "0" * 20, "w1" + "0" * 23, "w2" + "0" * 23
@@ -45,7 +45,7 @@ DOWN = event(
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.events.RETRY_DELAYS_S", (0.0, 0.0))
+    monkeypatch.setattr("swarmnet.cli.commands.events.RETRY_DELAYS_S", (0.0, 0.0))
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 

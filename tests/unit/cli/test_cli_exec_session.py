@@ -15,7 +15,7 @@ from tests.unit.fake_swarm import END, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
-from swarmnet.cli.exec_session import _shown_on
+from swarmnet.cli.commands.exec_session import _shown_on
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from tests.unit.fake_swarm import BREAK, FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.convergence import Convergence
-from swarmnet.cli.follow import Screen
+from swarmnet.cli.commands.service.convergence import Convergence
+from swarmnet.cli.output.follow import Screen
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.restarts import WAITS
+from swarmnet.core.orchestrator.restarts import WAITS
 
 SERVICE_ID = "s" * 25
 UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
@@ -25,8 +25,8 @@ UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.follow.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
-    monkeypatch.setattr("swarmnet.cli.service.command.STABLE_S", 0)
+    monkeypatch.setattr("swarmnet.cli.output.follow.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
+    monkeypatch.setattr("swarmnet.cli.commands.service.command.STABLE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
@@ -146,7 +146,7 @@ def test_after_an_interrupt_it_says_that_the_swarm_goes_on(
         raise KeyboardInterrupt
 
     _with_service(host, 1)
-    monkeypatch.setattr("swarmnet.cli.service.command.follow", interrupt)
+    monkeypatch.setattr("swarmnet.cli.commands.service.command.follow", interrupt)
     result = host.swarmnet("service", "create", "--name", "web", "img")
     assert result.status == 130
     assert f"Use `swarmnet service ps {SERVICE_ID}` to check progress." in result.err

@@ -18,7 +18,7 @@ import pytest
 from tests.unit import sample_swarm
 from tests.unit.fake_swarm import END, FakeSwarm, Host, make_host
 
-from swarmnet.cli.findings import Finding
+from swarmnet.cli.doctor.findings import Finding
 from swarmnet.cli.main import cli
 
 GOLDEN: Final = Path(__file__).parents[2] / "golden"
@@ -60,11 +60,13 @@ def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
     """Its sockets are where the process is, so that each path is as long as any other."""
-    monkeypatch.setattr("swarmnet.cli.durations.time", SimpleNamespace(time=lambda: sample_swarm.NOW_S))
-    monkeypatch.setattr("swarmnet.cli.stats.PERIOD_S", 0)
+    monkeypatch.setattr(
+        "swarmnet.cli.output.durations.time", SimpleNamespace(time=lambda: sample_swarm.NOW_S)
+    )
+    monkeypatch.setattr("swarmnet.cli.commands.stats.PERIOD_S", 0)
     monkeypatch.setattr("importlib.metadata.version", lambda _: "1.2.3")
     this_host = [Finding("clock", "nobody keeps it right", "warning", "Run a time service.")]
-    monkeypatch.setattr("swarmnet.cli.host_checks.host_findings", lambda *_: this_host)
+    monkeypatch.setattr("swarmnet.cli.doctor.host_checks.host_findings", lambda *_: this_host)
     for made in make_host(tmp_path, capsys, monkeypatch):
         monkeypatch.chdir(tmp_path)
         monkeypatch.setenv("SWARMNET_RUN_DIR", "/proc/self/cwd")

@@ -8,8 +8,8 @@ import shlex
 import click
 import pytest
 
-from swarmnet.cli.habits import COMMANDS, OPTIONS
 from swarmnet.cli.main import cli, main
+from swarmnet.cli.parsing.docker_hints import COMMANDS, OPTIONS
 
 TYPED = {
     "swarm init --advertise-addr 192.0.2.1": "`swarmnet-manager --advertise-addr ADDRESS`",

@@ -16,10 +16,10 @@ from tests.unit.fake_swarm import Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli import host_checks
-from swarmnet.cli.connectivity import verdict
-from swarmnet.cli.findings import Finding
-from swarmnet.cli.swarm_health import Swarm, findings, host_findings, versions, way_out
+from swarmnet.cli.commands.network.connectivity import verdict
+from swarmnet.cli.doctor import host_checks
+from swarmnet.cli.doctor.findings import Finding
+from swarmnet.cli.doctor.swarm_health import Swarm, findings, host_findings, versions, way_out
 from swarmnet.core.errors import Unavailable
 
 NOW_S = sample_swarm.NOW_S
@@ -29,7 +29,7 @@ NOW_S = sample_swarm.NOW_S
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.status._AGAIN_S", 0)
+    monkeypatch.setattr("swarmnet.cli.doctor.status._AGAIN_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 

@@ -14,14 +14,14 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagesQuestion, NodeImages
-from swarmnet.cli import image_loading
+from swarmnet.cli.commands.image import loading
 
 
 @pytest.fixture
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr(image_loading, "PAUSE_S", 0)
+    monkeypatch.setattr(loading, "PAUSE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
@@ -83,7 +83,7 @@ def test_all_nodes_have_a_portion_before_the_next_one_and_a_failure_stops_no_oth
 ) -> None:
     """w1 loses its manager once, w2 has no room after the first portion, w3 is down, w4 never answers."""
     stores, silent = defaultdict(Store), ["w1"]
-    monkeypatch.setattr(image_loading, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(loading, "PATIENCE_S", 0.2)
 
     def load(request: control.LoadImageRequest) -> control.LoadImageResponse:
         answer = control.LoadImageResponse()

@@ -10,8 +10,8 @@ import pytest
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
-from swarmnet.cli.follow import Screen
 from swarmnet.cli.main import INTERRUPTED, _is_plain
+from swarmnet.cli.output.follow import Screen
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_whoever_interrupts_a_change_learns_what_it_may_have_done(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("swarmnet.client.blocking.BlockingClient._ask", interrupted)
-    monkeypatch.setattr("swarmnet.cli.daemons.invoke", interrupted)
+    monkeypatch.setattr("swarmnet.cli.connection.daemons.invoke", interrupted)
     result = host.swarmnet(*line.split())
     assert (result.status, result.out, result.err) == (INTERRUPTED, "", told)
 

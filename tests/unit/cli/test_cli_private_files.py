@@ -12,7 +12,7 @@ from tests.unit import sample_swarm
 from tests.unit.fake_swarm import END, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli import contexts
+from swarmnet.cli.connection import contexts
 
 
 @pytest.fixture
@@ -55,10 +55,11 @@ def test_a_leftover_lends_a_secret_neither_its_mode_nor_its_readers(
 
 
 def test_no_file_of_the_command_line_gets_its_mode_late() -> None:
-    folder = Path(contexts.__file__).parent
+    folder = Path(contexts.__file__).parents[1]
     late = {
         file.name
-        for file in folder.glob("*.py")
+        for file in folder.rglob("*.py")
+        if file.relative_to(folder).parts[0] not in {"docker_api", "lab"}
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Attribute) and node.attr in {"chmod", "fchmod"}
     }

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.cli.arguments import read_environment
+from swarmnet.cli.commands.stack.files import load_stack
 from swarmnet.cli.main import main
-from swarmnet.cli.stack.files import load_stack
+from swarmnet.cli.parsing.arguments import read_environment
 from swarmnet.core.errors import InvalidArgument
 
 TEXT = "# of the shop\nNAME=Käse & Brot\n\nPRICE=1,50\nQUOTE=one\u2028line\n"

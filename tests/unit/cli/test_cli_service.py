@@ -11,9 +11,9 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.publishing import change_ports
-from swarmnet.cli.service.view import task_rows
-from swarmnet.core.timestamps import duration
+from swarmnet.cli.commands.service.publishing import change_ports
+from swarmnet.cli.commands.service.view import task_rows
+from swarmnet.core.text.timestamps import duration
 
 WEB = "s" * 25
 UPDATED = control.WatchEvent.UPDATED
@@ -23,7 +23,7 @@ UPDATED = control.WatchEvent.UPDATED
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.service.command.STABLE_S", 0)
+    monkeypatch.setattr("swarmnet.cli.commands.service.command.STABLE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 

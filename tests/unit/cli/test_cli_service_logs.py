@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.exec_session import _shown_on
-from swarmnet.cli.service.logs import Printer
+from swarmnet.cli.commands.exec_session import _shown_on
+from swarmnet.cli.commands.service.logs import Printer
 
 SESSION: Any = None
 

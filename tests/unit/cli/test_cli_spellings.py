@@ -10,7 +10,7 @@ import pytest
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.service.command import create, update
+from swarmnet.cli.commands.service.command import create, update
 from swarmnet.core.errors import InvalidArgument
 
 

@@ -14,7 +14,7 @@ from tests.unit.docker_gateway import serving
 from tests.unit.fake_swarm import METHODS, Host, Result, make_host
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.stack.files import load_stack
+from swarmnet.cli.commands.stack.files import load_stack
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.manager.store import Store
 

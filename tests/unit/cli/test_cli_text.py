@@ -14,10 +14,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarmnet.cli import durations
 from swarmnet.cli.main import cli, main
-from swarmnet.cli.output import align, shorten
-from swarmnet.cli.template import parse
+from swarmnet.cli.output import durations
+from swarmnet.cli.output.output import align, shorten
+from swarmnet.cli.output.template import parse
 from swarmnet.core.errors import InvalidArgument
 
 DATA = {

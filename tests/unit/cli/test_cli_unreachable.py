@@ -9,8 +9,9 @@ import pytest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli import host_checks, node
-from swarmnet.cli.swarm_health import Swarm, findings
+from swarmnet.cli.commands import node
+from swarmnet.cli.doctor import host_checks
+from swarmnet.cli.doctor.swarm_health import Swarm, findings
 
 WHY = "no interface here has 192.0.2.1"
 

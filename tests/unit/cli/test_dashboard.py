@@ -33,10 +33,10 @@ from swarmnet.cli.dashboard.tunnels import incomplete_networks, with_details
 from swarmnet.cli.dashboard.view import View, view
 from swarmnet.client.client import Client
 from swarmnet.client.control import A, Q, Rpc
-from swarmnet.core.encryption import sums_of
 from swarmnet.core.errors import Unavailable
+from swarmnet.core.network.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 
 NONE: Gauges = {"at": [], "gauges": []}
 TOKEN = "token-of-the-test"

@@ -19,17 +19,17 @@ from tests.unit.manager.control.test_clients import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.docker_api.clients import ASK_AGAIN_S, KEPT_S, Clients, Peer
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway
 from swarmnet.cli.docker_api.listening import ReloadingContext, Tls, address_of, listening_at, parse_place
 from swarmnet.cli.docker_api.server import serving
-from swarmnet.cli.endpoint import Endpoint
 from swarmnet.client.client import Client
 from swarmnet.core.errors import InvalidArgument, Unauthenticated, Unavailable
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 CLUSTER = "cluster"
 Connection: TypeAlias = "tuple[asyncio.StreamReader, asyncio.StreamWriter]"

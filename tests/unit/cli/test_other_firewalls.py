@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from swarmnet.cli.doctor.other_firewalls import Host, findings
 from swarmnet.cli.lab import profiles
-from swarmnet.cli.other_firewalls import Host, findings
-from swarmnet.worker.datapath.namespaces import Namespaces
+from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 RULES = Path(profiles.__file__).with_name("rules")
 MANAGER = {"2374/tcp", "2377/tcp", "2378/tcp"}

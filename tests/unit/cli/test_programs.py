@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from swarmnet.cli import host_checks, programs
+from swarmnet.cli.doctor import host_checks, programs
 from swarmnet.cli.lab.demo import commands
 from swarmnet.cli.lab.demo.screen import Screen
 from swarmnet.cli.lab.demo.stage import Miss, Stage

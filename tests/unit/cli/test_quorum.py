@@ -9,7 +9,7 @@ import pytest
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli import quorum, swarm_health
+from swarmnet.cli.doctor import quorum, swarm_health
 
 SILENT = control.RAFT_ABSENCE_SILENT
 STOPPED = control.RAFT_ABSENCE_STOPPED

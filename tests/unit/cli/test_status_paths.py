@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli import swarm_health
+from swarmnet.cli.doctor import swarm_health
 
 
 def path(reason: str, *nodes: str) -> types.Event:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
-from tests.unit.manager_doors import AS_CLIENT, Doors, MadeUpSwarm, open_doors
+from tests.unit.manager_listeners import AS_CLIENT, Doors, MadeUpSwarm, open_doors
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -30,8 +30,8 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
-from swarmnet.host import reach
-from swarmnet.manager.doors.pipeline import Pipelines
+from swarmnet.host import reachability
+from swarmnet.manager.server.pipeline import Pipelines
 
 IDENTITY = Identity(AS_CLIENT.root_pem, AS_CLIENT.certificate_pem, AS_CLIENT.key)
 READ = control.GetRequest(ref="c")
@@ -42,8 +42,8 @@ REMOVE = control.GetRequest(ref="c")
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first manager is the nearest one also on a machine that keeps it waiting."""
-    monkeypatch.setattr(reach, "ALONE_S", PATIENCE_S)
-    monkeypatch.setattr(reach, "SILENT_S", PATIENCE_S)
+    monkeypatch.setattr(reachability, "ALONE_S", PATIENCE_S)
+    monkeypatch.setattr(reachability, "SILENT_S", PATIENCE_S)
     monkeypatch.setattr(managers, "_CONNECT_S", PATIENCE_S)
 
 

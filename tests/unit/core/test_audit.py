@@ -7,16 +7,16 @@ from typing import Any, Final
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.manager.loops.test_loops_keymanager import NET, Swarm, task
+from tests.unit.manager.network.test_keymanager import NET, Swarm, task
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import events
-from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import KEPT_EVENT_BYTES
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import stamp
-from swarmnet.manager.loops.keymanager import rekey_without, replace_keys, request_rotation
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store import events
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import stamp
+from swarmnet.manager.network.keymanager import rekey_without, replace_keys, request_rotation
 
 
 def told(state: State, after: int = 0) -> list[str]:

@@ -10,7 +10,7 @@ from tests.unit.raft_cluster import Lines, cluster
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import LaterRelease
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 
 UNKNOWN = b"\x9a\x3e\x03new"
 """A field with the number 995, of three bytes."""

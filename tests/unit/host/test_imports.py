@@ -80,7 +80,7 @@ def test_event_loops_work_after_grpc_was_loaded_without_them(host: Host) -> None
     host.manager().answers["ListNetworks"] = [control_pb2.ListNetworksResponse()]
     script = """if True:
         import sys
-        from swarmnet.cli.connection import _load_grpc
+        from swarmnet.cli.connection.channels import _load_grpc
         _load_grpc()
         assert "asyncio" not in sys.modules
         import asyncio

@@ -87,7 +87,7 @@ def test_a_file_system_is_synced() -> None:
 
 def test_a_shim_starts_without_the_module_ctypes() -> None:
     """That takes a third as long as the start of its interpreter."""
-    program = "import sys, swarmnet.worker.tasks.shim; print('ctypes' in sys.modules)"
+    program = "import sys, swarmnet.worker.orchestrator.shim.shim; print('ctypes' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", program]) == b"False\n"
 
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swarmnet.core.plain import CONTROL
+from swarmnet.core.text.plain import CONTROL
 from swarmnet.host.logs import FORMATS, _renderer
 
 HOSTILE = "\x1b]0;title\x07\x1b[2J\r\nlevel=error event=forged\x9b1A\u202eend"

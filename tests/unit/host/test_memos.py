@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from swarmnet.core.gossip import messages, wire_ids
+from swarmnet.core.network.gossip import messages, wire_ids
 from swarmnet.host.memos import Memo, caches
 
 

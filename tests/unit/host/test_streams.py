@@ -90,5 +90,5 @@ def test_whoever_sends_a_stream_on_an_event_loop_keeps_its_status() -> None:
         for path in (ROOT / package).rglob("*.py")
         if "grpc.aio" in (text := path.read_text()) and opens.search(text)
     }
-    assert "session.py" in texts
+    assert "stream.py" in texts
     assert [name for name, text in texts.items() if "keeping_status(" not in text] == []

@@ -8,8 +8,8 @@ from typing import Final
 import pytest
 
 from swarmnet.host import libc, seccomp
-from swarmnet.worker.datapath import bpf
-from swarmnet.worker.tasks import counted_calls, restraints, rootfs
+from swarmnet.worker.network.netlink import bpf
+from swarmnet.worker.orchestrator.sandbox import counted_calls, restrictions, rootfs
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 """AUDIT_ARCH_ of linux/audit.h."""
@@ -19,8 +19,8 @@ _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 def test_each_call_has_the_number_of_its_machine(machine: str) -> None:
     ours = {
         "bpf": bpf._SYSCALL[machine],
-        "keyctl": restraints._SYS_KEYCTL[machine],
-        "seccomp": restraints._SYS_SECCOMP[machine],
+        "keyctl": restrictions._SYS_KEYCTL[machine],
+        "seccomp": restrictions._SYS_SECCOMP[machine],
         "pivot_root": rootfs._SYS_PIVOT_ROOT[machine],
         "mount_setattr": rootfs._SYS_MOUNT_SETATTR,
         "clone3": libc._SYS_CLONE3,

@@ -16,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State, Transaction
+from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager import garbage
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 from swarmnet.host.metrics import expose
 from swarmnet.manager.dispatcher.liveness import Liveness
 from swarmnet.manager.lag import REMEMBERED_S, LoopLag

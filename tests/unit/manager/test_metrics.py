@@ -15,18 +15,18 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.unit.local_raft import put
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.epochs import Role
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.state import State as Replicated
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Role
+from swarmnet.core.store.state import State as Replicated
 from swarmnet.host.metrics import _answer, checked_loopback, expose
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.raft.status import Measures, RaftStatus
-from swarmnet.manager.raft.storage import Sizes
+from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.worker import metrics as of_worker
-from swarmnet.worker.datapath.tunnels import NetworkTunnels, Tunnel
-from swarmnet.worker.datapath.xfrm import SaUse
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
+from swarmnet.worker.network.ipsec.xfrm import SaUse
 
 ROOT = Path(__file__).parents[3]
 MONITORING = ROOT / "monitoring"

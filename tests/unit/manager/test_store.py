@@ -8,10 +8,10 @@ import pytest
 from tests.unit.local_raft import LocalRaft, fill, network, put
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import events
 from swarmnet.core.errors import NotFound, OutcomeUnknown
-from swarmnet.core.state import Transaction
-from swarmnet.manager.loops.allocator import allocate_network
+from swarmnet.core.store import events
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.orchestrator.allocator import allocate_network
 from swarmnet.manager.store import Store
 
 

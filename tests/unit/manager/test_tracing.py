@@ -16,9 +16,9 @@ from opentelemetry.trace import NoOpTracer
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotFound
-from swarmnet.core.state import Event
+from swarmnet.core.store.state import Event
 from swarmnet.host.tracing import Tracing
-from swarmnet.manager.rotation_spans import RotationSpans
+from swarmnet.manager.network.rotation_spans import RotationSpans
 from swarmnet.manager.store import Store
 
 ASKED = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}

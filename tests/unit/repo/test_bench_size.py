@@ -5,14 +5,14 @@ from __future__ import annotations
 from bench.size_state import Shape, make
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.entitlement import entitled
+from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import seconds
-from swarmnet.manager.loops import scheduler
-from swarmnet.manager.loops.allocator import Allocator
-from swarmnet.manager.loops.orchestrator import Orchestrator
-from swarmnet.manager.loops.reaper import Reaper
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.orchestrator import scheduler
+from swarmnet.manager.orchestrator.allocator import Allocator
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
+from swarmnet.manager.orchestrator.reaper import Reaper
 
 SHAPE = Shape(workers=5, networks=3, services=6, replicas=4)
 

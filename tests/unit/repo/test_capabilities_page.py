@@ -6,7 +6,7 @@ import re
 
 from tests.unit.repo.test_destructive_advice import ROOT
 
-from swarmnet.core.privileges import MORE_CAPABILITIES
+from swarmnet.core.orchestrator.privileges import MORE_CAPABILITIES
 
 
 def test_the_page_has_the_capabilities_that_cap_add_takes() -> None:

@@ -20,24 +20,30 @@ ERASES: Final = re.compile(
 
 SHOWN: Final = {
     # Managers that cannot go on
-    ("manager/raft/disk.py", "Do not put an older copy"): "A file of a manager's state is damaged. `node rm` "
+    (
+        "manager/raft/storage/disk.py",
+        "Do not put an older copy",
+    ): "A file of a manager's state is damaged. `node rm` "
     "works only where a majority agrees, which has all changes; nothing is erased, but moved away.",
     (
         "manager/raft/guard.py",
         "Erase nothing.",
     ): "Two sides have changes that the other one lacks. Both are kept.",
-    ("manager/raft/storage.py", "Start swarmnet-manager again"): "`init` or `join` where a state is already.",
+    (
+        "manager/raft/storage/directory.py",
+        "Start swarmnet-manager again",
+    ): "`init` or `join` where a state is already.",
     (
         "manager/ca/keyfile.py",
         "Put this one file back",
     ): "The key file is damaged, so nothing can open the state. "
     "It is erased once others, a majority, have removed the manager.",
     (
-        "manager/swarm/own_identity.py",
+        "manager/cluster/own_identity.py",
         "Put back what is missing",
     ): "Neither certificate nor state can be used. As before.",
     (
-        "manager/swarm/role_change.py",
+        "manager/cluster/role_change.py",
         "Remove this manager on another one.",
     ): "A change of role cannot be read. As before.",
     # Managers that were removed, or are two
@@ -47,35 +53,44 @@ SHOWN: Final = {
     ): "Others listen to another host as this manager. It may have "
     "changes of its own, so the operator is to look first.",
     (
-        "manager/doors/recognition.py",
+        "manager/server/role_check.py",
         "It was removed or got another role.",
     ): "A former member calls. It may have gone on with others: the operator is to look first.",
-    ("manager/doors/recognition.py", "It was removed or demoted."): "The same, when it asks to join.",
-    ("cli/quorum.py", "If nothing is missing there"): "Others refuse this manager, and nobody leads it.",
+    ("manager/server/role_check.py", "It was removed or demoted."): "The same, when it asks to join.",
     (
-        "cli/backup.py",
+        "cli/doctor/quorum.py",
+        "If nothing is missing there",
+    ): "Others refuse this manager, and nobody leads it.",
+    (
+        "cli/commands/swarm/backup.py",
         "  When it is not needed any more",
     ): "After `init --force-new-cluster` or `restore`, behind how to see whether a former manager has more.",
-    ("manager/swarm/demotion.py", "this manager was demoted"): "The swarm agreed that it is none any more.",
+    ("manager/cluster/demotion.py", "this manager was demoted"): "The swarm agreed that it is none any more.",
     # Managers that are away, while a majority leads and has all changes
-    ("cli/quorum.py", " One that is gone for good"): "Another manager leads, and one is silent.",
+    ("cli/doctor/quorum.py", " One that is gone for good"): "Another manager leads, and one is silent.",
     ("manager/control/nodes.py", "Run `swarmnet swarm leave` on it first. If"): "`node rm` of a manager.",
     (
-        "manager/loops/roles.py",
+        "manager/cluster/roles.py",
         "Bring the other managers back first.",
     ): "`node demote` that would cost the majority.",
-    ("manager/raft/service.py", "To remove another one"): "A manager asks in the name of another one.",
     (
-        "manager/swarm/recovery.py",
+        "manager/raft/transport/service.py",
+        "To remove another one",
+    ): "A manager asks in the name of another one.",
+    (
+        "manager/cluster/recovery.py",
         "Take managers that are gone out",
     ): "`--force-new-cluster` where one leads.",
     (
-        "manager/control/releases.py",
+        "manager/control/specs/releases.py",
         "Upgrade it to",
     ): "One leads, and another cannot read what is asked for.",
-    ("cli/swarm_health.py", "Upgrade swarmnet on"): "One leads, and the node to remove is gone for good.",
     (
-        "manager/doors/key_check.py",
+        "cli/doctor/swarm_health.py",
+        "Upgrade swarmnet on",
+    ): "One leads, and the node to remove is gone for good.",
+    (
+        "manager/server/key_check.py",
         "If somebody has a copy",
     ): "A node's key is not listed. `node rm` needs a leader and a majority, which have all changes.",
     # What the operator has typed, and is told the price of
@@ -83,17 +98,17 @@ SHOWN: Final = {
     ("manager/daemon.py", "Use --force-new-cluster on a manager"): "It was given outside of any swarm.",
     ("manager/raft/node.py", "Its state would be lost"): "The only manager is to leave.",
     (
-        "manager/swarm/departure.py",
+        "manager/cluster/departure.py",
         "Bring the other managers back first",
     ): "A manager leaves, and the others have no majority: the message says that changes may be lost.",
     (
-        "manager/swarm/departure.py",
+        "manager/cluster/departure.py",
         "Use `--force`",
     ): "The last manager leaves: the message says that all is lost.",
-    ("cli/backup.py", "\nTo restore it"): "A backup was made.",
-    ("cli/swarm.py", "--force-new-cluster"): "The option itself.",
+    ("cli/commands/swarm/backup.py", "\nTo restore it"): "A backup was made.",
+    ("cli/commands/swarm/command.py", "--force-new-cluster"): "The option itself.",
     # Workers: they have no changes of the swarm
-    ("cli/swarm_health.py", "Run `swarmnet info` on that host"): "A worker is away.",
+    ("cli/doctor/swarm_health.py", "Run `swarmnet info` on that host"): "A worker is away.",
     (
         "manager/control/nodes.py",
         "Run `swarmnet swarm leave` on it first, or",
@@ -109,7 +124,7 @@ SHOWN: Final = {
     ): "The same, told to the one that is refused.",
     ("manager/dispatcher/takeover.py", "If this host is a copy"): "Two processes have one worker's key.",
     (
-        "manager/loops/role_manager.py",
+        "manager/cluster/role_manager.py",
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
     ("host/node/renewal.py", "`swarmnet node rm {}`"): "A worker that was away for too long joined anew.",

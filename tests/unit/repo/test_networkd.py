@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.core.datapath.desired import task_namespace_name
-from swarmnet.core.datapath.egress import EGRESS
 from swarmnet.core.ids import make_id
+from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.egress import EGRESS
 
 FILE = Path(__file__).parents[3] / "packaging/network/05-swarmnet.network"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.core.privileges import DEFAULT_CAPABILITIES, MORE_CAPABILITIES
+from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, MORE_CAPABILITIES
 
 UNITS = Path(__file__).parents[3] / "packaging/systemd"
 DAEMONS = [unit for unit in sorted(UNITS.glob("*.service")) if "Type=oneshot" not in unit.read_text()]

@@ -16,18 +16,18 @@ from tests.unit.stand_in_manager import WORKER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.datapath.balancing import Published
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.dns_names import View
-from swarmnet.core.endpoints import Endpoint
-from swarmnet.core.epochs import Epochs
-from swarmnet.core.gossip.members import Rumor, State
+from swarmnet.core.network.datapath.balancing import Published
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker import agent as agent_module
-from swarmnet.worker import remote_endpoints
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.assignment import key_report
-from swarmnet.worker.datapath.report import NetworkReport, Report
-from swarmnet.worker.tasks.executor import TaskSpec
+from swarmnet.worker.network import remote_endpoints
+from swarmnet.worker.network.datapath.report import NetworkReport, Report
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 NET, TASK, PEER = "n" * 25, "t" * 25, "p" * 25
 ENDPOINT = Endpoint(NET, "u" * 25, ip_address("10.0.1.4"), "02:42:0a:00:01:04", PEER)

@@ -13,8 +13,8 @@ from tests.patience import PATIENCE_S
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.worker import command, host_address
 from swarmnet.worker.config import Config
-from swarmnet.worker.datapath.rtnetlink import Link
 from swarmnet.worker.host_address import Home, is_for_guests
+from swarmnet.worker.network.netlink.rtnetlink import Link
 
 OLD, NEW, SHARED, ELSEWHERE = "192.0.2.21", "192.0.2.77", "192.0.2.100", "198.51.100.1"
 

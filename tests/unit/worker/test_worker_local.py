@@ -24,8 +24,6 @@ from tests.unit.worker.test_worker_agent import Gossip, Kernel
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.dns_names import View
 from swarmnet.core.errors import (
     BadToken,
     FailedPrecondition,
@@ -36,14 +34,16 @@ from swarmnet.core.errors import (
     SwarmnetError,
     SwarmScoped,
 )
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.worker.config import Config
-from swarmnet.worker.datapath.datapath import Capability
-from swarmnet.worker.datapath.probes import PeerProbes
-from swarmnet.worker.datapath.tunnels import NetworkTunnels
 from swarmnet.worker.local import NOT_A_MANAGER, make_server
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.dns.saved_views import save
+from swarmnet.worker.network.ipsec.probes import PeerProbes
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
 from swarmnet.worker.node import Worker
-from swarmnet.worker.resolver.saved_views import save
 
 T = TypeVar("T")
 

@@ -30,7 +30,7 @@ print(ctypes.string_at(address, 12) == b"to be found ")
 
 _HOLD = """
 import os
-from swarmnet.core.keys import EpochSecret, gossip_key
+from swarmnet.core.network.keys.derivation import EpochSecret, gossip_key
 from swarmnet.core.secret import SecretBytes
 
 def wait():

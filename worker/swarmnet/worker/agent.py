@@ -22,16 +22,15 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.dns_names import View
-from swarmnet.core.endpoints import Endpoint
-from swarmnet.core.epochs import Epochs
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.gossip.members import Rumor, State
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.host.background_writer import BackgroundWriter
-from swarmnet.worker import notices, remote_endpoints
 from swarmnet.worker.assignment import (
     desired,
     is_wanted,
@@ -43,11 +42,13 @@ from swarmnet.worker.assignment import (
     running_tasks,
     status_of,
 )
-from swarmnet.worker.datapath.report import NetworkReport, Report
-from swarmnet.worker.resolver.naming import views, zone_of, zones_of
-from swarmnet.worker.retired_epochs import RetiredEpochs
-from swarmnet.worker.swarm.epoch_pair_keys import EpochPairKeys
-from swarmnet.worker.tasks.executor import TaskSpec, has_ended, task_spec
+from swarmnet.worker.network import remote_endpoints
+from swarmnet.worker.network.datapath.report import NetworkReport, Report
+from swarmnet.worker.network.dns.naming import views, zone_of, zones_of
+from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
+from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
+from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended, task_spec
+from swarmnet.worker.session import notices
 
 log = structlog.get_logger()
 

@@ -8,25 +8,25 @@ from types import MappingProxyType
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.cidr import ip_of
-from swarmnet.core.datapath.balancing import HostPort, Published, Virtual
-from swarmnet.core.datapath.desired import (
+from swarmnet.core.ids import service_mark
+from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
+from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
     DesiredTask,
     Peer,
     TaskAttachment,
 )
-from swarmnet.core.dns_names import Rotation
-from swarmnet.core.endpoints import Endpoint, number_of
-from swarmnet.core.epoch_pair_keys import decode
-from swarmnet.core.epochs import Epoch, Epochs, Role, epochs
-from swarmnet.core.ids import service_mark
-from swarmnet.core.keys import GOSSIP_SCOPE, Derivation, EpochSecret
-from swarmnet.core.networks import has_open_egress
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.dns_names import Rotation
+from swarmnet.core.network.endpoints import Endpoint, number_of
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE, Derivation, EpochSecret
+from swarmnet.core.network.keys.epoch_pair_keys import decode
+from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.network.networks import has_open_egress
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.datapath.report import NetworkReport, Report
+from swarmnet.core.text.cidr import ip_of
+from swarmnet.worker.network.datapath.report import NetworkReport, Report
 
 _ROLES = {
     types.EPOCH_ROLE_NEXT: Role.NEXT,

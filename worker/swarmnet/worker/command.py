@@ -16,13 +16,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarmnet.core import hostport
-from swarmnet.core.cluster_store.sealing import parse_keys
-from swarmnet.core.datapath.egress import parse_subnets
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
-from swarmnet.core.generic_resources import parse_owned
 from swarmnet.core.limits import GOSSIP_PORT, WORKER_METRICS_PORT
+from swarmnet.core.network.datapath.egress import parse_subnets
+from swarmnet.core.network.kvstore.sealing import parse_keys
+from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.secret import SecretBytes
+from swarmnet.core.text import hostport
 from swarmnet.host import logs, own_address
 from swarmnet.host.directories import claim, prepare
 from swarmnet.host.loop import GrpcLoop
@@ -30,17 +30,17 @@ from swarmnet.host.memos import forget_the_past
 from swarmnet.host.metrics import MetricsServer, checked_loopback
 from swarmnet.host.options import add_common_options
 from swarmnet.host.supervisor import notify
-from swarmnet.worker.cluster_store.stores.address import OPTIONS, StoreAddress
-from swarmnet.worker.cluster_store.stores.address import parse as parse_store
-from swarmnet.worker.cluster_store.stores.open import check_client
 from swarmnet.worker.config import RESOLV_CONF, Config
 from swarmnet.worker.host_address import FLAG as _ADVERTISE
 from swarmnet.worker.host_address import detect
 from swarmnet.worker.memory import look_for_garbage_seldom
+from swarmnet.worker.network.kvstore.stores.address import OPTIONS, StoreAddress
+from swarmnet.worker.network.kvstore.stores.address import parse as parse_store
+from swarmnet.worker.network.kvstore.stores.open import check_client
 
 if TYPE_CHECKING:
-    from swarmnet.core.pair_key import PairKey
-    from swarmnet.worker.cluster_store.worker import SharedWorker
+    from swarmnet.core.network.keys.pair_key import PairKey
+    from swarmnet.worker.network.kvstore.worker import SharedWorker
     from swarmnet.worker.node import Worker
 
 _STORE = "--cluster-store"
@@ -297,16 +297,16 @@ async def serve(config: Config) -> None:
 
 
 def _worker(config: Config) -> Worker | SharedWorker:
-    from swarmnet.worker.datapath.datapath import Datapath
+    from swarmnet.worker.network.datapath.datapath import Datapath
 
     def make_datapath(config: Config) -> Datapath:
         return Datapath(config.run_dir, config.state_dir, config.egress_subnets)
 
     if config.cluster_store is not None:
-        from swarmnet.worker.cluster_store.worker import SharedWorker
+        from swarmnet.worker.network.kvstore.worker import SharedWorker
 
         return SharedWorker(config, config.cluster_store, make_datapath)
-    from swarmnet.worker.gossip.transport import Gossip
+    from swarmnet.worker.network.gossip.transport import Gossip
     from swarmnet.worker.node import Worker
 
     def make_gossip(
@@ -328,7 +328,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parsed = parser().parse_args(arguments)
     logs.configure(parsed.log_format, parsed.log_level)
     if parsed.stop_tasks:
-        from swarmnet.worker.tasks.shutdown import stop_tasks
+        from swarmnet.worker.orchestrator.process.shutdown import stop_tasks
 
         asyncio.run(stop_tasks(parsed.state_dir.absolute()))
         return

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core import hostport
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.cluster_store.stores.address import StoreAddress
+from swarmnet.core.text import hostport
+from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 

@@ -19,8 +19,8 @@ import structlog
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host import own_address
 from swarmnet.worker.config import Config
-from swarmnet.worker.datapath import rtnetlink
-from swarmnet.worker.datapath.netlink import NETLINK_ROUTE, Netlink
+from swarmnet.worker.network.netlink import rtnetlink
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 
 log = structlog.get_logger()
 

@@ -24,8 +24,8 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.status import refusal_of
 from swarmnet.host.monitor import log_lines
-from swarmnet.worker.cluster_store.rpcs import network_rpcs
-from swarmnet.worker.cluster_store.worker import SharedWorker
+from swarmnet.worker.network.kvstore.rpcs import network_rpcs
+from swarmnet.worker.network.kvstore.worker import SharedWorker
 from swarmnet.worker.node import Worker
 
 log = structlog.get_logger()

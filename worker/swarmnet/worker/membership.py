@@ -18,11 +18,11 @@ from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import UNKNOWN
-from swarmnet.core.datapath.desired import Desired
-from swarmnet.core.dns_names import View
-from swarmnet.core.features import FEATURES
-from swarmnet.core.generic_resources import parse_owned
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.orchestrator.generic_resources import parse_owned
+from swarmnet.core.orchestrator.node_features import FEATURES
 from swarmnet.host.background_writer import BackgroundWriter
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
@@ -31,31 +31,31 @@ from swarmnet.host.node.renewal import Renewal
 from swarmnet.worker import saved_state
 from swarmnet.worker.agent import Agent, Kernel, Rumours
 from swarmnet.worker.config import Config
-from swarmnet.worker.datapath import firewall_watch
-from swarmnet.worker.datapath.datapath import Capability
-from swarmnet.worker.datapath.pathmtu import path_bytes
-from swarmnet.worker.esp_watch import EspWatch
 from swarmnet.worker.host_address import Home
-from swarmnet.worker.managers import inquiries
-from swarmnet.worker.managers.addresses import Managers
-from swarmnet.worker.managers.disk_watch import DiskWatch
-from swarmnet.worker.managers.exec_sessions import ExecSessions
-from swarmnet.worker.managers.hops import try_hops
-from swarmnet.worker.managers.host_health import read_health
-from swarmnet.worker.managers.port_watch import PortWatch
-from swarmnet.worker.managers.reachability import Reachability
-from swarmnet.worker.managers.reconnection import check
-from swarmnet.worker.managers.session import Session
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import MemberReading
-from swarmnet.worker.paths import Paths
-from swarmnet.worker.resolver.outside import Outside
-from swarmnet.worker.resolver.query_sockets import QuerySockets
-from swarmnet.worker.resolver.resolver import Resolvers
-from swarmnet.worker.swarm import epoch_pair_keys
-from swarmnet.worker.swarm.promotion import Promotion
-from swarmnet.worker.tasks.attachments import Attachments
-from swarmnet.worker.tasks.executors import make_executors
+from swarmnet.worker.network.datapath.datapath import Capability
+from swarmnet.worker.network.dns.query_sockets import QuerySockets
+from swarmnet.worker.network.dns.resolver import Resolvers
+from swarmnet.worker.network.dns.upstream import Outside
+from swarmnet.worker.network.esp_watch import EspWatch
+from swarmnet.worker.network.firewall import firewall_watch
+from swarmnet.worker.network.keys import epoch_pair_keys
+from swarmnet.worker.network.overlay.pathmtu import path_bytes
+from swarmnet.worker.network.paths import Paths
+from swarmnet.worker.orchestrator.attachments import Attachments
+from swarmnet.worker.orchestrator.executors import make_executors
+from swarmnet.worker.session import node_queries
+from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.disk_watch import DiskWatch
+from swarmnet.worker.session.exec_sessions import ExecSessions
+from swarmnet.worker.session.hops import try_hops
+from swarmnet.worker.session.host_health import read_health
+from swarmnet.worker.session.port_watch import PortWatch
+from swarmnet.worker.session.promotion import Promotion
+from swarmnet.worker.session.reachability import Reachability
+from swarmnet.worker.session.reconnection import check
+from swarmnet.worker.session.stream import Session
 
 log = structlog.get_logger()
 
@@ -64,7 +64,7 @@ _REFUSALS: Final = ("dropped_", "refused_")
 """How the names of gossip's counters of these begin."""
 
 
-class Datapath(Kernel, inquiries.Kernel, Protocol):
+class Datapath(Kernel, node_queries.Kernel, Protocol):
     """The data path, opened and let go. It calls `worn` when a key has been used enough, `flushed` when
     it is to be mended, `programmed` with each wish."""
 
@@ -372,7 +372,7 @@ class Membership:
         )
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
-        others = inquiries.Others(
+        others = node_queries.Others(
             self.executor.read_logs,
             self._health,
             self._reachability.test,
@@ -383,7 +383,7 @@ class Membership:
             self.executor.manage_volumes,
             self.executor.image_service.manage,
         )
-        return await inquiries.answer(question, self._datapath, others)
+        return await node_queries.answer(question, self._datapath, others)
 
     async def reading(self) -> MemberReading:
         """The values for metrics. OSError when the kernel does not answer."""

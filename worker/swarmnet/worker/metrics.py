@@ -9,9 +9,9 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from swarmnet.core.gossip.members import Rumor
+from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.host.metrics import labelled
-from swarmnet.worker.datapath.tunnels import NetworkTunnels
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
 
 _PLAINTEXT: Final = {
     "in": ("XfrmInNoPols", "XfrmInTmplMismatch"),

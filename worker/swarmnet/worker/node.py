@@ -25,7 +25,7 @@ from swarmnet.core.errors import (
     SwarmScoped,
     Unavailable,
 )
-from swarmnet.core.tokens import parse_token
+from swarmnet.core.identity.tokens import parse_token
 from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, prepare
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
@@ -33,15 +33,15 @@ from swarmnet.host.node.take_over import taken_over
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import refreshed
 from swarmnet.worker.locks import lock
-from swarmnet.worker.managers.addresses import Managers
 from swarmnet.worker.membership import Datapath, MakeDatapath, MakeGossip, Membership
 from swarmnet.worker.metrics import Reading
-from swarmnet.worker.resolver.query_sockets import QuerySockets
-from swarmnet.worker.swarm.pair_key_file import PairKeyFile
-from swarmnet.worker.tasks.attachments import Attachments
-from swarmnet.worker.tasks.executor import has_ended
-from swarmnet.worker.tasks.executors import make_executors, make_store
-from swarmnet.worker.tasks.image_service import ImageService
+from swarmnet.worker.network.dns.query_sockets import QuerySockets
+from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
+from swarmnet.worker.orchestrator.attachments import Attachments
+from swarmnet.worker.orchestrator.executors import make_executors, make_store
+from swarmnet.worker.orchestrator.images.image_service import ImageService
+from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.session.addresses import Managers
 
 log = structlog.get_logger()
 

@@ -10,15 +10,15 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.connection.session import Session
 from swarmnet.cli.dashboard.reader import Reader
 from swarmnet.cli.dashboard.server import ADDRESS, Server
 from swarmnet.cli.dashboard.stream import Stream
 from swarmnet.cli.dashboard.tail import Tail
 from swarmnet.cli.lab.outside import has_own_kernel, is_lab, outside
 from swarmnet.cli.lab.port_forwarding import publish
-from swarmnet.cli.nouns import Verb
-from swarmnet.cli.output import say
-from swarmnet.cli.session import Session
+from swarmnet.cli.output.output import say
+from swarmnet.cli.parsing.groups import Verb
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.loop import GrpcLoop
 

@@ -7,9 +7,9 @@ from collections.abc import Hashable, Mapping
 from typing import Final, TypeAlias, TypedDict
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.encryption import dropped_plaintext
 from swarmnet.cli.dashboard.snapshot import Snapshot
-from swarmnet.cli.encryption import dropped_plaintext
-from swarmnet.core.encryption import sums_in
+from swarmnet.core.network.tunnel_totals import sums_in
 
 KEPT: Final = 150
 """The number of samples that are kept: ten minutes, where the nodes answer at once."""

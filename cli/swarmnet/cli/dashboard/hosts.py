@@ -8,7 +8,7 @@ from typing import Final, TypedDict
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.cli.dashboard.snapshot import memoized
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.text.timestamps import seconds
 
 
 class Host(TypedDict):

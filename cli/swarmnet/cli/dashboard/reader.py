@@ -20,7 +20,7 @@ from swarmnet.cli.dashboard.snapshot import Snapshot
 from swarmnet.cli.dashboard.tail import Tail, tail
 from swarmnet.cli.dashboard.tunnels import incomplete_networks, with_details
 from swarmnet.cli.dashboard.view import View, view
-from swarmnet.cli.durations import now_s
+from swarmnet.cli.output.durations import now_s
 from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.errors import MissedChanges, SwarmnetError

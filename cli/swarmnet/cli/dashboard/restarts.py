@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.restarts import may_restart
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.text.timestamps import seconds
 
 PARTS: Final = 30
 PART_S: Final = 120.0

@@ -24,7 +24,7 @@ from urllib.parse import parse_qs
 
 from swarmnet.cli.dashboard.stream import Stream
 from swarmnet.cli.dashboard.tail import Tail
-from swarmnet.cli.durations import now_s
+from swarmnet.cli.output.durations import now_s
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.secret import SecretBytes
 

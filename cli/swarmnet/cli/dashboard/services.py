@@ -8,15 +8,15 @@ from typing import Final, Literal, TypeAlias, TypedDict
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.document import replicas_text
 from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
-from swarmnet.cli.service.document import replicas_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
-from swarmnet.core.modes import mode_word
-from swarmnet.core.plain import plain
-from swarmnet.core.restarts import WAITS
-from swarmnet.core.task_words import state_word
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.orchestrator.modes import mode_word
+from swarmnet.core.orchestrator.restarts import WAITS
+from swarmnet.core.orchestrator.task_display import state_word
+from swarmnet.core.text.plain import plain
+from swarmnet.core.text.timestamps import seconds
 
 
 class Trouble(TypedDict):

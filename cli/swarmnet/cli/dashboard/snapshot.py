@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.swarm_health import Swarm
+from swarmnet.cli.doctor.swarm_health import Swarm
 from swarmnet.core.errors import SwarmnetError
 
 R = TypeVar("R")

@@ -11,7 +11,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.client import Client
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.plain import plain
+from swarmnet.core.text.plain import plain
 
 _LINES: Final = 40
 _LONGEST: Final = 2000

@@ -13,21 +13,21 @@ from typing import Final, Literal, TypedDict
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli import swarm_health
+from swarmnet.cli.commands.members import member_rows
+from swarmnet.cli.commands.network.rotation import current_epoch
+from swarmnet.cli.commands.raft import document
 from swarmnet.cli.dashboard.gauges import Gauges
 from swarmnet.cli.dashboard.hosts import Host, hosts
 from swarmnet.cli.dashboard.restarts import Restarts
 from swarmnet.cli.dashboard.services import Service, services
 from swarmnet.cli.dashboard.snapshot import Snapshot, memoized
 from swarmnet.cli.dashboard.tunnels import Mesh, meshes
-from swarmnet.cli.members import member_rows
-from swarmnet.cli.raft import document
-from swarmnet.cli.rotation import current_epoch
+from swarmnet.cli.doctor import swarm_health
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import ROTATION_DEADLINE_S
-from swarmnet.core.rotation import number_of
-from swarmnet.core.task_words import state_word
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.network.keys.rotation import number_of
+from swarmnet.core.orchestrator.task_display import state_word
+from swarmnet.core.text.timestamps import seconds
 
 
 class Remark(TypedDict):

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from swarmnet.cli.endpoint import Endpoint
-from swarmnet.cli.nouns import Verb
-from swarmnet.cli.session import Session
+from swarmnet.cli.connection.endpoint import Endpoint
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.parsing.groups import Verb
 from swarmnet.core.errors import InvalidArgument, NotSupportedHere
 from swarmnet.host.loop import GrpcLoop
 from swarmnet.host.supervisor import notify

@@ -12,10 +12,10 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.daemons import find_daemon, running_daemons
+from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.docker_api.gateway import Gateway, answer, body_of, gateway_of
 from swarmnet.core.docker.containers import networks_of, not_for_containers
-from swarmnet.core.docker.places import TASK_LABEL, Asked
+from swarmnet.core.docker.engine_attachments import TASK_LABEL, Asked
 from swarmnet.core.errors import FailedPrecondition, NotAManager, NotFound, Unavailable
 
 ROUTES: Final = web.RouteTableDef()

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-from swarmnet.cli.endpoint import Endpoint, parse_endpoint
-from swarmnet.cli.output import say
+from swarmnet.cli.connection.endpoint import Endpoint, parse_endpoint
+from swarmnet.cli.output.output import say
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.host.supervisor import inherited
 

@@ -18,8 +18,8 @@ from aiohttp.typedefs import Handler
 
 from swarmnet.cli.docker_api import blobs, containers, events, networks, nodes, services, swarm, system, tasks
 from swarmnet.cli.docker_api.clients import Clients
-from swarmnet.cli.docker_api.door import Doors
 from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, gateway_of, refusal
+from swarmnet.cli.docker_api.router import Doors
 from swarmnet.cli.docker_api.tls import Secured
 from swarmnet.core.docker.read_only import forbidden
 from swarmnet.core.docker.refusals import NO_PAGE, NOT_A_MANAGER, in_dockers_words, status_of

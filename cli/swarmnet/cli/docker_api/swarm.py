@@ -11,7 +11,7 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.daemons import Kind, find_daemon, running_daemons
+from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.docker_api.gateway import answer, body_of, gateway_of, is_true, version_of
 from swarmnet.core.docker.cluster import cluster_document
 from swarmnet.core.docker.reading import Fields

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
-from swarmnet.cli.daemons import find_daemon, running_daemons
+from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway, answer, gateway_of
 from swarmnet.core.docker.cluster import (

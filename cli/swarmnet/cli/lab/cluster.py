@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab.place import Host, Lab
-from swarmnet.cli.output import counted
+from swarmnet.cli.output.output import counted
 from swarmnet.core import status
 from swarmnet.core.errors import DeadlineExceeded, Unavailable
 from swarmnet.core.grpc_channels import DIRECT

@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar, cast
 
 import click
 
-from swarmnet.cli.arguments import without_dashes
 from swarmnet.cli.lab import cables, runner, uml
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab.place import Lab
 from swarmnet.cli.lab.profiles import PROFILES
-from swarmnet.cli.nouns import Noun
+from swarmnet.cli.parsing.arguments import without_dashes
+from swarmnet.cli.parsing.groups import Noun
 
 _COMMAND_SETTINGS: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 _KERNEL_OPTION: Final = click.option(

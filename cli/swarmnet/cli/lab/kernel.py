@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from typing import Final, Literal
 
-from swarmnet.cli import programs
+from swarmnet.cli.doctor import programs
 from swarmnet.core.errors import NotSupportedHere
 
 Kernel = Literal["auto", "host", "uml"]

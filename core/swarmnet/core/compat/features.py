@@ -10,7 +10,7 @@ from enum import Enum, auto, unique
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3, cluster_version, nodes_below
-from swarmnet.core.state import State, Transaction
+from swarmnet.core.store.state import State, Transaction
 
 
 class Needs(Enum):

@@ -13,8 +13,8 @@ from swarmnet.core.docker.objects import Document, meta
 from swarmnet.core.docker.refusals import in_dockers_words
 from swarmnet.core.docker.versions import OLDEST, Version
 from swarmnet.core.errors import NotAManager, SwarmLocked, SwarmnetError
-from swarmnet.core.hostport import host_of
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, HEARTBEAT_PERIOD_S, PLAIN_VXLAN_PORT, TASK_HISTORY
+from swarmnet.core.text.hostport import host_of
 
 RAFT: Final = {
     "SnapshotInterval": 10000,

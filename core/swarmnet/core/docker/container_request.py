@@ -8,7 +8,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.reading import Fields
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.privileges import MAY_GAIN
+from swarmnet.core.orchestrator.privileges import MAY_GAIN
 
 _HOST: Final = "host"
 _MOUNTS: Final = {

@@ -12,8 +12,8 @@ from swarmnet.core.docker.objects import Document, moment, ordered
 from swarmnet.core.docker.reading import Fields, refuse_rest
 from swarmnet.core.docker.streams import parse_until
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.ipam import check_families, check_scope, subnet_document
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.network.ipam import check_families, check_scope, subnet_document
+from swarmnet.core.text.timestamps import seconds
 
 _VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
 SHOWN: Final = "swarmnet"

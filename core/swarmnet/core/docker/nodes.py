@@ -12,7 +12,7 @@ from swarmnet.core.docker.objects import Document, meta, ordered, word
 from swarmnet.core.docker.reading import Fields, refuse_rest
 from swarmnet.core.docker.refusals import in_dockers_words
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.hostport import host_of
+from swarmnet.core.text.hostport import host_of
 
 V = TypeVar("V", bound=int)
 _ROLES: Final = {"manager": types.ROLE_MANAGER, "worker": types.ROLE_WORKER}

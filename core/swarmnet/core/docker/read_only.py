@@ -1,4 +1,5 @@
-"""The routes and the JSON of the read-only socket. Its data comes already redacted (core/secrecy.py)."""
+"""The routes and the JSON of the read-only socket. Its data comes already redacted
+(core/store/secrecy.py)."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ from typing import Final
 
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.versions import split_path
-from swarmnet.core.secrecy import REDACTED
+from swarmnet.core.store.secrecy import REDACTED
 
 _READING: Final = ("GET", "HEAD")
 _SECRET: Final = re.compile(r"/(secrets|swarm)(/.*)?")

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.objects import Document, ordered, word
-from swarmnet.core.modes import is_job, seats
+from swarmnet.core.orchestrator.modes import is_job, seats
 
 _FILE_MODE: Final = 0o444
 

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.container_request import read_container
 from swarmnet.core.docker.reading import Fields, refuse_rest
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.modes import is_job, job_for_ever
+from swarmnet.core.orchestrator.modes import is_job, job_for_ever
 
 V = TypeVar("V")
 _CONDITIONS: Final = {

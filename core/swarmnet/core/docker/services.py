@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Tests, has_label
 from swarmnet.core.docker.objects import Document, meta, moment, word
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
-from swarmnet.core.modes import is_job, mode_word, seats
+from swarmnet.core.orchestrator.modes import is_job, mode_word, seats
 
 TESTS: Final[Tests[control.ServiceView]] = {
     "id": lambda each, value: each.service.meta.id.startswith(value),

@@ -14,8 +14,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Tests, has_label
 from swarmnet.core.docker.objects import Document, moment
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.quantities import duration_ns
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.text.quantities import duration_ns
+from swarmnet.core.text.timestamps import seconds
 
 _TYPES: Final = {
     types.EVENT_TYPE_NODE: "node",

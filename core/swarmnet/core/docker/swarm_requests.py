@@ -11,8 +11,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.cluster import RAFT, cluster_document
 from swarmnet.core.docker.reading import Fields, refuse_rest
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.hostport import split
 from swarmnet.core.limits import BOOTSTRAP_PORT
+from swarmnet.core.text.hostport import split
 
 
 class Addresses(NamedTuple):

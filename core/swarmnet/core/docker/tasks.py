@@ -10,8 +10,8 @@ from swarmnet.core.docker.filters import Choices, Tests, has_label
 from swarmnet.core.docker.objects import Document, meta, moment, word
 from swarmnet.core.docker.refusals import in_dockers_words
 from swarmnet.core.docker.service_document import port_document, template_document
-from swarmnet.core.modes import is_job
-from swarmnet.core.task_words import desired_state, published_on_node, task_name
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, task_name
 
 _STATE: Final = "TASK_STATE_"
 _DOCKERS: Final = (

@@ -14,7 +14,7 @@ from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.status import error_in
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.reach import Port, in_reach
+from swarmnet.host.reachability import Port, in_reach
 
 T = TypeVar("T")
 OF_EARLIER: Final = "is of an earlier release, which cannot do this"

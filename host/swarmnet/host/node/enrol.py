@@ -19,15 +19,15 @@ import grpc.aio
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import hostport
-from swarmnet.core.certificates import is_anchored, pinned_root
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import BadToken, Internal, InvalidArgument, Unavailable
+from swarmnet.core.identity.certificates import is_anchored, pinned_root
+from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.limits import BOOTSTRAP_PORT
-from swarmnet.core.tokens import JoinToken
+from swarmnet.core.text import hostport
 from swarmnet.host.node.channel import answer_of, bootstrap_channel, unreachable
 from swarmnet.host.node.identity import MANAGER, WORKER, Identity, SigningRequest, make_request
-from swarmnet.host.reach import Port, in_reach
+from swarmnet.host.reachability import Port, in_reach
 
 CONNECT_S: Final = 5.0
 CALL_S: Final = 10.0

@@ -18,9 +18,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import NameOID
 
-from swarmnet.core import certificates
-from swarmnet.core.certificates import is_anchored, is_of_first
 from swarmnet.core.errors import Internal
+from swarmnet.core.identity import certificates
+from swarmnet.core.identity.certificates import is_anchored, is_of_first
 from swarmnet.core.secret import SecretBytes
 
 MANAGER: Final = "swarmnet-manager"
@@ -30,7 +30,8 @@ WORKER: Final = "swarmnet-worker"
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """PEM of the certificate's chain, of its private key, and of the roots: see core/certificates.py."""
+    """PEM of the certificate's chain, of its private key, and of the roots: see
+    core/identity/certificates.py."""
 
     certificate_pem: bytes
     key: SecretBytes

@@ -18,9 +18,9 @@ import structlog
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import digest_of, is_anchored
 from swarmnet.core.errors import Internal, SwarmnetError, Unauthenticated, Unavailable
-from swarmnet.core.session_proof import renewal_message
+from swarmnet.core.identity.certificates import digest_of, is_anchored
+from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.enrol import granted, make_probe, presented_certificate
 from swarmnet.host.node.identity import Identity, make_request

@@ -18,11 +18,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmnet.core.errors import Internal, InvalidArgument
 from swarmnet.core.grpc_channels import MANAGER_NAME
+from swarmnet.core.identity.tokens import root_digest
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S, ROOT_LIFETIME_S
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.tokens import root_digest
 from swarmnet.host.node.identity import new_key, private_pem
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 _SKEW: Final = timedelta(seconds=CLOCK_SKEW_S)
 _MAX_CSR_BYTES: Final = 16 * 1024

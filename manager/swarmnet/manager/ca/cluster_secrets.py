@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from swarmnet.api.v1 import store_pb2 as store
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.state import Transaction
 
 
 def secrets_of(transaction: Transaction) -> store.ClusterSecrets:

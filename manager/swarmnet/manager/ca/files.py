@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 
-from swarmnet.core.certificates import parsed
+from swarmnet.core.identity.certificates import parsed
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.directories import set_format
 from swarmnet.host.files import replace_file, sync_folder
@@ -21,7 +21,7 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.manager.ca.authority import Subject, subject_of
 from swarmnet.manager.ca.keyfile import KeyFile
-from swarmnet.manager.raft.seal import Cipher
+from swarmnet.manager.raft.storage.seal import Cipher
 
 _CONTEXT: Final = b"swarmnet private key 1"
 _NODE_ID: Final = "node-id"

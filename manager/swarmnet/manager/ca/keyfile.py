@@ -19,7 +19,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.core.errors import BadUnlockKey, Internal, SwarmLocked
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.files import replace_file
-from swarmnet.manager.raft.seal import Cipher
+from swarmnet.manager.raft.storage.seal import Cipher
 
 KEK_BYTES: Final = 32
 _CONTEXT: Final = b"swarmnet key-encryption keys 1 "

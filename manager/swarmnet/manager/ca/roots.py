@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import parsed
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.identity.certificates import parsed
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, MIN_ROOT_LIFETIME_S
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import Authority
 
 E = TypeVar("E", bound=x509.ExtensionType)

@@ -7,8 +7,8 @@ from typing import Final
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import BadToken
+from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.tokens import JoinToken
 
 TOKEN_BYTES: Final = 16
 """The length of the secret in a join token."""

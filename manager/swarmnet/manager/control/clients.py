@@ -1,4 +1,4 @@
-"""Clients: operators and programs that have a certificate of the swarm; doors/bootstrap.py makes these."""
+"""Clients: operators and programs that have a certificate of the swarm; server/bootstrap.py makes these."""
 
 from __future__ import annotations
 
@@ -7,20 +7,27 @@ from datetime import UTC, datetime
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import is_anchored_directly, parsed
-from swarmnet.core.clients import add_client, clients, counts, known_client, met_client, remove_client
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import Internal, InvalidArgument, NotFound, Unauthenticated
+from swarmnet.core.identity.certificates import is_anchored_directly, parsed
+from swarmnet.core.identity.clients import (
+    add_client,
+    clients,
+    counts,
+    known_client,
+    met_client,
+    remove_client,
+)
+from swarmnet.core.identity.listed_keys import credential_of
 from swarmnet.core.ids import is_id
-from swarmnet.core.listed_keys import credential_of
-from swarmnet.core.state import Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.doors.identity import Caller
-from swarmnet.manager.doors.key_check import check_key, list_older_client
-from swarmnet.manager.doors.recognition import check_recognized
+from swarmnet.manager.server.identity import Caller
+from swarmnet.manager.server.key_check import check_key, list_older_client
+from swarmnet.manager.server.role_check import check_recognized
 
 
 class ClientNoun(Noun):

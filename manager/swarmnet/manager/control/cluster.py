@@ -7,7 +7,7 @@ import secrets
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.tokens import TOKEN_BYTES, token_of
 from swarmnet.manager.control import cluster_settings

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import AlreadyExists, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_CONFIG_BYTES
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun, confirms_itself
-from swarmnet.manager.control.references import check_unused, files
-from swarmnet.manager.control.templates import check_template
+from swarmnet.manager.control.specs.references import check_unused, files
+from swarmnet.manager.control.specs.templates import check_template
 from swarmnet.manager.control.versions import check_version
 
 

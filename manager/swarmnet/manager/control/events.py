@@ -10,13 +10,13 @@ import grpc.aio
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import call_of
-from swarmnet.core.state import Event
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.calls import call_of
+from swarmnet.core.store.state import Event
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import PAGE_BYTES, joined
-from swarmnet.manager.doors.refusals import received
 from swarmnet.manager.loops.slices import in_slices
+from swarmnet.manager.server.refusals import received
 from swarmnet.manager.store import Subscription
 
 

@@ -7,13 +7,13 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.entitlement import entitled
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.state import Transaction
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import listed
-from swarmnet.manager.loops.keymanager import request_rotation
+from swarmnet.manager.network.keymanager import request_rotation
 
 _AT_ONCE: Final = 100
 """Scopes that one command asks to rotate."""

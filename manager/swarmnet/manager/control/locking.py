@@ -7,12 +7,12 @@ import secrets
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.identity.unlock_key import UNLOCK_KEY_BYTES, unlock_key_text
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Transaction
-from swarmnet.core.unlock_key import UNLOCK_KEY_BYTES, unlock_key_text
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.doors.identity import current_caller
+from swarmnet.manager.server.identity import current_caller
 
 
 def change_lock(transaction: Transaction, request: control.UpdateClusterRequest) -> bool:

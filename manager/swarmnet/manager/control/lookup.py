@@ -7,8 +7,8 @@ from typing import NoReturn, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
-from swarmnet.core.state import TABLES, State, Transaction
-from swarmnet.core.task_words import task_name
+from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.store.state import TABLES, State, Transaction
 
 T = TypeVar("T", types.Network, types.Config, types.Secret, types.Service, types.Node, types.Task)
 Reader = State | Transaction

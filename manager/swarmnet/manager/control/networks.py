@@ -9,22 +9,22 @@ from typing import Final, Protocol
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import call_of
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
-from swarmnet.core.networks import check_request, is_as_requested, is_encrypted, requested
-from swarmnet.core.placement import Placement
-from swarmnet.core.state import Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.network.networks import check_request, is_as_requested, is_encrypted, requested
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.store.calls import call_of
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.references import check_unused
-from swarmnet.manager.control.releases import check_managers_of_network
-from swarmnet.manager.control.sent_specs import note_network, tell_network
+from swarmnet.manager.control.specs.references import check_unused
+from swarmnet.manager.control.specs.releases import check_managers_of_network
+from swarmnet.manager.control.specs.sent_specs import note_network, tell_network
 from swarmnet.manager.dispatcher.attachments import not_attachable
-from swarmnet.manager.loops.allocator import allocate_network
-from swarmnet.manager.loops.keymanager import create_scope
-from swarmnet.manager.loops.tasks import is_attachment, is_wanted
-from swarmnet.manager.loops.updates import is_paused
+from swarmnet.manager.network.keymanager import create_scope
+from swarmnet.manager.orchestrator.allocator import allocate_network
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
+from swarmnet.manager.orchestrator.updates import is_paused
 
 _ENDING_S: Final = 8.0
 """The wait for tasks that are being stopped, for a caller without a deadline."""

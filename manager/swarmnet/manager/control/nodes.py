@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.state import Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role, wanted_role
+from swarmnet.manager.cluster.stranded_workers import NEVER_TOLD
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.locking import lock_word
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.versions import check_version
-from swarmnet.manager.doors.identity import current_caller
-from swarmnet.manager.loops.endpoint_keys import replace_endpoint_key
-from swarmnet.manager.loops.keymanager import rekey_without
-from swarmnet.manager.loops.roles import check_majority, check_promotable, check_role, wanted_role
-from swarmnet.manager.loops.stranding import NEVER_TOLD
+from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
+from swarmnet.manager.network.keymanager import rekey_without
+from swarmnet.manager.server.identity import current_caller
 
 
 class NodeNoun(Noun):

@@ -12,16 +12,16 @@ import grpc.aio
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
-from swarmnet.core.calls import NO_CALL, Call, find_created
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import make_id
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.calls import NO_CALL, Call, find_created
+from swarmnet.core.store.state import Transaction
 from swarmnet.host import disk
-from swarmnet.manager.doors.operators import act
-from swarmnet.manager.raft.link import Absence
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
-from swarmnet.manager.raft.storage import Sizes
+from swarmnet.manager.raft.storage.directory import Sizes
+from swarmnet.manager.raft.transport.link import Absence
+from swarmnet.manager.server.operator_audit import act
 from swarmnet.manager.store import Store
 
 

@@ -14,7 +14,7 @@ from swarmnet.api.v1 import control_pb2_grpc
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.timestamps import duration
+from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.raft.member import Member

@@ -5,16 +5,16 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.core.calls import call_of
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.calls import call_of
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.roots import checked_root
+from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.control.cluster import ClusterNoun
 from swarmnet.manager.control.cluster_settings import CERTIFICATE_LIFETIME
-from swarmnet.manager.loops import root_rotation
 
 
 class RootNoun(ClusterNoun):

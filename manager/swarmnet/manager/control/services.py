@@ -4,32 +4,32 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.calls import call_of, first_applied
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.modes import REPLICATED, is_job, seats
-from swarmnet.core.references import name_entry
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job, seats
+from swarmnet.core.orchestrator.references import name_entry
+from swarmnet.core.store.calls import call_of, first_applied
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.ports import keep_chosen, settle_ports
-from swarmnet.manager.control.registry_auth import check_same_credentials, keep_credentials
-from swarmnet.manager.control.releases import check_managers
-from swarmnet.manager.control.sent_specs import is_same, note_service, tell_service
-from swarmnet.manager.control.service_spec import (
+from swarmnet.manager.control.specs.ports import keep_chosen, settle_ports
+from swarmnet.manager.control.specs.registry_auth import check_same_credentials, keep_credentials
+from swarmnet.manager.control.specs.releases import check_managers
+from swarmnet.manager.control.specs.sent_specs import is_same, note_service, tell_service
+from swarmnet.manager.control.specs.service_spec import (
     check_host_tasks,
     check_image,
     check_own_health,
     check_replicas,
     checked,
 )
-from swarmnet.manager.control.task_spec import resolve_files
-from swarmnet.manager.control.templates import check_templates
+from swarmnet.manager.control.specs.task_spec import resolve_files
+from swarmnet.manager.control.specs.templates import check_templates
+from swarmnet.manager.control.specs.warnings import warnings_of
 from swarmnet.manager.control.versions import check_version
-from swarmnet.manager.control.warnings import warnings_of
-from swarmnet.manager.loops import jobs, updates
-from swarmnet.manager.loops.returns import settle_return
+from swarmnet.manager.orchestrator import jobs, updates
+from swarmnet.manager.orchestrator.rollbacks import settle_return
 
 
 class ServiceNoun(Noun):

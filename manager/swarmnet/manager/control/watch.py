@@ -10,9 +10,9 @@ import grpc.aio
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.core.errors import InvalidArgument, MissedChanges, Unavailable
-from swarmnet.core.state import TABLES, Event, Object
+from swarmnet.core.store.state import TABLES, Event, Object
 from swarmnet.manager.control.noun import Noun
-from swarmnet.manager.control.sent_specs import tell_network, tell_service
+from swarmnet.manager.control.specs.sent_specs import tell_network, tell_service
 from swarmnet.manager.store import WATCHABLE
 
 _KINDS: Final[dict[int, type[Object]]] = {

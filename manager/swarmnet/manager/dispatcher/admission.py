@@ -7,8 +7,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import check_supported, supported_version
 from swarmnet.core.errors import PermissionDenied
-from swarmnet.core.state import Transaction
-from swarmnet.manager.loops.cluster_version import guard_admission
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.cluster.cluster_version import guard_admission
 
 
 def check_admission(transaction: Transaction, node_id: str, hello: dispatcher.Hello) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.template_expansion import fill_task
 
 

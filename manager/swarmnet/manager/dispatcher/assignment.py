@@ -15,22 +15,22 @@ from typing import Final, NamedTuple, cast
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import contents
-from swarmnet.core.entitlement import may_hold_networks
-from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
-from swarmnet.core.placement import is_on_node
+from swarmnet.core.network.entitlement import may_hold_networks
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Event, Object, State
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.state import Event, Object, State
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
+from swarmnet.manager.cluster.roles import is_leaving_work
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.template_expansion import filled_blobs
-from swarmnet.manager.dispatcher.vouchers import Vouchers
 from swarmnet.manager.dispatcher.workers import Workers
-from swarmnet.manager.loops.roles import is_leaving_work
-from swarmnet.manager.loops.tasks import is_lost, is_wanted
+from swarmnet.manager.network.vouchers import Vouchers
+from swarmnet.manager.orchestrator.tasks import is_lost, is_wanted
 
 KINDS: Final[tuple[type[Object], ...]] = (
     types.Cluster,

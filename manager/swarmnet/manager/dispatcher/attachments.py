@@ -16,8 +16,6 @@ from weakref import WeakValueDictionary
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.attached import OF_A_COMMAND
-from swarmnet.core.calls import call_of, find_created
 from swarmnet.core.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -26,11 +24,13 @@ from swarmnet.core.errors import (
     SwarmScoped,
 )
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
-from swarmnet.core.state import Transaction
+from swarmnet.core.orchestrator.attached import OF_A_COMMAND
+from swarmnet.core.store.calls import call_of, find_created
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
-from swarmnet.manager.control.service_spec import checked
-from swarmnet.manager.control.templates import check_templates
-from swarmnet.manager.loops.tasks import is_attachment
+from swarmnet.manager.control.specs.service_spec import checked
+from swarmnet.manager.control.specs.templates import check_templates
+from swarmnet.manager.orchestrator.tasks import is_attachment
 from swarmnet.manager.store import Store
 
 _PLACED_S: Final = 5.0

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, cast
 
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager.dispatcher.session import anew
 from swarmnet.manager.loops.loop import BATCH, BATCH_BYTES
 from swarmnet.manager.store import Store

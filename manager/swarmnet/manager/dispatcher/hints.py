@@ -11,7 +11,7 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 
 _LONGEST: Final = 300
 

@@ -9,10 +9,10 @@ from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
-from swarmnet.core.state import Event, Transaction
+from swarmnet.core.store.state import Event, Transaction
+from swarmnet.manager.cluster.stranded_workers import NEVER_TOLD, reconnect_limit_s
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.loops.loop import Batch
-from swarmnet.manager.loops.stranding import NEVER_TOLD, reconnect_limit_s
 
 KINDS = (types.Node, types.Cluster)
 Changes: TypeAlias = Callable[[], "Sequence[Event] | None"]
@@ -52,7 +52,7 @@ class Liveness:
         """Since when this leader waits for nodes that never spoke to it; the longest wait comes first."""
         self._stranded: dict[str, float] = {}
         """Since when it waits for nodes that have to be told first where the managers are
-        (loops/stranding.py), in the same order."""
+        (cluster/stranded_workers.py), in the same order."""
         self._reconnect_limit_s = 0.0
         self._unknown: set[str] = set()
         """Nodes that are unknown by the state."""

@@ -9,8 +9,8 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.events import NOTICES
-from swarmnet.core.state import State
+from swarmnet.core.store.events import NOTICES
+from swarmnet.core.store.state import State
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
 
 TOLD_APART: Final = 16

@@ -15,7 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
-from swarmnet.core.state import Event
+from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments
 from swarmnet.manager.dispatcher.session import WorkerSession, farewell
 from swarmnet.manager.loops.slices import SLICE_S, in_slices

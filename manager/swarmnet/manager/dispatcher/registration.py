@@ -20,15 +20,15 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, SwarmnetError
-from swarmnet.core.events import DUPLICATE
-from swarmnet.core.gossip.wire_ids import Malformed, check_address
+from swarmnet.core.identity.listed_keys import Credential, awaits_report, confirm_node_key
 from swarmnet.core.ids import check_name
-from swarmnet.core.listed_keys import Credential, awaits_report, confirm_node_key
-from swarmnet.core.pair_key import check_public, check_signing_key
-from swarmnet.core.state import State, Transaction
+from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
+from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
+from swarmnet.core.store.events import DUPLICATE
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.dispatcher.liveness import Changes
-from swarmnet.manager.loops.derivations import keep_unpaired, note_mute
-from swarmnet.manager.loops.node_names import claim_name
+from swarmnet.manager.network.derivations import keep_unpaired, note_mute
 
 log = structlog.get_logger()
 

@@ -28,20 +28,19 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.placement import is_on_node
-from swarmnet.core.state import State, Transaction
-from swarmnet.core.timestamps import seconds, stamp
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
-from swarmnet.manager.dispatcher.acks import Acknowledgements
 from swarmnet.manager.dispatcher.admission import check_admission
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.dispatcher.attachments import Attachments, Refused
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
 from swarmnet.manager.dispatcher.group_commit import GroupCommit
 from swarmnet.manager.dispatcher.hints import Hints
-from swarmnet.manager.dispatcher.inquiries import Inquiries
 from swarmnet.manager.dispatcher.liveness import Liveness, not_told
+from swarmnet.manager.dispatcher.node_queries import Inquiries
 from swarmnet.manager.dispatcher.notices import Notices
 from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.registration import (
@@ -57,13 +56,14 @@ from swarmnet.manager.dispatcher.registration import (
 from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
 from swarmnet.manager.dispatcher.session import WorkerSession, anew, farewell
 from swarmnet.manager.dispatcher.takeover import Takeovers
-from swarmnet.manager.doors.identity import current_caller
-from swarmnet.manager.doors.key_check import check_key
-from swarmnet.manager.doors.recognition import check_confirmed, check_worker
-from swarmnet.manager.loops.derivations import size_of_unpaired
-from swarmnet.manager.loops.keymanager import rekey_for_worker, request_limited_rotation
 from swarmnet.manager.loops.loop import Batch, Loop
-from swarmnet.manager.loops.tasks import is_ended
+from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.derivations import size_of_unpaired
+from swarmnet.manager.network.keymanager import rekey_for_worker, request_limited_rotation
+from swarmnet.manager.orchestrator.tasks import is_ended
+from swarmnet.manager.server.identity import current_caller
+from swarmnet.manager.server.key_check import check_key
+from swarmnet.manager.server.role_check import check_confirmed, check_worker
 from swarmnet.manager.store import Store
 
 log = structlog.get_logger()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.addresses import bare
-from swarmnet.core.references import References
+from swarmnet.core.network.addresses import bare
+from swarmnet.core.orchestrator.references import References
 
 
 class ServiceNames:

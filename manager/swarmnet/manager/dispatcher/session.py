@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
-from swarmnet.core.key_chain import KeyOffer
+from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.manager.dispatcher.assignment import NodeAssignment
 
 ErrorT = TypeVar("ErrorT", bound=Exception)

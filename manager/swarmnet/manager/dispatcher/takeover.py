@@ -1,7 +1,8 @@
 """Decides whether a new session may take the place of a worker's present one.
 
 A copy of a worker's certificate must get no secrets while that worker runs. The worker itself proves who it
-is (core/session_proof.py) and is let in immediately. After a reboot it has no proof, like the copy. So a
+is (core/identity/session_proof.py) and is let in immediately. After a reboot it has no proof, like the
+copy. So a
 hello without proof waits until the worker has had time to answer or to reconnect, and is refused if it does.
 """
 
@@ -17,8 +18,8 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied
-from swarmnet.core.session_proof import is_signed_by
-from swarmnet.core.state import State
+from swarmnet.core.identity.session_proof import is_signed_by
+from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.dispatcher.registration import RETURN_BEATS, RETURN_S
 from swarmnet.manager.dispatcher.session import WorkerSession

@@ -11,11 +11,10 @@ from functools import partial
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import contents
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.generic_resources import variables
-from swarmnet.core.state import State
-from swarmnet.core.templates import (
+from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.generic_resources import variables
+from swarmnet.core.orchestrator.templates import (
     as_bytes,
     as_text,
     fill,
@@ -24,6 +23,7 @@ from swarmnet.core.templates import (
     of_files,
     subject_of,
 )
+from swarmnet.core.store.state import State
 
 
 def fill_task(state: State, task: types.Task) -> None:

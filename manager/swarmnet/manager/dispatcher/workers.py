@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.entitlement import may_gossip, may_hold_networks
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.placement import Placement
+from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.placement import Placement
 
 GOSSIP_SEEDS: Final = 5
 _Place: TypeAlias = tuple[int, str]

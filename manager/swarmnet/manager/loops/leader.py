@@ -11,21 +11,14 @@ import structlog
 
 from swarmnet.core.errors import NotLeader
 from swarmnet.host.tracing import TRACING
+from swarmnet.manager.cluster import cluster_version, root_rotation
+from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.dispatcher.service import DispatcherService
-from swarmnet.manager.loops import (
-    allocator,
-    cluster_version,
-    endpoint_keys,
-    keymanager,
-    orchestrator,
-    reaper,
-    root_rotation,
-    scheduler,
-)
-from swarmnet.manager.loops.endpoint_keys import EndpointKeys
 from swarmnet.manager.loops.loop import Loop
-from swarmnet.manager.loops.orchestrator import Orchestrator
-from swarmnet.manager.loops.role_manager import RoleManager
+from swarmnet.manager.network import endpoint_keys, keymanager
+from swarmnet.manager.network.endpoint_keys import EndpointKeys
+from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
 
 log = structlog.get_logger()
@@ -98,7 +91,7 @@ class Leader:
 
     def _tracers(self) -> Iterator[Runner]:
         if TRACING.tracer is not None:
-            from swarmnet.manager.rotation_spans import RotationSpans
+            from swarmnet.manager.network.rotation_spans import RotationSpans
 
             yield RotationSpans(self._store, TRACING.tracer)
 

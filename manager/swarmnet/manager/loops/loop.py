@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from swarmnet.core.errors import NotLeader
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.moment import Moment
-from swarmnet.core.state import Object, Transaction
+from swarmnet.core.store.state import Object, Transaction
 from swarmnet.manager.store import Store, Subscription
 
 log = structlog.get_logger()

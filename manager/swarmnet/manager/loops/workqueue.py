@@ -17,7 +17,8 @@ not what there is. A long queue is worked off in portions; what is left is said 
         queue.settle(id_, due)        # unless something was changed for it
     return queue.rest()
 
-What changed comes from the state itself (core/history.py); the store's subscriptions only wake the loop. So
+What changed comes from the state itself (core/store/history.py); the store's subscriptions only wake the
+loop. So
 a plan stays a function of the state, the time and its own memory. That may be lost at any instant, and a
 manager that leads again goes on with what it has. All else that a plan looks up is in indexes that the
 state keeps up with each change: a second copy of the state, here, could only be wrong.
@@ -32,9 +33,9 @@ from heapq import heappop, heappush
 from itertools import chain
 from typing import Final
 
-from swarmnet.core.history import Follower
 from swarmnet.core.moment import steady
-from swarmnet.core.state import Event, Object, Transaction
+from swarmnet.core.store.history import Follower
+from swarmnet.core.store.state import Event, Object, Transaction
 from swarmnet.manager.loops.loop import AGAIN
 
 Concerned = Callable[[Event, Transaction], "Iterable[str] | None"]

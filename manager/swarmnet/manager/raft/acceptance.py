@@ -17,8 +17,8 @@ import structlog
 from swarmnet.core.errors import FailedPrecondition, NotLeader, ResourceExhausted, SwarmnetError
 from swarmnet.manager.raft.entries import CHANGE_BYTES, Entry, change_of
 from swarmnet.manager.raft.handover import Handover
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.library import Consensus
+from swarmnet.manager.raft.storage.journal import Journal
 
 log = structlog.get_logger()
 

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.election import Election
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.library import Consensus
@@ -15,7 +14,8 @@ from swarmnet.manager.raft.member import LogEnd, Member
 from swarmnet.manager.raft.promise_recovery import Recovery
 from swarmnet.manager.raft.rollback_detection import AgeExchange
 from swarmnet.manager.raft.status import Measures
-from swarmnet.manager.raft.storage import Storage
+from swarmnet.manager.raft.storage.directory import Storage
+from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 

@@ -22,13 +22,10 @@ import structlog
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.errors import NotLeader, SwarmnetError
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.acceptance import Acceptance, DiskSpace
 from swarmnet.manager.raft.candidacy import Candidacy
-from swarmnet.manager.raft.compaction import LOG_BYTES, Compaction, in_a_thread
 from swarmnet.manager.raft.election import Election, Uniform
 from swarmnet.manager.raft.entries import Change
-from swarmnet.manager.raft.erasure import Erasure
 from swarmnet.manager.raft.guard import Guard, Message, acknowledgement
 from swarmnet.manager.raft.handover import Handover
 from swarmnet.manager.raft.library import Callback, Consensus, Tuning
@@ -38,8 +35,11 @@ from swarmnet.manager.raft.presumed_members import PresumedMembers
 from swarmnet.manager.raft.reads import Reader, Reads
 from swarmnet.manager.raft.results import EngineEvents, Report, Results
 from swarmnet.manager.raft.status import Measures, RaftStatus, status_of
-from swarmnet.manager.raft.storage import Storage
+from swarmnet.manager.raft.storage.compaction import LOG_BYTES, Compaction, in_a_thread
+from swarmnet.manager.raft.storage.directory import Storage
+from swarmnet.manager.raft.storage.erasure import Erasure
 from swarmnet.manager.raft.thread import Pacer, Paces, RaftThread, Unpaced, hand_to
+from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 

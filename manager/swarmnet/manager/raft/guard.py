@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from swarmnet.core.errors import Internal
 from swarmnet.manager.raft.entries import Entry
-from swarmnet.manager.raft.journal import Journal
+from swarmnet.manager.raft.storage.journal import Journal
 
 Message: TypeAlias = dict[str, Any]
 """A message of pysyncobj: its "type" and fields, as the library makes and takes them."""

@@ -32,9 +32,9 @@ from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.entries import Change, Entry
 from swarmnet.manager.raft.guard import Message
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.raft.snapshot import Chunk
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.snapshot import Chunk
 
 # When it is imported, the library puts Windows' versions of these in the place of everybody's.
 socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton

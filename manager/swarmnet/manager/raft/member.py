@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.core import hostport
 from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.text import hostport
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,9 +17,9 @@ import structlog
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
-from swarmnet.manager.raft.link import CONNECT_S, unreachable
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.pending import Answer, Pending, settle
+from swarmnet.manager.raft.transport.link import CONNECT_S, unreachable
 
 log = structlog.get_logger()
 

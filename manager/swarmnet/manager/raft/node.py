@@ -32,24 +32,24 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import storage
-from swarmnet.manager.raft.compaction import Encode
-from swarmnet.manager.raft.disk import REAL_DISK, Disk
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.handover import Succession
 from swarmnet.manager.raft.library import Tuning
-from swarmnet.manager.raft.manager_addresses import ManagerAddresses
 from swarmnet.manager.raft.member import Joined, LogEnd, Member
 from swarmnet.manager.raft.membership import Dialer, Membership, check_reachable
 from swarmnet.manager.raft.pending import Answer, Pending, settle, settle_read
 from swarmnet.manager.raft.results import StateMachine
-from swarmnet.manager.raft.seal import DataKey
-from swarmnet.manager.raft.service import RaftService
 from swarmnet.manager.raft.status import Measures, RaftStatus
+from swarmnet.manager.raft.storage import directory as storage
+from swarmnet.manager.raft.storage.compaction import Encode
+from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk
+from swarmnet.manager.raft.storage.seal import DataKey
 from swarmnet.manager.raft.thread import StepBatch
-from swarmnet.manager.raft.wire import Wire
+from swarmnet.manager.raft.transport.manager_addresses import ManagerAddresses
+from swarmnet.manager.raft.transport.service import RaftService
+from swarmnet.manager.raft.transport.wire import Wire
 
 log = structlog.get_logger()
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.guard import Message, Position, is_promise
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.results import EngineEvents
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.transport import codec
 
 Messages = list[tuple[str, raft.RaftMessage]]
 _Waiting = tuple[str, raft.RaftMessage, bool]

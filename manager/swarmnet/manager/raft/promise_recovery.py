@@ -20,11 +20,11 @@ from dataclasses import dataclass
 
 import structlog
 
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.guard import Message
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import LogEnd, Member
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 _COMPANY_S = 5.0

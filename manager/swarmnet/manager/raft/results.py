@@ -11,12 +11,12 @@ import structlog
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.manager.loops.slices import SLICE_S
-from swarmnet.manager.raft.compaction import Encode
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.presumed_members import PresumedMembers
 from swarmnet.manager.raft.status import Measures
+from swarmnet.manager.raft.storage.compaction import Encode
+from swarmnet.manager.raft.storage.journal import Journal
 
 log = structlog.get_logger()
 

@@ -18,11 +18,11 @@ from typing import Final
 
 import structlog
 
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import Age
-from swarmnet.manager.raft.storage import Storage
+from swarmnet.manager.raft.storage.directory import Storage
+from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 

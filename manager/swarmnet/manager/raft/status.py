@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from swarmnet.manager.raft.journal import Journal
 from swarmnet.manager.raft.library import Consensus
+from swarmnet.manager.raft.storage.journal import Journal
 
 BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 """Upper bounds of the buckets: from a fast disk's sync to the time that a proposal is waited for."""

@@ -165,7 +165,7 @@ class PipelineCaller(_message.Message):
     traceparent: _builtins.str
     """the span in which it calls, as W3C's Trace Context writes it"""
     credential: _builtins.str
-    """of its certificate (core/listed_keys.py)"""
+    """of its certificate (core/identity/listed_keys.py)"""
     def __init__(
         self,
         *,

@@ -47,7 +47,7 @@ class AttachTaskRequest(_message.Message):
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec:
-        """for AttachWith: of its fields those that are in core/attached.py"""
+        """for AttachWith: of its fields those that are in core/orchestrator/attached.py"""
 
     def __init__(
         self,
@@ -262,7 +262,7 @@ class Hello(_message.Message):
     ledger: _builtins.int
     """changes of its ledger of used keys"""
     proof: _builtins.bytes
-    """key_offer, signed with the signing key (core/session_proof.py)"""
+    """key_offer, signed with the signing key (core/identity/session_proof.py)"""
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities: ...
     def __init__(
@@ -882,7 +882,7 @@ class Assignment(_message.Message):
     put_back: _builtins.int
     """not 0: doubt how far each key was used, unless the ledger has come that far"""
     voucher: _builtins.bytes
-    """of this node's pair key and signing key, for all others (core/vouchers.py)"""
+    """of this node's pair key and signing key, for all others (core/network/keys/vouchers.py)"""
     heartbeat_period_ms: _builtins.int
     key_offer: _builtins.bytes
     """the manager's, if this is the session's first message"""
@@ -917,7 +917,7 @@ class Assignment(_message.Message):
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScopeKeys]:
         """Exactly the scopes this node is entitled to. To a worker that made an offer they are not sent like this, but as
-        sealed_keys, so that what TLS leaves in its memory opens nothing (core/key_chain.py).
+        sealed_keys, so that what TLS leaves in its memory opens nothing (core/network/keys/key_chain.py).
         """
 
     @_builtins.property
@@ -1222,7 +1222,7 @@ class EpochKey(_message.Message):
     derivation: _types_pb2.KeyDerivation.ValueType
     """as in Epoch"""
     pair_keys: _builtins.bytes
-    """the holders' public keys for this epoch (core/epoch_pair_keys.py)"""
+    """the holders' public keys for this epoch (core/network/keys/epoch_pair_keys.py)"""
     @_builtins.property
     def unpaired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(

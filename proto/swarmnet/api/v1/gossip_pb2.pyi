@@ -46,7 +46,7 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
       counter     u64  of the sender since then, from 1          } the nonce
       ciphertext and 16-byte tag
 
-    In the paired form the key is gossip_pair_key(epoch, sender, receiver) of core/keys.py, which only these two can derive,
+    In the paired form the key is gossip_pair_key(epoch, sender, receiver) of core/network/keys/derivation.py, which only these two can derive,
     and the cipher AES-256-GCM-SIV (RFC 8452). In the common form, the only one of release 0.1.0, it is gossip_key(epoch,
     sender), which every member can derive, and AES-256-GCM. The epochs of the scope "gossip" say who is paired, for all
     scopes (KeyDerivation); once all live ones do, nothing in the common form is heard from these, and no rumor about them
@@ -78,7 +78,7 @@ class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
     The body of a sync is u32 length and a ClusterSync or NetworkSync, then frames: rumors or deltas.
 
     An id in bytes is 0 and its 16 bytes if it has the form of ids.py, and its ASCII otherwise.
-    How long all of this may be stands in core/gossip/limits.py.
+    How long all of this may be stands in core/network/gossip/limits.py.
     """
 
 MEMBER_STATE_UNSPECIFIED: MemberState.ValueType  # 0
@@ -119,9 +119,9 @@ class Rumor(_message.Message):
     meta: _builtins.bytes
     """what the member says of itself to whom it may concern"""
     voucher: _builtins.bytes
-    """the managers' of its keys, 128 bytes (core/vouchers.py)"""
+    """the managers' of its keys, 128 bytes (core/network/keys/vouchers.py)"""
     signature: _builtins.bytes
-    """its own, of id, address, incarnation, boot, meta (core/gossip/signatures.py)"""
+    """its own, of id, address, incarnation, boot, meta (core/network/gossip/signatures.py)"""
     def __init__(
         self,
         *,
@@ -194,7 +194,7 @@ class TableEntry(_message.Message):
     mac: _builtins.bytes
     """6 bytes; none: mac_of(ip)"""
     signature: _builtins.bytes
-    """of the managers, core/endpoints.py"""
+    """of the managers, core/network/endpoints.py"""
     idle: _builtins.bool
     """the task takes no new connections: it is starting, or about to stop"""
     superseded: _builtins.bool
@@ -239,7 +239,7 @@ class TableDelta(_message.Message):
     rest: _builtins.int
     """in the first piece of a whole: the last one ends so much after `until`"""
     signature: _builtins.bytes
-    """the owner's, of all before it (core/gossip/signatures.py); last, so that it can be cut off"""
+    """the owner's, of all before it (core/network/gossip/signatures.py); last, so that it can be cut off"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableEntry]: ...
     def __init__(

@@ -191,7 +191,7 @@ class SharedKeys(_message.Message):
     scope: _builtins.bytes
     """a KeyScope, as it was when it was sealed"""
     sealed: _builtins.bytes
-    """the secrets of its epochs: core/cluster_store/sealing.py"""
+    """the secrets of its epochs: core/network/kvstore/sealing.py"""
     def __init__(
         self,
         *,

@@ -38,7 +38,7 @@ class Command(_message.Message):
     request_id: _builtins.str
     """the same id is applied once; the first answer is given again"""
     request_digest: _builtins.bytes
-    """of the call (core/calls.py); it does not affect what is applied"""
+    """of the call (core/store/calls.py); it does not affect what is applied"""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -193,7 +193,7 @@ class ClusterSecrets(_message.Message):
     next_endpoint_private_key: _builtins.bytes
     """while Cluster.endpoint_keys has a next one"""
     id_key: _builtins.bytes
-    """32 bytes, for ids of objects (core/calls.py); from cluster version 0.3"""
+    """32 bytes, for ids of objects (core/store/calls.py); from cluster version 0.3"""
     unlock_key: _builtins.bytes
     """32 bytes; empty unless autolocked"""
     @_builtins.property
@@ -277,11 +277,11 @@ class ScopeSecrets(_message.Message):
 
     @_builtins.property
     def pair_keys(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
-        """epoch -> the holders' public keys (core/epoch_pair_keys.py)"""
+        """epoch -> the holders' public keys (core/network/keys/epoch_pair_keys.py)"""
 
     @_builtins.property
     def client(self) -> _types_pb2.Client:
-        """of an object that is no scope's: core/clients.py"""
+        """of an object that is no scope's: core/identity/clients.py"""
 
     def __init__(
         self,

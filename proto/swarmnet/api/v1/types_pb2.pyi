@@ -346,7 +346,7 @@ class _KeyDerivationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_KeyDeri
     """of no epoch: a manager that says this knows PAIRS in the scope "gossip", too"""
 
 class KeyDerivation(_KeyDerivation, metaclass=_KeyDerivationEnumTypeWrapper):
-    """What the keys of an epoch are made of (core/keys.py): those of ESP, and in the scope "gossip" those of gossip in all scopes."""
+    """What the keys of an epoch are made of (core/network/keys/derivation.py): those of ESP, and in the scope "gossip" those of gossip in all scopes."""
 
 KEY_DERIVATION_EPOCH: KeyDerivation.ValueType  # 0
 """its secret"""
@@ -480,7 +480,7 @@ class Cluster(_message.Message):
     root_digest: _builtins.str
     """50 base36 characters, as in join tokens"""
     endpoint_public_key: _builtins.bytes
-    """Ed25519, 32 bytes: signs endpoints (core/endpoints.py)"""
+    """Ed25519, 32 bytes: signs endpoints (core/network/endpoints.py)"""
     subnet_prefix_length: _builtins.int
     """default 24"""
     encrypt_by_default: _builtins.bool
@@ -756,7 +756,7 @@ Global___Client: _TypeAlias = Client  # noqa: Y015
 
 @_typing.final
 class ListedKey(_message.Message):
-    """A public key whose certificates are accepted (core/listed_keys.py)."""
+    """A public key whose certificates are accepted (core/identity/listed_keys.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -893,7 +893,7 @@ class NodeCapabilities(_message.Message):
 
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what services may ask of it: those of core/features.py"""
+        """what services may ask of it: those of core/orchestrator/node_features.py"""
 
     @_builtins.property
     def generic_resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___GenericResource]:
@@ -1400,7 +1400,7 @@ class Config(_message.Message):
     data: _builtins.bytes
     """1 to 512,000 bytes; not secret, never logged; the same for ever"""
     template_driver: _builtins.str
-    """"golang": each task gets it with its placeholders filled in (core/templates.py)"""
+    """"golang": each task gets it with its placeholders filled in (core/orchestrator/templates.py)"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1649,7 +1649,7 @@ class Mount(_message.Message):
     """a new volume stays empty; those of processes always do"""
     @_builtins.property
     def volume_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """the driver's; of local: type, device, o (core/mounts.py)"""
+        """the driver's; of local: type, device, o (core/orchestrator/mounts.py)"""
 
     @_builtins.property
     def volume_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -2037,7 +2037,7 @@ class ServiceSpec(_message.Message):
 
     @_builtins.property
     def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """KEY=value; this, mounts and hostname may have placeholders (core/templates.py)"""
+        """KEY=value; this, mounts and hostname may have placeholders (core/orchestrator/templates.py)"""
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2085,7 +2085,7 @@ class ServiceSpec(_message.Message):
 
     @_builtins.property
     def cap_add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """e.g. IPC_LOCK: those of core/privileges.py"""
+        """e.g. IPC_LOCK: those of core/orchestrator/privileges.py"""
 
     @_builtins.property
     def cap_drop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2473,7 +2473,7 @@ class Attachment(_message.Message):
     mac: _builtins.str
     """02:42: and the address"""
     signature: _builtins.bytes
-    """of the managers (core/endpoints.py); made once the node is known"""
+    """of the managers (core/network/endpoints.py); made once the node is known"""
     address_v6: _builtins.str
     """beside an IPv4 one, which it ends in, on a network that has both; CIDR"""
     signed_by: _builtins.int
@@ -2699,7 +2699,7 @@ class KeyScope(_message.Message):
     def phase_started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def budget_full_at(self) -> _timestamp_pb2.Timestamp:
-        """when workers may again cause a full burst of rotations (core/rotation_budget.py)"""
+        """when workers may again cause a full burst of rotations (core/network/keys/rotation_budget.py)"""
 
     def __init__(
         self,

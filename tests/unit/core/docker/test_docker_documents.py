@@ -14,7 +14,7 @@ from swarmnet.core.docker.swarm_requests import cluster_update, root_request
 from swarmnet.core.docker.tasks import task_document
 from swarmnet.core.docker.versions import NEWEST, Version, complaint, parse_version, split_path
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 
 NOW = stamp(1_700_000_000)
 META = types.Meta(id="n" * 25, version=7, created_at=NOW, updated_at=NOW)

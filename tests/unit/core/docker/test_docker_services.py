@@ -16,7 +16,7 @@ from swarmnet.core.docker.services import service_document
 from swarmnet.core.docker.streams import EVENT_TESTS, event_documents, last_words, log_frame, parse_moment
 from swarmnet.core.docker.tasks import task_document
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 
 SENT = [each for each in CALLS if each["path"] == "/services/create"]
 IMAGE = {"Image": "tools:1"}

@@ -16,13 +16,13 @@ from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, running
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import pinned_root
 from swarmnet.core.errors import BadToken, Internal, InvalidArgument, SwarmnetError, Unavailable
-from swarmnet.core.tokens import JoinToken
+from swarmnet.core.identity.certificates import pinned_root
+from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.host.node import enrol as enrol_module
 from swarmnet.host.node.enrol import Enrolment, enrol, prepare
 from swarmnet.manager.ca.authority import Authority
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 TRUE, OWN = StandIn(), StandIn()
 """The swarm that the token names, and one of somebody in between."""

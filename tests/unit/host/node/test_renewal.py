@@ -14,15 +14,15 @@ from tests.patience import PATIENCE_S
 from tests.unit.stand_in_manager import CLUSTER, StandIn, running
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import digests_of
 from swarmnet.core.errors import Internal, Unauthenticated, Unavailable
+from swarmnet.core.identity.certificates import digests_of
 from swarmnet.host.node import renewal as renewal_module
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.files import ManagerFiles
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 START = datetime.now(UTC)
 

@@ -12,15 +12,15 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import digest_of
 from swarmnet.core.errors import BadToken, InvalidArgument
+from swarmnet.core.identity.certificates import digest_of
+from swarmnet.core.identity.tokens import JoinToken, parse_token
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.tokens import JoinToken, parse_token
 from swarmnet.host.node.identity import Identity, make_request, new_key, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import role_of, token_of
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.identity import CallerRole
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 CLUSTER, NODE = "c" * 25, "n" * 25

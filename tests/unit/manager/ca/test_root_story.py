@@ -9,16 +9,16 @@ from functools import cache
 
 import pytest
 from tests.unit import local_raft as local
-from tests.unit.manager.loops.test_root_rotation import A, B, C, begin, cluster, held, run, swarm
+from tests.unit.manager.cluster.test_root_rotation import A, B, C, begin, cluster, held, run, swarm
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.certificates import is_anchored
+from swarmnet.core.identity.certificates import is_anchored
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.roots import issuing, trusted_roots, wanted_root
-from swarmnet.manager.doors.bootstrap import note_certificate
-from swarmnet.manager.doors.identity import CallerRole
+from swarmnet.manager.server.bootstrap import note_certificate
+from swarmnet.manager.server.identity import CallerRole
 
 NOW = datetime.now(UTC)
 STEPS = 500

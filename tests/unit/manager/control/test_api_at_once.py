@@ -9,7 +9,7 @@ from tests.unit.local_raft import LocalRaft
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import Rejected
+from swarmnet.core.store.state import Rejected
 from swarmnet.manager.store import Store
 
 

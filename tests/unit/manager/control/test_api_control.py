@@ -23,9 +23,6 @@ from tests.unit.local_raft import PERIOD_S, put, settle
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
-from swarmnet.core.backup import unseal
-from swarmnet.core.entitlement import entitled
 from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -35,16 +32,19 @@ from swarmnet.core.errors import (
     NotFound,
     Unavailable,
 )
-from swarmnet.core.keys import GOSSIP_SCOPE
 from swarmnet.core.limits import RETIRE_GRACE_S
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Transaction
-from swarmnet.core.timestamps import seconds
+from swarmnet.core.store.backup import unseal
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import networks
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.dispatcher.acks import Acknowledgements
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
-from swarmnet.manager.loops.keymanager import KeyManager, terms_of
+from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.keymanager import KeyManager, terms_of
 from swarmnet.manager.store import Store
 
 

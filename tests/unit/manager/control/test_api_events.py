@@ -13,7 +13,7 @@ from tests.unit.local_raft import LocalRaft, fill, network, put
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.timestamps import stamp
+from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.store import Store
 

@@ -14,8 +14,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import ResourceExhausted
-from swarmnet.core.timestamps import seconds, stamp
-from swarmnet.manager.control.health import clock_ahead_s
+from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.manager.control.node_queries.health import clock_ahead_s
 from swarmnet.manager.control.servicer import Control
 
 

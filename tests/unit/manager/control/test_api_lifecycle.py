@@ -10,14 +10,14 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from tests.patience import PATIENCE_S
 from tests.unit.local_raft import LocalRaft, fill
-from tests.unit.manager_doors import CLUSTER
+from tests.unit.manager_listeners import CLUSTER
 
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NoLeader
+from swarmnet.manager.cluster.cluster_creation import checked
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.store import Store
-from swarmnet.manager.swarm.cluster_creation import checked
 
 
 class Loops:

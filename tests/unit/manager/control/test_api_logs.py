@@ -16,8 +16,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
-from swarmnet.core.state import State
-from swarmnet.manager.control import logs
+from swarmnet.core.store.state import State
+from swarmnet.manager.control.node_queries import logs
 
 
 class Nodes:

@@ -146,7 +146,7 @@ async def test_an_answer_without_pages_is_refused_above_the_limit(
 async def test_a_node_is_asked_in_parts_for_more_than_it_can_send_at_once(
     api: Control, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarmnet.manager.control.encryption._ANSWER_BYTES", 3 * 4 * 120)
+    monkeypatch.setattr("swarmnet.manager.control.node_queries.encryption._ANSWER_BYTES", 3 * 4 * 120)
     answer = await api.GetEncryption(control.GetEncryptionRequest(), NO_CONTEXT)
     assert [len(ids) for ids, _ in nodes.asked] == [4, 3, 1]  # nobody is on the first one
     assert [len(each.networks) for each in answer.nodes] == [8] * 4

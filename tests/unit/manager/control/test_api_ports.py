@@ -8,8 +8,8 @@ from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api, make_sw
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from swarmnet.manager.control.ports import MAX_PORTS
 from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.control.specs.ports import MAX_PORTS
 from swarmnet.manager.store import Store
 
 HOST, UDP = types.PUBLISH_MODE_HOST, types.PORT_PROTOCOL_UDP

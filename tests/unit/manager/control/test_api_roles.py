@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 from tests.unit import local_raft as local
 from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm, named
-from tests.unit.manager_doors import ROOT
+from tests.unit.manager_listeners import ROOT
 
 from swarmnet.api.v1 import ca_pb2, raft_pb2, store_pb2
 from swarmnet.api.v1 import types_pb2 as types
@@ -22,20 +22,20 @@ from swarmnet.core.errors import (
     PermissionDenied,
     Unauthenticated,
 )
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Subject, subject_of
-from swarmnet.manager.dispatcher.acks import Acknowledgements
-from swarmnet.manager.doors.bootstrap import CertificateService, Issuer
-from swarmnet.manager.doors.identity import Caller, CallerRole, set_caller
-from swarmnet.manager.doors.recognition import check_may_join, check_recognized
-from swarmnet.manager.doors.server import AUTHORITY, BOOTSTRAP, CONTROL, DISPATCHER
-from swarmnet.manager.loops.keymanager import KeyManager
-from swarmnet.manager.loops.roles import wanted_role
+from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
+from swarmnet.manager.cluster.roles import wanted_role
+from swarmnet.manager.network.acks import Acknowledgements
+from swarmnet.manager.network.keymanager import KeyManager
 from swarmnet.manager.raft.member import Joined, LogEnd, Member
-from swarmnet.manager.raft.service import RaftService
+from swarmnet.manager.raft.transport.service import RaftService
+from swarmnet.manager.server.bootstrap import CertificateService, Issuer
+from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.server.role_check import check_may_join, check_recognized
+from swarmnet.manager.server.server import AUTHORITY, BOOTSTRAP, CONTROL, DISPATCHER
 from swarmnet.manager.store import Store
-from swarmnet.manager.swarm.role_change import RoleChange, RoleChangeFile
 
 MANAGER, WORKER, NONE = types.ROLE_MANAGER, types.ROLE_WORKER, types.ROLE_UNSPECIFIED
 READY, DOWN, UNKNOWN = types.NODE_STATE_READY, types.NODE_STATE_DOWN, types.NODE_STATE_UNKNOWN

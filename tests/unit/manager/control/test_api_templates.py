@@ -13,8 +13,8 @@ from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.limits import MAX_FILLED_BYTES, MAX_PLACEHOLDERS
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.assignment import Assignments
-from swarmnet.manager.loops import allocator, scheduler
-from swarmnet.manager.loops.orchestrator import Orchestrator
+from swarmnet.manager.orchestrator import allocator, scheduler
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
 
 PASSWORD = b"correct \xff horse"

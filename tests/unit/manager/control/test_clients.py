@@ -18,7 +18,6 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.clients import counts, remove_all_clients
 from swarmnet.core.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -27,14 +26,15 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unauthenticated,
 )
+from swarmnet.core.identity.clients import counts, remove_all_clients
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority, subject_of
 from swarmnet.manager.control.servicer import Control
-from swarmnet.manager.doors.bootstrap import CertificateService, Issuer
-from swarmnet.manager.doors.identity import Caller, CallerRole, set_caller
-from swarmnet.manager.doors.key_check import list_older_client
-from swarmnet.manager.doors.recognition import OpenStreams, check_recognized
-from swarmnet.manager.doors.server import AUTHORITY, CONTROL
+from swarmnet.manager.server.bootstrap import CertificateService, Issuer
+from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.server.key_check import list_older_client
+from swarmnet.manager.server.role_check import OpenStreams, check_recognized
+from swarmnet.manager.server.server import AUTHORITY, CONTROL
 
 ROOT = Caller("", CallerRole.CLIENT)
 OLD = Caller("o" * 25, CallerRole.CLIENT)

@@ -10,12 +10,12 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.state import Event, State
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store.state import Event, State
 from swarmnet.manager.dispatcher import assigned_tasks
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments, NodeAssignment
-from swarmnet.manager.loops.keymanager import request_rotation
+from swarmnet.manager.network.keymanager import request_rotation
 from swarmnet.manager.store import Store
 
 NETWORKS, TASKS = 4, 12

@@ -11,13 +11,13 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Internal
-from swarmnet.core.key_chain import Opener
+from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
 from swarmnet.manager.dispatcher.session import WorkerSession
-from swarmnet.manager.loops import allocator, scheduler
-from swarmnet.manager.loops.orchestrator import Orchestrator
+from swarmnet.manager.orchestrator import allocator, scheduler
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 
 PASSWORD = b"correct horse"
 NO_KEYS = SecretBytes(b"")

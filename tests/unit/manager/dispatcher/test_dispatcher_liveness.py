@@ -9,10 +9,10 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
-from swarmnet.core.timestamps import duration
-from swarmnet.manager.dispatcher.acks import up
+from swarmnet.core.store.state import State
+from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.dispatcher.liveness import CROWD, CROWD_S_PER_WORKER, FINDING_S, Liveness
+from swarmnet.manager.network.acks import up
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN
 PERIOD_S, LIMIT_S = 5.0, 15.0

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unavailable
 from swarmnet.manager.dispatcher import registration
 from swarmnet.manager.dispatcher.registration import DataPathAddresses
-from swarmnet.manager.doors.identity import Caller, CallerRole, set_caller
+from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN

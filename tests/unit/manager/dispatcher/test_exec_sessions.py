@@ -14,8 +14,8 @@ import grpc.aio
 import pytest
 from tests.patience import PATIENCE_S
 from tests.unit.dispatcher_bench import running
-from tests.unit.manager.doors.test_api_forward import Pair, pair
-from tests.unit.manager_doors import AS_CLIENT, AS_WORKER, WORKER
+from tests.unit.manager.server.test_api_forward import Pair, pair
+from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, WORKER
 
 from swarmnet.api.v1 import control_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -23,8 +23,8 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, SwarmnetError, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
-from swarmnet.manager.doors.identity import current_caller
-from swarmnet.worker.managers.exec_sessions import ExecSessions as WorkerSessions
+from swarmnet.manager.server.identity import current_caller
+from swarmnet.worker.session.exec_sessions import ExecSessions as WorkerSessions
 
 __all__ = ["pair"]
 

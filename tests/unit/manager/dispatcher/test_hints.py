@@ -7,7 +7,7 @@ from tests.unit.dispatcher_bench import assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import State
+from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.hints import Hints
 
 

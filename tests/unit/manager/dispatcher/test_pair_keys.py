@@ -11,12 +11,12 @@ from tests.unit.dispatcher_bench import Bench, assigned, running
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3
-from swarmnet.core.endpoints import public_key
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
-from swarmnet.core.gossip.signatures import Verifier
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.network.endpoints import public_key
+from swarmnet.core.network.gossip.signatures import Verifier
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.state import Transaction
+from swarmnet.core.store.state import Transaction
 
 
 def public(seed: int) -> bytes:

@@ -12,7 +12,7 @@ from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.state import Event, Transaction
+from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
 from swarmnet.manager.dispatcher.pusher import Pusher

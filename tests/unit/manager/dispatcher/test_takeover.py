@@ -15,11 +15,11 @@ from tests.unit.obedient_worker import ObedientWorker
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied, Unavailable
-from swarmnet.core.key_chain import Opener
-from swarmnet.core.pair_key import PairKey
+from swarmnet.core.identity.session_proof import proof_message
+from swarmnet.core.network.keys.key_chain import Opener
+from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.session_proof import proof_message
-from swarmnet.core.timestamps import duration
+from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.dispatcher.takeover import NEW_LEADER_S
 
 

@@ -11,17 +11,17 @@ from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import rotation
 from swarmnet.core.errors import NoLeader, NotLeader, OutcomeUnknown
-from swarmnet.core.keys import GOSSIP_SCOPE
-from swarmnet.core.state import Transaction
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops import loop as loop_module
-from swarmnet.manager.loops.cluster_version import VersionMonitor
-from swarmnet.manager.loops.keymanager import request_rotation
 from swarmnet.manager.loops.leader import Leader, keep_running
 from swarmnet.manager.loops.loop import AGAIN, Loop
-from swarmnet.manager.loops.role_manager import RoleManager
+from swarmnet.manager.network.keymanager import request_rotation
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.store import Store
 

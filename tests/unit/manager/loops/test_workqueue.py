@@ -9,9 +9,9 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core import history
 from swarmnet.core.moment import Moment
-from swarmnet.core.state import Event, State, Transaction
+from swarmnet.core.store import history
+from swarmnet.core.store.state import Event, State, Transaction
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.loops.workqueue import WorkQueue
 

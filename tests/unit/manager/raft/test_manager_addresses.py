@@ -11,9 +11,9 @@ import pytest
 from tests.ports import free_port
 from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of, until
 
-from swarmnet.manager.raft.known_addresses import MAX_PLACES, KnownAddresses
+from swarmnet.manager.cluster.addresses import reconnect
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.swarm.addresses import reconnect
+from swarmnet.manager.raft.transport.known_addresses import MAX_PLACES, KnownAddresses
 
 pytestmark = pytest.mark.slow
 X, ME = name_of(1), name_of(2)

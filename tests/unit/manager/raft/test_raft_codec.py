@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.raft import codec, library
+from swarmnet.manager.raft import library
 from swarmnet.manager.raft.entries import (
     COMMAND,
     MEMBERSHIP,
@@ -27,7 +27,8 @@ from swarmnet.manager.raft.entries import (
 )
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.member import LogEnd, Member
-from swarmnet.manager.raft.snapshot import CHUNK_BYTES, Chunk, Incoming, Outgoing
+from swarmnet.manager.raft.storage.snapshot import CHUNK_BYTES, Chunk, Incoming, Outgoing
+from swarmnet.manager.raft.transport import codec
 
 SYNCOBJ_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 

@@ -12,7 +12,7 @@ from tests.unit.raft_log import SMALL, segments_in
 from tests.unit.raft_replay import Net
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.raft import compaction
+from swarmnet.manager.raft.storage import compaction
 
 FOLDER = Path("/raft")
 

@@ -13,8 +13,8 @@ from tests.unit.raft_cluster import Cluster, Manager, cluster, until
 from tests.unit.raft_replay import Net
 
 from swarmnet.host import libc
-from swarmnet.manager.raft.anchor import drop_anchor, is_copy, since
-from swarmnet.manager.raft.disk import REAL_DISK, File, RealDisk
+from swarmnet.manager.raft.storage.anchor import drop_anchor, is_copy, since
+from swarmnet.manager.raft.storage.disk import REAL_DISK, File, RealDisk
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from tests.sim.memory_disk import MemoryDisk
 from tests.unit.raft_log import KEY, ME, SMALL, command, filled, segments_in
 
 from swarmnet.core.errors import Internal
-from swarmnet.manager.raft.journal import Journal
+from swarmnet.manager.raft.storage.journal import Journal
 
 FOLDER = Path("/raft/journal")
 

@@ -12,15 +12,15 @@ import pytest
 from tests.sim.memory_disk import MemoryDisk
 from tests.unit.raft_log import KEK
 
-from swarmnet.manager.raft.disk import is_full, replace_file
-from swarmnet.manager.raft.seal import create_data_keys, load_data_keys
+from swarmnet.manager.raft.storage.disk import is_full, replace_file
+from swarmnet.manager.raft.storage.seal import create_data_keys, load_data_keys
 
 FOLDER = Path("/raft")
 KEYS = FOLDER / "data.keys"
 ALL_TAKEN = """
 import os, resource, sys
 from pathlib import Path
-from swarmnet.manager.raft.disk import REAL_DISK, replace_file
+from swarmnet.manager.raft.storage.disk import REAL_DISK, replace_file
 
 folder = Path(sys.argv[1])
 replace_file(REAL_DISK, folder / "file", b"old")

@@ -18,9 +18,9 @@ from tests.unit.raft_opened import files_of, holds, keys_in, opened
 from tests.unit.raft_replay import KEK, Net, Replica
 
 from swarmnet.core.errors import Internal
-from swarmnet.manager.raft import erasure
-from swarmnet.manager.raft import storage as raft_storage
 from swarmnet.manager.raft.member import Member
+from swarmnet.manager.raft.storage import directory as raft_storage
+from swarmnet.manager.raft.storage import erasure
 
 FOLDER = Path("/raft")
 SECRET = b"the secret of an epoch that is retired"

@@ -13,8 +13,8 @@ from tests.unit.raft_log import KEK, KEY, ME, SMALL, command, filled, put, segme
 from tests.unit.raft_replay import Net
 
 from swarmnet.core.errors import ResourceExhausted
-from swarmnet.manager.raft import storage
-from swarmnet.manager.raft.journal import Journal
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.raft.storage.journal import Journal
 
 FOLDER = Path("/raft")
 X = b"x" * 100
@@ -210,14 +210,14 @@ async def test_what_was_acknowledged_on_full_disks_survives_a_power_cut() -> Non
     assert written
     for name, disk in disks.items():
         disk.restart()
-        reopened = storage.open_existing(FOLDER / name, KEK, disk, SMALL).journal
+        reopened = directory.open_existing(FOLDER / name, KEK, disk, SMALL).journal
         held = [each.command[2:] for each in reopened.entries if each.command[0] == 0]
         assert [each for each in written if each not in held] == []
 
 
 def test_what_a_crash_left_of_a_snapshot_is_given_back() -> None:
     disk = MemoryDisk()
-    stored = storage.create(FOLDER, KEK, [ME], disk)
+    stored = directory.create(FOLDER, KEK, [ME], disk)
     put(stored.journal, 5)
     before = disk.used_bytes()
     disk.cut_after = 2
@@ -225,13 +225,13 @@ def test_what_a_crash_left_of_a_snapshot_is_given_back() -> None:
         stored.snapshots.write(snapshot_of(stored.journal, 5))
     disk.kill()
     assert disk.used_bytes() > before
-    storage.open_existing(FOLDER, KEK, disk)
+    directory.open_existing(FOLDER, KEK, disk)
     assert disk.used_bytes() == before
 
 
 async def test_a_snapshot_waits_for_room_and_leaves_none_taken() -> None:
     disk = MemoryDisk()
-    stored = storage.create(FOLDER, KEK, [ME], disk)
+    stored = directory.create(FOLDER, KEK, [ME], disk)
     put(stored.journal, 5)
     stored.snapshots.write(snapshot_of(stored.journal, 3))
     disk.capacity_bytes = disk.used_bytes() + 100

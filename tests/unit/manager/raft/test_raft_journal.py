@@ -26,11 +26,11 @@ from tests.unit.raft_log import (
 
 from swarmnet.core.errors import FailedPrecondition, Internal
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import storage
-from swarmnet.manager.raft.disk import REAL_DISK
 from swarmnet.manager.raft.entries import FIRST_ENTRY
-from swarmnet.manager.raft.journal import Journal
-from swarmnet.manager.raft.seal import DataKey, DataKeys, create_data_keys, load_data_keys
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.raft.storage.disk import REAL_DISK
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.seal import DataKey, DataKeys, create_data_keys, load_data_keys
 
 FOLDER = Path("/raft/journal")
 
@@ -93,7 +93,7 @@ def test_a_snapshot_keeps_the_entries_that_follow_it_only_if_they_fit(tmp_path: 
 
 
 def test_the_start_is_refused_without_the_snapshot_that_the_log_needs(tmp_path: Path) -> None:
-    stored = storage.create(tmp_path, KEK, [ME], layout=SMALL)
+    stored = directory.create(tmp_path, KEK, [ME], layout=SMALL)
     put(stored.journal, 40, b"x" * 100)
     stored.snapshots.write(snapshot_of(stored.journal, 36))
     stored.journal.trim(35)
@@ -103,18 +103,18 @@ def test_the_start_is_refused_without_the_snapshot_that_the_log_needs(tmp_path: 
     assert 10 < start <= 37
     shutil.move(tmp_path / "snapshot", tmp_path / "kept")
     with pytest.raises(Internal, match=f"lacks entries 1 to {start - 1}"):
-        storage.open_existing(tmp_path, KEK)
+        directory.open_existing(tmp_path, KEK)
     shutil.move(tmp_path / "kept", tmp_path / "snapshot")
-    reopened = storage.open_existing(tmp_path, KEK)
+    reopened = directory.open_existing(tmp_path, KEK)
     assert reopened.journal.entries == stored.journal.entries
     reopened.close()
     (tmp_path / "snapshot").write_bytes(b"torn")
     with pytest.raises(Internal, match="snapshot is damaged"):
-        storage.open_existing(tmp_path, KEK)
+        directory.open_existing(tmp_path, KEK)
 
 
 def test_a_snapshot_that_the_log_does_not_meet_takes_its_place(tmp_path: Path) -> None:
-    stored = storage.create(tmp_path, KEK, [ME])
+    stored = directory.create(tmp_path, KEK, [ME])
     put(stored.journal, 3)
     theirs = snapshot_at(command(99, b"p", 5), command(100, b"l", 5))
     stored.snapshots.write(theirs)
@@ -122,7 +122,7 @@ def test_a_snapshot_that_the_log_does_not_meet_takes_its_place(tmp_path: Path) -
     stored.journal.append(command(101, b"after", 5))
     stored.journal.sync()
     stored.close()
-    reopened = storage.open_existing(tmp_path, KEK)
+    reopened = directory.open_existing(tmp_path, KEK)
     assert reopened.journal.entries == [
         command(99, b"p", 5),
         command(100, b"l", 5),
@@ -132,28 +132,28 @@ def test_a_snapshot_that_the_log_does_not_meet_takes_its_place(tmp_path: Path) -
     reopened.close()
     (tmp_path / "snapshot").unlink()
     with pytest.raises(Internal, match="lacks entries 1 to 100: an old or no snapshot"):
-        storage.open_existing(tmp_path, KEK)
+        directory.open_existing(tmp_path, KEK)
 
 
 def test_a_crash_between_snapshot_and_log_is_made_good(tmp_path: Path) -> None:
-    stored = storage.create(tmp_path, KEK, [ME])
+    stored = directory.create(tmp_path, KEK, [ME])
     for index in range(2, 6):
         stored.journal.append(command(index))
     stored.journal.sync()
     stored.snapshots.write(snapshot_of(stored.journal, 4))
     stored.close()
-    reopened = storage.open_existing(tmp_path, KEK)
+    reopened = directory.open_existing(tmp_path, KEK)
     assert [entry.index for entry in reopened.journal.entries] == [3, 4, 5]
     reopened.close()
 
 
 def test_a_directory_is_for_one_process_and_one_swarm(tmp_path: Path) -> None:
-    stored = storage.create(tmp_path, KEK, [ME])
+    stored = directory.create(tmp_path, KEK, [ME])
     with pytest.raises(FailedPrecondition, match="another process uses"):
-        storage.open_existing(tmp_path, KEK)
+        directory.open_existing(tmp_path, KEK)
     stored.close()
     with pytest.raises(FailedPrecondition, match="already holds"):
-        storage.create(tmp_path, KEK, [ME])
+        directory.create(tmp_path, KEK, [ME])
 
 
 ACTIONS = st.lists(

@@ -9,11 +9,11 @@ from itertools import islice
 from tests.patience import PATIENCE_S
 from tests.ports import free_port
 from tests.strangers import idle
-from tests.unit.manager_doors import AS_MANAGER, MANAGER
+from tests.unit.manager_listeners import AS_MANAGER, MANAGER
 
-from swarmnet.manager.doors.peer_tls import PeerSecurity
-from swarmnet.manager.raft.connection import Connection
-from swarmnet.manager.raft.listener import Listener
+from swarmnet.manager.raft.transport.connection import Connection
+from swarmnet.manager.raft.transport.listener import Listener
+from swarmnet.manager.server.peer_tls import PeerSecurity
 
 
 class Opened(asyncio.Event):

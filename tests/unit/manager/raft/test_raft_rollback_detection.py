@@ -10,11 +10,13 @@ import pytest
 from tests.unit.raft_cluster import cluster, until
 from tests.unit.raft_replay import KEK, Net
 
-from swarmnet.manager.raft import disk, rollback_detection, storage
-from swarmnet.manager.raft.anchor import drop_anchor, is_copy, since
-from swarmnet.manager.raft.disk import REAL_DISK
+from swarmnet.manager.raft import rollback_detection
 from swarmnet.manager.raft.member import Age, LogEnd
 from swarmnet.manager.raft.rollback_detection import Ages
+from swarmnet.manager.raft.storage import directory as storage
+from swarmnet.manager.raft.storage import disk
+from swarmnet.manager.raft.storage.anchor import drop_anchor, is_copy, since
+from swarmnet.manager.raft.storage.disk import REAL_DISK
 
 
 def age(since: int, written: int) -> Age:

@@ -13,9 +13,9 @@ from tests.unit.searched import files_under, words_in
 
 from swarmnet.core.errors import FailedPrecondition, Internal
 from swarmnet.core.secret import SecretBytes
-from swarmnet.manager.raft import seal, storage
-from swarmnet.manager.raft.disk import REAL_DISK
-from swarmnet.manager.raft.seal import DataKey
+from swarmnet.manager.raft.storage import directory, seal
+from swarmnet.manager.raft.storage.disk import REAL_DISK
+from swarmnet.manager.raft.storage.seal import DataKey
 
 SECRET = b"epoch-secret-0123456789abcdef-of-a-network"
 PLAIN = b"a-service-named-ledger"
@@ -69,11 +69,11 @@ async def test_the_data_key_is_in_no_file_and_nothing_opens_without_it(tmp_path:
     assert len(raw_key) == seal.KEY_BYTES
     assert words_in(tmp_path, [raw_key]) == []
     with pytest.raises(FailedPrecondition, match="does not open"):
-        storage.open_existing(folder, SecretBytes(b"w" * 32))
+        directory.open_existing(folder, SecretBytes(b"w" * 32))
     (folder / "data.keys").unlink()
     seal.create_data_keys(REAL_DISK, folder / "data.keys", KEK)
     with pytest.raises(Internal, match="sealed with another key"):
-        storage.open_existing(folder, KEK)
+        directory.open_existing(folder, KEK)
 
 
 def keys_in(folder: Path) -> list[DataKey]:

@@ -26,11 +26,11 @@ from tests.unit.raft_log import (
 )
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.raft import storage
 from swarmnet.manager.raft.entries import FIRST_ENTRY, Entry
-from swarmnet.manager.raft.journal import Journal
-from swarmnet.manager.raft.segments import Segments
-from swarmnet.manager.raft.storage import Storage
+from swarmnet.manager.raft.storage import directory
+from swarmnet.manager.raft.storage.directory import Storage
+from swarmnet.manager.raft.storage.journal import Journal
+from swarmnet.manager.raft.storage.segments import Segments
 
 FOLDER = Path("/raft/journal")
 X = b"x" * 100
@@ -119,7 +119,7 @@ class Run:
 
     def work(self) -> None:
         """All that a journal's files go through, with promises after each sync."""
-        stored = self.opened = storage.create(FOLDER.parent, KEK, [ME], self.disk, SMALL)
+        stored = self.opened = directory.create(FOLDER.parent, KEK, [ME], self.disk, SMALL)
         self.grow(stored, 25, term=1)
         self.vote_in(stored, 2, "other")
         stored.journal.truncate(20)
@@ -172,7 +172,7 @@ class Run:
 
     def check(self) -> None:
         """What is found holds every promise, and can be worked with."""
-        stored = storage.open_existing(FOLDER.parent, KEK, self.disk, SMALL)
+        stored = directory.open_existing(FOLDER.parent, KEK, self.disk, SMALL)
         journal = stored.journal
         entries = {each.index: each for each in journal.entries}
         covered = journal.first.index
@@ -187,7 +187,7 @@ class Run:
         journal.sync()
         expected = list(journal.entries)
         self.disk.restart()
-        again = storage.open_existing(FOLDER.parent, KEK, self.disk, SMALL)
+        again = directory.open_existing(FOLDER.parent, KEK, self.disk, SMALL)
         assert again.journal.entries == expected
 
 
@@ -226,7 +226,7 @@ def test_a_kill_after_any_operation_and_a_power_cut_after_the_next_start_lose_no
         if not begun(run):
             continue
         run.disk.kill()
-        stored = storage.open_existing(FOLDER.parent, KEK, run.disk, SMALL)
+        stored = directory.open_existing(FOLDER.parent, KEK, run.disk, SMALL)
         run.promised = {each.index: each for each in stored.journal.entries}
         run.vote = (stored.journal.term, stored.journal.vote)
         run.disk.restart()
@@ -239,10 +239,10 @@ def test_a_founding_that_was_cut_off_is_done_again_or_found_done() -> None:
         for seed in range(4):
             disk = MemoryDisk(Random(seed), cut_after=operations)
             with suppress(PowerCut):
-                storage.create(FOLDER.parent, KEK, [ME], disk, SMALL)
+                directory.create(FOLDER.parent, KEK, [ME], disk, SMALL)
             disk.restart()
             done = Segments.exist(disk, FOLDER)
-            start = storage.open_existing if done else partial(storage.create, members=[ME])
+            start = directory.open_existing if done else partial(directory.create, members=[ME])
             stored = start(FOLDER.parent, KEK, disk=disk, layout=SMALL)
             assert stored.journal.entries == [FIRST_ENTRY]
             assert stored.journal.members() == {"me": ME}
@@ -261,7 +261,7 @@ def test_a_crash_while_opening_loses_nothing_either() -> None:
             run.disk.restart()
             run.disk.cut_after = steps
             with suppress(PowerCut):
-                storage.open_existing(FOLDER.parent, KEK, run.disk, SMALL)
+                directory.open_existing(FOLDER.parent, KEK, run.disk, SMALL)
             run.disk.restart()
             run.check()
 

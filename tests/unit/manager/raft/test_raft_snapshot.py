@@ -10,8 +10,8 @@ from tests.unit.raft_log import snapshot_at
 
 from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.raft.entries import NO_OP, Entry
-from swarmnet.manager.raft.seal import DataKey, DataKeys
-from swarmnet.manager.raft.snapshot import SnapshotFile
+from swarmnet.manager.raft.storage.seal import DataKey, DataKeys
+from swarmnet.manager.raft.storage.snapshot import SnapshotFile
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 300_000])

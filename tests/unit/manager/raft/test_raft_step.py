@@ -18,15 +18,15 @@ from tests.unit.raft_cluster import until
 from tests.unit.raft_replay import Net
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.manager.raft import codec
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.guard import Message, acknowledgement
-from swarmnet.manager.raft.journal import Journal
-from swarmnet.manager.raft.link import batches
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.outbox import Messages, Outbox
 from swarmnet.manager.raft.results import Results
+from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.thread import Pacer, RaftThread
+from swarmnet.manager.raft.transport import codec
+from swarmnet.manager.raft.transport.link import batches
 
 HEARTBEAT: Message = {
     "type": "append_entries",

@@ -9,7 +9,7 @@ from typing import cast
 
 import click
 
-from swarmnet.cli import programs
+from swarmnet.cli.doctor import programs
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab import runner, uml
 from swarmnet.cli.lab.demo.attacks import ATTACKER, STRANGER

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from swarmnet.core.docker.compose.values import Section, flag, labels, number, pairs, text, texts, wrong
-from swarmnet.core.env_files import settings_in
+from swarmnet.core.docker.env_files import settings_in
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.mounts import PROPAGATIONS
+from swarmnet.core.orchestrator.mounts import PROPAGATIONS
 
 Service: TypeAlias = dict[str, Any]
 """A service, with the keys of a stack file."""

@@ -19,8 +19,8 @@ from swarmnet.core.docker.compose.values import (
 )
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.image_names import familiar
-from swarmnet.core.modes import MODES
+from swarmnet.core.orchestrator.image_names import familiar
+from swarmnet.core.orchestrator.modes import MODES
 
 NAMESPACE: Final = "com.docker.stack.namespace"
 IMAGE: Final = "com.docker.stack.image"

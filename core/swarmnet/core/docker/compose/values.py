@@ -6,7 +6,7 @@ import re
 from typing import Any, Final
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.quantities import duration_ns, size_bytes
+from swarmnet.core.text.quantities import duration_ns, size_bytes
 
 _FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 

@@ -1,0 +1,98 @@
+"""What configs and secrets have in common: small contents by name, with labels."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import click
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.output.durations import ago, rfc3339
+from swarmnet.cli.output.output import Listing, Row, fail_with, gather, labels_text, ordered, print_pairs, say
+from swarmnet.cli.parsing.filters import Matcher, has_label
+from swarmnet.core.errors import InvalidArgument
+
+Blob: TypeAlias = types.Config | types.Secret
+
+BLOBS: Final = Listing(
+    {"ID": "ID", "Name": "NAME", "CreatedAt": "CREATED", "UpdatedAt": "UPDATED", "Labels": "LABELS"},
+    shown=("ID", "Name", "CreatedAt", "UpdatedAt"),
+)
+FILTERS: Final[Mapping[str, Matcher[Blob]]] = {
+    "name": lambda each, text: text in each.name,
+    "id": lambda each, text: each.meta.id.startswith(text),
+    "label": lambda each, text: has_label(each.labels, text),
+}
+
+
+template_driver = click.option(
+    "--template-driver",
+    "driver",
+    default="",
+    metavar="DRIVER",
+    help='golang: placeholders such as {{.Task.Slot}} or {{env "PORT"}} are filled in for each task.',
+)
+
+
+def content(file: str) -> bytes:
+    """The content of a file, or of standard input for `-`; InvalidArgument when it cannot be read."""
+    if file == "-":
+        return sys.stdin.buffer.read()
+    try:
+        return Path(file).read_bytes()
+    except OSError as error:
+        raise InvalidArgument(
+            f"error reading content from {file!r}: {error.strerror}",
+            hint="Name a file that can be read, or - for standard input.",
+        ) from error
+
+
+def blob_row(blob: Blob) -> Row:
+    return {
+        "ID": blob.meta.id,
+        "Name": blob.name,
+        "CreatedAt": ago(blob.meta.created_at),
+        "UpdatedAt": ago(blob.meta.updated_at),
+        "Labels": labels_text(blob.labels),
+    }
+
+
+def blob_document(blob: Blob, **more: str) -> Mapping[str, Any]:
+    """The secret or config as inspect shows it, with `more` in its spec."""
+    return {
+        "ID": blob.meta.id,
+        "Version": {"Index": blob.meta.version},
+        "CreatedAt": rfc3339(blob.meta.created_at),
+        "UpdatedAt": rfc3339(blob.meta.updated_at),
+        "Spec": {
+            "Name": blob.name,
+            "Labels": ordered(blob.labels),
+            **({"Templating": {"Name": blob.template_driver}} if blob.template_driver else {}),
+            **more,
+        },
+    }
+
+
+pretty = click.option("--pretty", is_flag=True, help="Print it for people.")
+
+
+def print_blobs(refs: Iterable[str], find: Callable[[str], Blob]) -> None:
+    """`inspect --pretty`, with the data of configs."""
+    found, errors = gather(refs, find)
+    for blob in found:
+        lines = (
+            ("ID", blob.meta.id),
+            ("Name", blob.name),
+            ("Labels", ordered(blob.labels)),
+            ("Driver", blob.template_driver),
+            ("Created at", rfc3339(blob.meta.created_at)),
+            ("Updated at", rfc3339(blob.meta.updated_at)),
+        )
+        print_pairs((heading, value) for heading, value in lines if value)
+        if isinstance(blob, types.Config):
+            say(f"Data:\n{blob.data.decode(errors='replace')}")
+        say()
+    fail_with(errors)

@@ -1,0 +1,116 @@
+"""`swarmnet config`: create, ls, inspect, rm."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import click
+
+from swarmnet.api.v1 import control_pb2, types_pb2
+from swarmnet.cli.commands.blobs import (
+    BLOBS,
+    FILTERS,
+    blob_document,
+    blob_row,
+    content,
+    pretty,
+    print_blobs,
+    template_driver,
+)
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import act_on_each, check_pretty, inspect_each, list_options, say
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.arguments import FILE, parse_pairs
+from swarmnet.cli.parsing.filters import Filter
+from swarmnet.cli.parsing.groups import Noun
+
+
+@click.group(cls=Noun)
+def config() -> None:
+    """Manage configs."""
+
+
+@config.command()
+@click.argument("name")
+@click.argument("file", metavar="FILE|-", type=FILE)
+@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="A label of the config.")
+@template_driver
+@click.pass_obj
+def create(session: Session, *, name: str, file: str, labels: tuple[str, ...], driver: str) -> None:
+    """Create a config from a file, or from standard input (-), and print its id.
+
+    \b
+    Example:
+      swarmnet config create --label tier=web site.conf ./site.conf
+    """
+    request = control_pb2.CreateConfigRequest(
+        name=name, data=content(file), labels=parse_pairs(labels, "--label"), template_driver=driver
+    )
+    say(session.manager.CreateConfig(request).id)
+
+
+@config.command()
+@list_options("name, id, label")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List configs.
+
+    \b
+    Example:
+      swarmnet config ls --filter label=tier=web
+    """
+    del no_trunc  # ids of configs are whole anyway, as docker has it
+    matches = Filter(filters, FILTERS)
+    request = control_pb2.ListRequest()
+    answer = session.manager.ListConfigs(request)
+    found = sorted(filter(matches, answer.configs), key=lambda each: each.name)
+    BLOBS.print([blob_row(each) for each in found], format_=format_, quiet=quiet)
+
+
+@config.command()
+@click.argument("configs", nargs=-1, required=True, metavar="CONFIG...", shell_complete=names.configs)
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@pretty
+@click.pass_obj
+def inspect(session: Session, configs: tuple[str, ...], pretty: bool, format_: str) -> None:
+    """Show configs in full, as JSON, their data in base64.
+
+    \b
+    Example:
+      swarmnet config inspect --format '{{.Spec.Data}}' site.conf | base64 -d
+    """
+    if check_pretty(pretty, format_):
+        print_blobs(configs, partial(_find, session))
+    else:
+        inspect_each(configs, partial(inspect_one, session), format_)
+
+
+def _find(session: Session, ref: str) -> types_pb2.Config:
+    return session.manager.GetConfig(control_pb2.GetRequest(ref=ref))
+
+
+def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
+    """The config with its data in base64."""
+    config = _find(session, ref)
+    return blob_document(config, Data=base64.b64encode(config.data).decode("ascii"))
+
+
+@config.command()
+@click.argument("configs", nargs=-1, required=True, metavar="CONFIG...", shell_complete=names.configs)
+@click.pass_obj
+def rm(session: Session, configs: tuple[str, ...]) -> None:
+    """Remove configs.
+
+    \b
+    Example:
+      swarmnet config rm site.conf
+    """
+
+    def remove(ref: str) -> str:
+        session.manager.RemoveConfig(control_pb2.GetRequest(ref=ref))
+        return ref
+
+    act_on_each(configs, remove)

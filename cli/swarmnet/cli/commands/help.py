@@ -1,0 +1,43 @@
+"""`swarmnet help`: the same as --help, for who types it first."""
+
+from __future__ import annotations
+
+import click
+
+from swarmnet.cli.output.output import say
+from swarmnet.cli.parsing.groups import Verb
+
+
+def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    try:
+        group = _context(ctx.find_root(), ctx.params.get("path") or ()).command
+    except click.UsageError:
+        return []
+    commands = group.list_commands(ctx) if isinstance(group, click.Group) else []
+    return [name for name in commands if name.startswith(incomplete)]
+
+
+@click.command("help", cls=Verb)
+@click.argument("path", nargs=-1, metavar="[COMMAND]...", shell_complete=_complete)
+@click.pass_context
+def help_(ctx: click.Context, path: tuple[str, ...]) -> None:
+    """Tell how a command is used, as its --help does.
+
+    \b
+    Example:
+      swarmnet help service create
+    """
+    say(_context(ctx.find_root(), path).get_help())
+
+
+def _context(context: click.Context, path: tuple[str, ...]) -> click.Context:
+    """That of the command with this path; click.UsageError if there is none."""
+    for word in path:
+        group = context.command
+        if not isinstance(group, click.Group):
+            raise click.UsageError(f"{context.command_path} has no commands.", context)
+        name, command, _ = group.resolve_command(context, [word])
+        if command is None:  # while a shell completes, this is no error of its own
+            raise click.UsageError(f"No such command {word!r}.", context)
+        context = click.Context(command, info_name=name, parent=context)
+    return context

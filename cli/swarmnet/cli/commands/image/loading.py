@@ -1,0 +1,73 @@
+"""An archive on its way to one node or to many: all of them have a portion before the next one is read."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, TypeAlias
+
+from swarmnet.api.v1.control_pb2 import LoadImageRequest, NodeImageLoad
+from swarmnet.api.v1.images_pb2 import ImagePortion
+from swarmnet.cli.connection.manager import Manager
+
+PATIENCE_S: Final = 30.0
+"""How long a node may give no answer: it may have lost its manager, and finds another one."""
+PAUSE_S: Final = 1.0
+_CALL_S: Final = 120.0
+
+Send: TypeAlias = Callable[[ImagePortion, Sequence[str]], Sequence[NodeImageLoad]]
+"""Sends a portion to the nodes with these ids."""
+
+
+def through(manager: Manager) -> Send:
+    def send(portion: ImagePortion, nodes: Sequence[str]) -> Sequence[NodeImageLoad]:
+        return manager.LoadImage(LoadImageRequest(portion=portion, nodes=nodes), timeout_s=_CALL_S).nodes
+
+    return send
+
+
+class Loading:
+    """`nodes` has hostnames by id. `failed` and `names` tell how it went, by hostname."""
+
+    def __init__(self, send: Send, nodes: Mapping[str, str], *, name: str = "", origin: str = "") -> None:
+        self._send = send
+        self._left = dict(nodes)
+        self._portion = ImagePortion(load_id=secrets.token_hex(16), name=name, origin=origin)
+        self.failed: dict[str, str] = {}
+        self.names: dict[str, Sequence[str]] = {}
+
+    def run(self, portions: Iterator[bytes]) -> Iterator[int]:
+        """Gives the size of each portion that arrived. Ends early when no node takes any more."""
+        for data in portions:
+            self._portion.data = data
+            self._deliver()
+            self._portion.offset += len(data)
+            yield len(data)
+            if not self._left:
+                return
+        self._portion.data, self._portion.last = b"", True
+        self._deliver()
+
+    def _deliver(self) -> None:
+        """Sends the portion until every node has it, or is given up."""
+        waiting = dict.fromkeys(self._left, time.monotonic() + PATIENCE_S)
+        while waiting:
+            answers = self._send(self._portion, sorted(waiting))
+            for answer in answers:
+                if answer.load.error or (answer.unheard and time.monotonic() > waiting[answer.node_id]):
+                    self.failed[self._left.pop(answer.node_id)] = answer.load.error or answer.unheard
+                    del waiting[answer.node_id]
+                elif self._has_it(answer):
+                    del waiting[answer.node_id]
+                elif not answer.unheard:  # its disk is slow, which it waited for
+                    waiting[answer.node_id] = time.monotonic() + PATIENCE_S
+            if any(each.unheard for each in answers) and waiting:
+                time.sleep(PAUSE_S)
+
+    def _has_it(self, node: NodeImageLoad) -> bool:
+        if self._portion.last:
+            if node.load.done:
+                self.names[self._left[node.node_id]] = list(node.load.names)
+            return node.load.done
+        return node.load.received >= self._portion.offset + len(self._portion.data)

@@ -1,0 +1,105 @@
+"""`swarmnet info`: what the daemons of this host are, in a swarm or not. Health checks ask it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
+from swarmnet.cli.connection.daemons import Kind, find_daemon
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.doctor import quorum
+from swarmnet.cli.output.formatting import write
+from swarmnet.cli.output.output import first_few, print_pairs
+from swarmnet.cli.parsing.groups import Verb
+from swarmnet.core.compat.version import format_version
+from swarmnet.core.errors import SwarmnetError, Unavailable
+
+_ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "worker"}
+
+
+@click.command(cls=Verb)
+@click.option("--manager", "kind", flag_value="manager", help="The manager, if both daemons run here.")
+@click.option("--worker", "kind", flag_value="worker", help="The worker, if both daemons run here.")
+@click.option("-q", "--quiet", is_flag=True, help="Print nothing: the exit status tells whether all is well.")
+@click.option("--format", "format_", default="", metavar="FORMAT", help="json, or a template.")
+@click.pass_obj
+def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> None:
+    """Tell what this host's daemon is: its role, its swarm, and whether it works.
+
+    Exit status 1 if the daemon does not answer or reports an error. A daemon outside any swarm is well.
+
+    --format has the fields that docker's has of a host's part in a swarm, and .Swarm.ClusterVersion.
+
+    \b
+    Example:
+      swarmnet info
+      swarmnet info --format '{{.Swarm.LocalNodeState}}'
+    """
+    daemon = find_daemon(session.run_dir, kind)
+    local_info = daemon.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
+    if format_:
+        from swarmnet.cli.output.template import parse
+
+        write(parse("{{json .}}" if format_ == "json" else format_).render(_document(local_info)))
+    elif not quiet:
+        print_pairs([*_described(local_info), *_about_managers(session, local_info)])
+    if local_info.state == "error":
+        raise Unavailable(
+            f"swarmnet-{daemon.kind} reports: {local_info.error}", hint="Its log on this host tells more."
+        )
+
+
+def _document(info: local_pb2.LocalInfo) -> dict[str, object]:
+    from swarmnet.core.docker.cluster import worker_info
+
+    controls = info.role == types_pb2.ROLE_MANAGER and info.state == "active"
+    swarm = worker_info(info) | {
+        "ControlAvailable": controls,
+        "ClusterVersion": format_version(info.cluster_version) if info.cluster_version else "",
+        "ClusterVersionHeldBy": list(info.version_held_by),
+    }
+    return {"ServerVersion": info.version, "Swarm": swarm}
+
+
+def _about_managers(session: Session, info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
+    """What keeps this host's manager from its work, with what helps; nothing while it has a leader."""
+    if info.state == "locked":
+        return [("Next", "`swarmnet swarm unlock`")]
+    if info.role != types_pb2.ROLE_MANAGER or info.state != "active" or info.error:
+        return []
+    from swarmnet.cli.connection.endpoint import parse_endpoints
+    from swarmnet.cli.connection.manager import Manager
+
+    manager = Manager(parse_endpoints(session.own_manager))
+    try:
+        wrong = quorum.managers(manager.GetRaftStatus(control_pb2.GetRaftStatusRequest()))
+    except SwarmnetError as error:
+        return [("Managers", error.message)]
+    finally:
+        manager.close()
+    return [("Managers", wrong.message), ("Next", wrong.fix)] if wrong.state == "problem" else []
+
+
+def _described(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
+    pairs: list[tuple[str, object]] = [
+        ("Version", info.version),
+        ("Role", _ROLES.get(info.role, "unknown")),
+        ("Swarm", info.state),
+    ]
+    if info.error:
+        pairs.append(("Error", info.error))
+    if info.node_id:
+        pairs += [("NodeID", info.node_id), ("ClusterID", info.cluster_id)]
+    if info.cluster_version:
+        pairs.append(("Cluster version", format_version(info.cluster_version)))
+    if info.version_held_by:
+        pairs.append(("Held back by", first_few(info.version_held_by)))
+    if info.role == types_pb2.ROLE_WORKER and info.node_id:
+        pairs += [("Manager", info.manager_id or "none"), ("Running tasks", info.running_tasks)]
+    if info.cluster_store:
+        pairs += [("Cluster store", info.cluster_store), ("Running tasks", info.running_tasks)]
+    if info.refused:
+        pairs.append(("Refused", {name.lower(): info.refused[name] for name in sorted(info.refused)}))
+    return pairs

@@ -1,0 +1,64 @@
+"""`swarmnet logs`: what tasks write, of several services at once or of all."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.logs import Printer, log_options, print_logs
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.groups import Verb
+from swarmnet.core.errors import NotFound, NotSupportedHere
+from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.text.plain import plain
+
+
+@click.command(cls=Verb)
+@click.argument("refs", nargs=-1, metavar="[SERVICE|TASK]...", shell_complete=names.services)
+@log_options
+@click.option("--no-log-prefix", is_flag=True, help="Print the lines without the name of their task.")
+@click.pass_obj
+def logs(session: Session, /, *, refs: tuple[str, ...], follow: bool, tail: str, since: str, timestamps: bool,
+         no_log_prefix: bool) -> None:  # fmt: skip
+    """Show what tasks wrote: of the services and tasks named, or of all.
+
+    \b
+    Example:
+      swarmnet logs -f --tail 5 web db
+    """
+    request = control_pb2.ServiceLogsRequest(refs=refs, all=not refs)
+    printer = _Aligned(session, refs, timestamps=timestamps, raw=no_log_prefix)
+    try:
+        print_logs(session, request, printer, follow=follow, tail=tail, since=since)
+    except NotFound as error:
+        if not error.message.endswith(": "):
+            raise
+        raise NotSupportedHere(
+            "the managers run 0.1.0, which shows one service at a time",
+            hint="Upgrade all managers, or use `swarmnet service logs SERVICE`.",
+        ) from None
+
+
+class _Aligned(Printer):
+    """Prints lines as docker compose does: `web.1 | `, with all lines below each other."""
+
+    def __init__(self, session: Session, refs: Sequence[str], *, timestamps: bool, raw: bool) -> None:
+        super().__init__(session, timestamps=timestamps, raw=raw, ids=False, whole=False)
+        self._refs = refs
+        self._width = 0
+
+    def _head(self, task_id: str) -> str:
+        name = plain(self._label(task_id))
+        self._width = max(self._width, len(name))
+        return f"{name:<{self._width}} | "
+
+    def _named(self, task: types.Task, hostnames: object) -> str:
+        name = task_name(task.spec.name, task.slot, task.node_id)
+        meant = (task.spec.name, name)
+        if any(ref in meant or task.meta.id.startswith(ref) for ref in self._refs) or not self._refs:
+            self._width = max(self._width, len(plain(name)))
+        return name

@@ -1,0 +1,232 @@
+"""`swarmnet network`: create, ls, inspect, rm; more in cluster_store.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import Any, Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network import cluster_store as shared
+from swarmnet.cli.commands.network.document import document
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.durations import rfc3339
+from swarmnet.cli.output.output import (
+    Listing,
+    Row,
+    act_on_each,
+    inspect_each,
+    labels_text,
+    list_options,
+    say,
+    shorten,
+)
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.arguments import parse_pairs
+from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
+from swarmnet.cli.parsing.groups import Noun
+from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.core.limits import NETWORK_REMOVAL_S
+from swarmnet.core.network.ipam import check_families, check_scope, details_of
+from swarmnet.core.text.hostport import host_of
+
+NETWORKS: Final = Listing(
+    {
+        "ID": "NETWORK ID",
+        "Name": "NAME",
+        "Driver": "DRIVER",
+        "Scope": "SCOPE",
+        "Encrypted": "ENCRYPTED",
+        "Subnets": "SUBNETS",
+        "VNI": "VNI",
+        "Internal": "INTERNAL",
+        "Labels": "LABELS",
+        "CreatedAt": "CREATED AT",
+    },
+    shown=("ID", "Name", "Driver", "Scope"),
+)
+FILTERS: Final[Mapping[str, Matcher[types.Network]]] = {
+    "name": lambda network, text: text in network.name,
+    "id": lambda network, text: network.meta.id.startswith(text),
+    "label": lambda network, text: has_label(network.labels, text),
+    "driver": lambda network, text: network.driver == text,
+    "scope": lambda network, text: network.scope == text,
+}
+
+
+@click.group(cls=Noun)
+def network() -> None:
+    """Manage networks."""
+
+
+@network.command()
+@click.argument("name")
+@click.option("-d", "--driver", default="overlay", show_default=True, help="The only one is overlay.")
+@click.option(
+    "-o", "--opt", "options", multiple=True, metavar="KEY[=VALUE]", help="Set an option, e.g. encrypted."
+)
+@click.option("--subnet", "subnets", multiple=True, metavar="CIDR", help="Use this, not one from the pool.")
+@click.option("--gateway", "gateways", multiple=True, metavar="ADDR", help="Reserve this, not the first.")
+@click.option("--ip-range", "ranges", multiple=True, metavar="CIDR", help="Give tasks only these addresses.")
+@click.option("--aux-address", "others", multiple=True, metavar="NAME=ADDR", help="Reserve this, too.")
+@click.option("--ipv6", is_flag=True, help="With IPv6: takes an IPv6 --subnet, too.")
+@click.option("--scope", default="", metavar="SCOPE", help="The only one is swarm.")
+@click.option("--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Label the network.")
+@click.option("--internal", is_flag=True, help="Give its tasks no way outside.")
+@click.option("--ingress", is_flag=True, help="Use it for published ports: the routing mesh.")
+@click.option("--attachable", is_flag=True, help="Let `swarmnet run` and `docker run` connect to it.")
+@click.pass_obj
+def create(
+    session: Session,
+    *,
+    name: str,
+    driver: str,
+    options: tuple[str, ...],
+    subnets: tuple[str, ...],
+    gateways: tuple[str, ...],
+    ranges: tuple[str, ...],
+    others: tuple[str, ...],
+    ipv6: bool,
+    scope: str,
+    labels: tuple[str, ...],
+    internal: bool,
+    ingress: bool,
+    attachable: bool,
+) -> None:
+    """Create a network and print its id.
+
+    \b
+    Example:
+      swarmnet network create --driver overlay --opt encrypted my-multi-host-network
+    """
+    check_scope(scope)
+    subnets, gateways, ranges = map(_listed, (subnets, gateways, ranges))
+    check_families(subnets, ipv6=ipv6)
+    request = control_pb2.CreateNetworkRequest(
+        name=name,
+        driver=driver,
+        options=parse_pairs(options, "--opt"),
+        subnets=subnets,
+        details=details_of(subnets, gateways, ranges, parse_pairs(others, "--aux-address")),
+        labels=parse_pairs(labels, "--label"),
+        internal=internal,
+        ingress=ingress,
+        attachable=attachable,
+    )
+    say(session.manager.CreateNetwork(request).id)
+    if request.subnets:
+        _warn_of_hosts(session, request.subnets)
+
+
+def _warn_of_hosts(session: Session, subnets: Iterable[str]) -> None:
+    """Warns of hosts whose addresses are in the subnets: what a task sends to an address of its own network
+    never leaves that."""
+    try:
+        nodes = [each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes]
+    except SwarmnetError:  # the network is made all the same
+        return
+    for subnet in (ip_network(each, strict=False) for each in subnets):
+        inside = [each.hostname for each in nodes if any(address in subnet for address in _addresses(each))]
+        if inside:
+            hosts = shorten(", ".join(sorted(set(inside))))
+            say(
+                f"Warning: {subnet} has the addresses of {hosts}: tasks of this network do not reach them.",
+                err=True,
+            )
+
+
+def _addresses(node: types.Node) -> Iterator[IPv4Address | IPv6Address]:
+    for text in (node.data_path_address, host_of(node.address), host_of(node.bootstrap_address)):
+        with suppress(ValueError):  # a name, or none
+            yield ip_address(text)
+
+
+def _listed(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """The values one by one: docker takes several in one option, too."""
+    return tuple(each for text in texts for each in text.split(","))
+
+
+@network.command()
+@list_options("name, id, label, driver, scope")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List networks.
+
+    \b
+    Example:
+      swarmnet network ls --filter driver=overlay --format '{{.Name}} {{.Subnets}}'
+    """
+    matches = Filter(filters, FILTERS)
+    request = control_pb2.ListRequest()
+    answer = session.manager.ListNetworks(request)
+    found = sorted(filter(matches, answer.networks), key=lambda each: each.name)
+    NETWORKS.print([_row(each, no_trunc=no_trunc) for each in found], format_=format_, quiet=quiet)
+
+
+@network.command()
+@click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=names.networks)
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.pass_obj
+def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
+    """Show networks in full, as JSON.
+
+    \b
+    Example:
+      swarmnet network inspect --format '{{range .IPAM.Config}}{{.Subnet}}{{end}}' my-multi-host-network
+    """
+    inspect_each(networks, partial(inspect_one, session), format_)
+
+
+def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
+    """The network, with its containers if it is in a cluster store."""
+    network = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
+    return {
+        **document(network),
+        **(shared.containers(session, network) if network.scope == shared.SCOPE else {}),
+    }
+
+
+@network.command()
+@click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=names.networks)
+@click.option("-f", "--force", is_flag=True, help="Do not fail if there is none.")
+@click.pass_obj
+def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
+    """Remove networks that no service uses.
+
+    Waits until the last tasks on them have ended.
+
+    \b
+    Example:
+      swarmnet network rm my-multi-host-network
+    """
+
+    def remove(ref: str) -> str:
+        session.manager.RemoveNetwork(control_pb2.GetRequest(ref=ref), timeout_s=NETWORK_REMOVAL_S)
+        return ref
+
+    act_on_each(networks, remove, force=force)
+
+
+network.add_command(shared.disconnect)
+network.add_command(shared.migrate)
+
+
+def _row(network: types.Network, *, no_trunc: bool) -> Row:
+    return {
+        "ID": network.meta.id if no_trunc else network.meta.id[:SHORT_ID_LENGTH],
+        "Name": network.name,
+        "Driver": network.driver,
+        "Scope": network.scope,
+        "Encrypted": str(network.encrypted).lower(),
+        "Subnets": ",".join(subnet.cidr for subnet in network.subnets),
+        "VNI": str(network.vni),
+        "Internal": str(network.internal).lower(),
+        "Labels": labels_text(network.labels),
+        "CreatedAt": rfc3339(network.meta.created_at),
+    }

@@ -1,0 +1,32 @@
+"""A network as `inspect` shows it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.output.durations import rfc3339
+from swarmnet.cli.output.output import ordered
+from swarmnet.core.network.ipam import subnet_document
+
+
+def document(network: types.Network) -> Mapping[str, Any]:
+    return {
+        "Name": network.name,
+        "Id": network.meta.id,
+        "Version": {"Index": network.meta.version},
+        "Created": rfc3339(network.meta.created_at),
+        "Scope": network.scope,
+        "Driver": network.driver,
+        "Encrypted": network.encrypted,
+        "IPAM": {"Config": [subnet_document(subnet) for subnet in network.subnets]},
+        "VNI": network.vni,
+        "Port": network.port,
+        "Index": network.index,
+        "Internal": network.internal,
+        "Ingress": network.ingress,
+        "Attachable": network.attachable,
+        "Options": ordered(network.options),
+        "Labels": ordered(network.labels),
+    }

@@ -1,0 +1,119 @@
+"""`swarmnet key`: ls and rotate. Keys themselves are never shown, and no API returns them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.network.rotation import Rotation, current_epoch, list_keys
+from swarmnet.cli.connection.manager import Manager
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.durations import until
+from swarmnet.cli.output.follow import follow
+from swarmnet.cli.output.output import Listing, Row, list_options, say
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.filters import Filter, Matcher
+from swarmnet.cli.parsing.groups import Noun
+from swarmnet.core.ids import SHORT_ID_LENGTH
+
+KEYS: Final = Listing(
+    {
+        "ID": "SCOPE",
+        "Name": "NAME",
+        "Epoch": "EPOCH",
+        "Phase": "PHASE",
+        "Nodes": "NODES",
+        "WaitingFor": "WAITING FOR",
+        "DueAt": "NEXT ROTATION",
+        "Epochs": "EPOCHS",
+        "Reason": "REASON",
+    },
+    shown=("ID", "Name", "Epoch", "Phase", "Nodes", "WaitingFor", "DueAt"),
+)
+FILTERS: Final[Mapping[str, Matcher[control_pb2.KeyView]]] = {
+    "name": lambda view, text: text in view.name,
+    "id": lambda view, text: view.scope.meta.id.startswith(text),
+    "phase": lambda view, text: _phase_word(view.scope) == text,
+}
+
+
+def _phase_word(scope: types.KeyScope) -> str:
+    return types.RotationPhase.Name(scope.phase).removeprefix("ROTATION_PHASE_").lower()
+
+
+@click.group(cls=Noun)
+def key() -> None:
+    """See and rotate the encryption keys."""
+
+
+@key.command()
+@list_options("name, id, phase")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List the scopes of keys: gossip, and each network.
+
+    WAITING FOR names the nodes that have not done the present step of a rotation; whoever is later than
+    `swarm update --key-rotation-deadline` is fenced: its tasks go to other nodes, and its keys are replaced.
+
+    \b
+    Example:
+      swarmnet key ls
+    """
+    found = filter(Filter(filters, FILTERS), list_keys(session.manager).values())
+    ordered = sorted(found, key=lambda view: (view.scope.meta.id != "gossip", view.name))
+    hostnames = _hostnames(session.manager) if any(view.waiting_for for view in ordered) else {}
+    KEYS.print([_row(view, hostnames, no_trunc=no_trunc) for view in ordered], format_=format_, quiet=quiet)
+
+
+def _hostnames(manager: Manager) -> dict[str, str]:
+    """The nodes' hostnames by id."""
+    request = control_pb2.ListNodesRequest()
+    views = manager.ListNodes(request).nodes
+    return {view.node.meta.id: view.node.hostname for view in views}
+
+
+@key.command()
+@click.option("--network", default="", metavar="NETWORK", shell_complete=names.scopes,
+              help="Only this network's keys, or `gossip`.")  # fmt: skip
+@click.option("-d", "--detach", is_flag=True, help="Leave at once; do not wait for the nodes.")
+@click.pass_obj
+def rotate(session: Session, network: str, detach: bool) -> None:
+    """Replace keys by new ones without losing a packet: every key unless a network is named.
+
+    \b
+    Example:
+      swarmnet key rotate --network my-multi-host-network
+    """
+    before = list_keys(session.manager)
+    request = control_pb2.RotateKeysRequest(ref=network)
+    scopes = session.manager.RotateKeys(request).scopes
+    if detach:
+        for scope in scopes:
+            say(scope)
+        return
+    try:
+        follow(session.manager, Rotation(scopes, before), sys.stdout)
+    except KeyboardInterrupt:
+        say("Rotation continuing in background.\nUse `swarmnet key ls` to check progress.", err=True)
+        raise
+    say("verify: Keys rotated")
+
+
+def _row(view: control_pb2.KeyView, hostnames: Mapping[str, str], *, no_trunc: bool) -> Row:
+    scope = view.scope
+    return {
+        "ID": scope.meta.id if no_trunc else scope.meta.id[:SHORT_ID_LENGTH],
+        "Name": view.name,
+        "Epoch": str(current_epoch(scope)),
+        "Phase": _phase_word(scope),
+        "Nodes": str(len(view.entitled)),
+        "WaitingFor": ",".join(sorted(hostnames.get(id_, id_) for id_ in view.waiting_for)),
+        "DueAt": until(scope.due_at),
+        "Epochs": ",".join(str(each.number) for each in scope.epochs),
+        "Reason": scope.reason,
+    }

@@ -1,0 +1,104 @@
+"""`swarmnet inspect`: an object of any kind, by its name or id."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final, TypeAlias
+
+import click
+
+from swarmnet.api.v1.control_pb2 import GetRequest, ListRequest
+from swarmnet.cli.commands import config, volume
+from swarmnet.cli.commands.blobs import blob_document
+from swarmnet.cli.commands.network import command as network
+from swarmnet.cli.commands.node import document as node_document
+from swarmnet.cli.commands.service.document import service_document
+from swarmnet.cli.commands.service.show import find_service
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import Document, inspect_each
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.groups import Verb
+from swarmnet.core.docker.tasks import task_document
+from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, SwarmnetError
+
+LookUp: TypeAlias = Callable[[Session, str], Document]
+
+
+def _task(session: Session, ref: str) -> Document:
+    task = session.manager.GetTask(GetRequest(ref=ref))
+    networks = session.manager.ListNetworks(ListRequest()).networks if task.attachments else ()
+    return task_document(task, {each.meta.id: each.name for each in networks})
+
+
+def _volume(session: Session, ref: str) -> Document:
+    try:
+        return volume.inspect_one(session, ref)
+    except InvalidArgument as error:
+        hint = f"`swarmnet volume inspect --node NODE {ref}` shows one of them."
+        raise InvalidArgument(error.message, hint=hint) from None
+
+
+_VOLUME: Final = "volume"
+_KINDS: Final[Mapping[str, LookUp]] = {
+    "network": network.inspect_one,
+    "service": lambda session, ref: service_document(find_service(session, ref)),
+    "task": _task,
+    "node": lambda session, ref: node_document(session.manager.GetNode(GetRequest(ref=ref))),
+    "secret": lambda session, ref: blob_document(session.manager.GetSecret(GetRequest(ref=ref))),
+    "config": config.inspect_one,
+    _VOLUME: _volume,
+}
+"""In the order of looking them up: docker's, but with volumes last, since each node is asked for them."""
+
+
+@click.command(cls=Verb)
+@click.argument("refs", nargs=-1, required=True, metavar="NAME|ID...", shell_complete=names.objects)
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option("--type", "kind", type=click.Choice(list(_KINDS)), help="Look for objects of this kind only.")
+@click.pass_obj
+def inspect(session: Session, *, refs: tuple[str, ...], format_: str, kind: str | None) -> None:
+    """Show objects of any kind in full, as JSON.
+
+    Of several with the same name, it shows the first in the order of --type.
+
+    \b
+    Example:
+      swarmnet inspect web
+      swarmnet inspect --format '{{.Status.State}}' web.1
+    """
+    find = _KINDS[kind] if kind else _find
+    inspect_each(refs, partial(find, session), format_)
+
+
+def _find(session: Session, ref: str) -> Document:
+    """The object with this name or id; else the first whose id begins with it."""
+    similar: list[Document] = []
+    errors: list[SwarmnetError] = []
+    for kind, look_up in _KINDS.items():
+        if kind == _VOLUME and similar:
+            break
+        try:
+            document = look_up(session, ref)
+        except (NotFound, InvalidArgument) as error:
+            errors.append(error)
+        except NotAManager:  # or a cluster store, or release 0.1.0: neither has objects of all kinds
+            if not errors and not similar:
+                raise
+        else:
+            if ref in _names(document):
+                return document
+            similar.append(document)
+    if similar:
+        return similar[0]
+    ambiguous = next((each for each in errors if isinstance(each, InvalidArgument)), None)
+    raise ambiguous or NotFound(
+        f"no such object: {ref}", hint="`swarmnet service ls`, `network ls` and the like list what there is."
+    )
+
+
+def _names(document: Document) -> set[str]:
+    """The id and the name, which have another place in each kind of object."""
+    spec, description = (document.get(part) or {} for part in ("Spec", "Description"))
+    outer = {str(document.get(field)) for field in ("ID", "Id", "Name")}
+    return outer | {str(spec.get("Name")), str(description.get("Hostname"))}

@@ -1,0 +1,106 @@
+"""`swarmnet secret`: create, ls, inspect, rm."""
+
+from __future__ import annotations
+
+import click
+
+from swarmnet.api.v1 import control_pb2, types_pb2
+from swarmnet.cli.commands.blobs import (
+    BLOBS,
+    FILTERS,
+    blob_document,
+    blob_row,
+    content,
+    pretty,
+    print_blobs,
+    template_driver,
+)
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import act_on_each, check_pretty, inspect_each, list_options, say
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.arguments import FILE, parse_pairs
+from swarmnet.cli.parsing.filters import Filter
+from swarmnet.cli.parsing.groups import Noun
+
+
+@click.group(cls=Noun)
+def secret() -> None:
+    """Manage secrets: what only the tasks that use them can read."""
+
+
+@secret.command()
+@click.argument("name")
+@click.argument("file", metavar="[FILE|-]", default="-", type=FILE)
+@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="A label of the secret.")
+@template_driver
+@click.pass_obj
+def create(session: Session, *, name: str, file: str, labels: tuple[str, ...], driver: str) -> None:
+    """Create a secret from a file, or from standard input (-), and print its id.
+
+    \b
+    Example:
+      swarmnet secret create db-password ./password.txt
+    """
+    request = control_pb2.CreateSecretRequest(
+        name=name, data=content(file), labels=parse_pairs(labels, "--label"), template_driver=driver
+    )
+    say(session.manager.CreateSecret(request).id)
+
+
+@secret.command()
+@list_options("name, id, label")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List secrets.
+
+    \b
+    Example:
+      swarmnet secret ls --filter name=db
+    """
+    del no_trunc  # ids of secrets are whole anyway, as docker has it
+    matches = Filter(filters, FILTERS)
+    request = control_pb2.ListRequest()
+    answer = session.manager.ListSecrets(request)
+    found = sorted(filter(matches, answer.secrets), key=lambda each: each.name)
+    BLOBS.print([blob_row(each) for each in found], format_=format_, quiet=quiet)
+
+
+@secret.command()
+@click.argument("secrets", nargs=-1, required=True, metavar="SECRET...", shell_complete=names.secrets)
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@pretty
+@click.pass_obj
+def inspect(session: Session, secrets: tuple[str, ...], pretty: bool, format_: str) -> None:
+    """Show secrets as JSON: all but what they hold.
+
+    \b
+    Example:
+      swarmnet secret inspect db-password
+    """
+
+    def find(ref: str) -> types_pb2.Secret:
+        request = control_pb2.GetRequest(ref=ref)
+        return session.manager.GetSecret(request)
+
+    if check_pretty(pretty, format_):
+        print_blobs(secrets, find)
+    else:
+        inspect_each(secrets, lambda ref: blob_document(find(ref)), format_)
+
+
+@secret.command()
+@click.argument("secrets", nargs=-1, required=True, metavar="SECRET...", shell_complete=names.secrets)
+@click.pass_obj
+def rm(session: Session, secrets: tuple[str, ...]) -> None:
+    """Remove secrets that no service uses.
+
+    \b
+    Example:
+      swarmnet secret rm db-password
+    """
+
+    def remove(ref: str) -> str:
+        session.manager.RemoveSecret(control_pb2.GetRequest(ref=ref))
+        return ref
+
+    act_on_each(secrets, remove)

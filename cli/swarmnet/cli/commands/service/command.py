@@ -1,0 +1,296 @@
+"""`swarmnet service`: create, update, rollback, scale, rm; and what `service_show` and `service_logs` add."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.convergence import Convergence
+from swarmnet.cli.commands.service.logs import logs
+from swarmnet.cli.commands.service.options import (
+    create_options,
+    split_arguments,
+    update_options,
+)
+from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
+from swarmnet.cli.commands.service.spec_changes import apply_collections, apply_labels, apply_settings
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.follow import follow
+from swarmnet.cli.output.output import act_on_each, fail_with, gather, say
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.arguments import env_file_option, parse_count, read_environment
+from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.values import parse_network
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.orchestrator.image_names import HOST
+from swarmnet.core.orchestrator.modes import MODES
+from swarmnet.core.orchestrator.registries import registry_of
+
+_with_auth = click.option(
+    "--with-registry-auth",
+    is_flag=True,
+    help="Pull the image with what `docker login` keeps here for its registry.",
+)
+_unresolved = click.option(
+    "--no-resolve-image", is_flag=True, help="Ask no registry for the image's digest: none is ever asked."
+)
+_detach = click.option("-d", "--detach", is_flag=True, help="Leave at once; do not wait for the tasks.")
+
+
+STABLE_S = 1.0
+"""How long all tasks have to run: one that fails at once would pass for a service that works."""
+
+
+@click.group(cls=Noun)
+def service() -> None:
+    """Manage services and their tasks."""
+
+
+for shown in (ls, ps, inspect, logs):
+    service.add_command(shown)
+
+
+@service.command(context_settings={"allow_interspersed_args": False})
+@click.argument("image")
+@click.argument("command", nargs=-1)
+@click.option("--name", default="", help="Name of the service.  [default: made from the image's]")
+@click.option("--mode", type=click.Choice(list(MODES)), default="replicated", show_default=True)
+@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Label the service.")
+@env_file_option
+@create_options
+@_with_auth
+@_unresolved
+@_detach
+@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.pass_obj
+def create(session: Session, /, *, detach: bool, quiet: bool, **given: Any) -> None:
+    """Create a service, print its id and wait until its tasks run.
+
+    \b
+    Example:
+      swarmnet service create --name web --replicas 3 --network my-network \\
+          --env PORT=80 my-image python3 -m http.server 80
+    """
+    spec = _make_spec(given)
+    auth = _find_auth(spec) if given["with_registry_auth"] else None
+    request = control_pb2.CreateServiceRequest(spec=spec, registry_auth=auth)
+    created = session.manager.CreateService(request)
+    say(created.id)
+    _warn(created.warnings)
+    if not detach:
+        _converge(session, Convergence(created.id), quiet=quiet)
+
+
+def _find_auth(spec: types.ServiceSpec) -> types.RegistryAuth | None:
+    if spec.image == HOST:
+        return None
+    from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
+
+    file = config_file()
+    auth = registry_auth(spec.image, file)
+    if auth is None:
+        _warn([f"{file} has nothing for {registry_of(spec.image)}: the image is pulled without credentials"])
+    return auth
+
+
+def _make_spec(given: Mapping[str, Any]) -> types.ServiceSpec:
+    is_global = given["mode"].startswith("global")
+    if is_global and given["replicas"] is not None:
+        raise InvalidArgument(
+            "replicas can only be used with replicated or replicated-job mode",
+            hint=f"A {given['mode']} service runs one task on each node: leave out --replicas, or --mode.",
+        )
+    spec = types.ServiceSpec(
+        name=given["name"] or _name_for(given["image"]),
+        image=given["image"],
+        command=given["command"],
+        mode=MODES[given["mode"]],
+        replicas=0 if is_global else 1,
+        env=[setting for file in given["env_files"] for setting in read_environment(file)],
+    )
+    apply_settings(spec, given)
+    apply_collections(spec, given)
+    apply_labels(spec, given["labels"])
+    return spec
+
+
+@service.command()
+@click.argument("name", metavar="SERVICE", shell_complete=names.services)
+@click.option("--image", default=None, help="Run another image.")
+@click.option("--args", default=None, metavar="COMMAND", help="Run another command, with its arguments.")
+@click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Add or replace a label.")
+@click.option("--label-rm", "old_labels", multiple=True, metavar="KEY", help="Remove a label.")
+@click.option("--force", is_flag=True, help="Replace its tasks though nothing changed.")
+@click.option("--rollback", is_flag=True, help="The same as `service rollback`.")
+@update_options
+@_with_auth
+@_unresolved
+@_detach
+@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.pass_obj
+def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given: Any) -> None:
+    """Change a service, and wait until all its tasks are as it says.
+
+    What no option names stays as it is. Tasks are replaced one after the other, or as the --update-* options
+    say. Without options it goes on with an update that was paused.
+
+    \b
+    Example:
+      swarmnet service update --image my-image:2 --update-order start-first web
+    """
+    if given.pop("rollback"):
+        if any(value not in (None, (), False) for value in given.values()):
+            raise InvalidArgument(
+                "other options can't be combined with --rollback", hint="Roll back first, then update."
+            )
+        _roll_back(session, name, detach=detach, quiet=quiet)
+        return
+    changed = session.manager.UpdateService(_update_request(session, name, given))
+    say(name)
+    _warn(changed.warnings)
+    if not detach:
+        _converge(session, Convergence.of_update(changed.service.service), quiet=quiet)
+
+
+def _update_request(
+    session: Session, name: str, given: Mapping[str, Any]
+) -> control_pb2.UpdateServiceRequest:
+    """The request for what is there now with what was given, for the version that was read."""
+    service_ = find_service(session, name).service
+    spec = service_.spec
+    if given["image"] is not None:
+        spec.image = given["image"]
+    if given["args"] is not None:
+        spec.command[:] = split_arguments(given["args"])
+    spec.force_update += given["force"]
+    apply_settings(spec, given)
+    joined = [_with_id(session, text) for text in given["network_add"]]
+    left = [_network_id(session, ref) for ref in given["network_rm"]]
+    _warn(apply_collections(spec, {**given, "network_add": joined, "network_rm": left}))
+    _warn(apply_labels(spec, given["labels"], given["old_labels"]))
+    return control_pb2.UpdateServiceRequest(
+        ref=service_.meta.id,
+        spec=spec,
+        version=service_.meta.version,
+        registry_auth=_find_auth(spec) if given["with_registry_auth"] else None,
+    )
+
+
+def _with_id(session: Session, text: str) -> str:
+    """The attachment with the network's id for its name, as the managers' specs have it."""
+    wanted = parse_network(text)
+    return ",".join((f"name={_network_id(session, wanted.network)}", *(f"alias={n}" for n in wanted.names)))
+
+
+def _network_id(session: Session, ref: str) -> str:
+    request = control_pb2.GetRequest(ref=ref)
+    return session.manager.GetNetwork(request).meta.id
+
+
+@service.command()
+@click.argument("name", metavar="SERVICE", shell_complete=names.services)
+@_detach
+@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.pass_obj
+def rollback(session: Session, *, name: str, detach: bool, quiet: bool) -> None:
+    """Go back to what the service was before its last change.
+
+    \b
+    Example:
+      swarmnet service rollback web
+    """
+    _roll_back(session, name, detach=detach, quiet=quiet)
+
+
+def _roll_back(session: Session, name: str, *, detach: bool, quiet: bool) -> None:
+    request = control_pb2.GetRequest(ref=name)
+    view = session.manager.RollbackService(request)
+    say(name)
+    if not detach:
+        _converge(session, Convergence(view.service.meta.id, update=True, back=True), quiet=quiet)
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        say(f"Warning: {warning}", err=True)
+
+
+def _name_for(image: str) -> str:
+    """The image's own name and a few random characters."""
+    base = image.rpartition("/")[2].partition(":")[0]
+    letters = "".join(c for c in base if c.isascii() and (c.isalnum() or c in "_.-")).lstrip("_.-")
+    return f"{letters[:40] or 'service'}-{os.urandom(3).hex()}"
+
+
+def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> None:
+    """Wait for the service's tasks. After Ctrl-C the swarm goes on by itself."""
+    out, stable_s = None if quiet else sys.stdout, 0 if convergence.watched else STABLE_S
+    try:
+        follow(session.manager, convergence, out, stable_s)
+    except KeyboardInterrupt:
+        say(
+            "Operation continuing in background.\n"
+            f"Use `swarmnet service ps {convergence.service_id}` to check progress.",
+            err=True,
+        )
+        raise
+    if not quiet:
+        say(f"verify: Service {convergence.service_id} converged")
+
+
+@service.command()
+@click.argument(
+    "targets", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", shell_complete=names.scales
+)
+@_detach
+@click.pass_obj
+def scale(session: Session, targets: tuple[str, ...], detach: bool) -> None:
+    """Change how many tasks services have, and wait until they run.
+
+    \b
+    Example:
+      swarmnet service scale web=5
+    """
+    wanted = [_parse_target(target) for target in targets]  # all of them first: a bad one changes nothing
+
+    def change(target: tuple[str, int]) -> str:
+        request = control_pb2.ScaleServiceRequest(ref=target[0], replicas=target[1])
+        view = session.manager.ScaleService(request)
+        say(f"{target[0]} scaled to {target[1]}")
+        return view.service.meta.id
+
+    scaled, errors = gather(wanted, change)
+    for service_id in [] if detach else scaled:
+        _converge(session, Convergence(service_id), quiet=False)
+    fail_with(errors)
+
+
+def _parse_target(text: str) -> tuple[str, int]:
+    name, equals, count = text.rpartition("=")
+    if not equals or not name:
+        raise InvalidArgument(f"invalid scale specifier {text!r}", hint="Write SERVICE=REPLICAS, e.g. web=5.")
+    return name, parse_count(count, f"number of replicas for {name}")
+
+
+@service.command()
+@click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
+@click.pass_obj
+def rm(session: Session, services: tuple[str, ...]) -> None:
+    """Remove services and their tasks.
+
+    \b
+    Example:
+      swarmnet service rm web
+    """
+
+    def remove(ref: str) -> str:
+        session.manager.RemoveService(control_pb2.GetRequest(ref=ref))
+        return ref
+
+    act_on_each(services, remove)

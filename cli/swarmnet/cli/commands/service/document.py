@@ -1,0 +1,136 @@
+"""A service as `inspect` shows it: docker's shape as JSON, and docker's headings for people."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from google.protobuf.duration_pb2 import Duration
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.output.durations import ago, rfc3339
+from swarmnet.cli.output.output import ordered
+from swarmnet.cli.parsing.values import port_text
+from swarmnet.core.docker.objects import word
+from swarmnet.core.docker.service_document import (
+    endpoint_document,
+    mount_document,
+    policy_document,
+    spec_document,
+)
+from swarmnet.core.orchestrator.modes import is_job, mode_word, seats
+
+
+def replicas_text(view: control_pb2.ServiceView) -> str:
+    """`2/3`; of a job `1/1 (2/5 completed)`: tasks that run, of those at a time, and those that are done."""
+    spec = view.service.spec
+    if not is_job(spec):
+        return f"{view.running}/{view.desired}"
+    total = spec.replicas or view.desired + view.completed
+    return f"{view.running}/{seats(spec) or view.desired} ({view.completed}/{total} completed)"
+
+
+def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
+    service = view.service
+    spec = spec_document(service.spec)
+    document: dict[str, Any] = {
+        "ID": service.meta.id,
+        "Version": {"Index": service.meta.version},
+        "CreatedAt": rfc3339(service.meta.created_at),
+        "UpdatedAt": rfc3339(service.meta.updated_at),
+        "Spec": spec,
+        "Endpoint": endpoint_document(service, spec["EndpointSpec"]),
+    }
+    if service.HasField("previous_spec"):
+        document["PreviousSpec"] = spec_document(service.previous_spec)
+    if (status := service.update_status).state:
+        document["UpdateStatus"] = {
+            "State": _update_state(status),
+            "StartedAt": rfc3339(status.started_at),
+            "CompletedAt": rfc3339(status.completed_at),
+            "Message": status.message,
+        }
+    document["ServiceStatus"] = {"RunningTasks": view.running, "DesiredTasks": view.desired}
+    if is_job(service.spec):
+        document["ServiceStatus"]["CompletedTasks"] = view.completed
+        document["JobStatus"] = {
+            "JobIteration": {"Index": service.spec_version},
+            "LastExecution": rfc3339(service.run_at),
+        }
+    return document
+
+
+def _update_state(status: types.UpdateStatus) -> str:
+    return word(types.UpdateState, status.state, "UPDATE_STATE_", "_")
+
+
+def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) -> list[tuple[str, object]]:
+    """The lines of `inspect --pretty`: what is not set is left out. `networks`: names by id."""
+    service, spec = view.service, view.service.spec
+    status = service.update_status
+    lines: list[tuple[str, object]] = [
+        ("ID", service.meta.id),
+        ("Name", spec.name),
+        ("Labels", ordered(spec.labels)),
+        ("Service Mode", mode_word(spec).capitalize()),
+        ("Replicas", replicas_text(view)),
+        ("UpdateStatus", _status_lines(status) if status.state else {}),
+        ("Constraints", list(spec.constraints)),
+        ("Preferences", list(spec.placement_preferences)),
+        ("UpdateConfig", _policy_lines(spec.update, "Update")),
+        ("RollbackConfig", _policy_lines(spec.rollback, "Rollback")),
+        ("Image", spec.image),
+        ("Args", " ".join(spec.command)),
+        ("Env", list(spec.env)),
+        ("Mounts", [f"{each.target} ({_mount_text(each)})" for each in spec.mounts]),
+        ("Secrets", [f"{each.target} ({each.name})" for each in spec.secrets]),
+        ("Configs", [f"{each.target} ({each.name})" for each in spec.configs]),
+        ("Health", " ".join(spec.health.test)),
+        ("Limits", _resource_lines(spec.limits)),
+        ("Reservations", _resource_lines(spec.reservations)),
+        ("Networks", [networks.get(each, each) for each in spec.networks]),
+        ("Endpoint Mode", word(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
+        ("Ports", [port_text(port) for port in spec.endpoint.ports]),
+    ]
+    return [(heading, value) for heading, value in lines if value]
+
+
+def _mount_text(mount: types.Mount) -> str:
+    return f"{mount_document(mount)['Type']} {mount.source}".strip()
+
+
+def _status_lines(status: types.UpdateStatus) -> Mapping[str, str]:
+    lines = {
+        "State": _update_state(status),
+        "Started": ago(status.started_at),
+        "Completed": ago(status.completed_at),
+        "Message": status.message,
+    }
+    return {heading: value for heading, value in lines.items() if value}
+
+
+def _policy_lines(policy: types.UpdatePolicy, what: str) -> Mapping[str, object]:
+    document = policy_document(policy)
+    return {
+        "Parallelism": document["Parallelism"],
+        "Delay": _time(policy.delay),
+        "On failure": document["FailureAction"],
+        "Monitoring Period": _time(policy.monitor),
+        "Max failure ratio": document["MaxFailureRatio"],
+        f"{what} order": document["Order"],
+    }
+
+
+def _resource_lines(resources: types.Resources) -> Mapping[str, object]:
+    lines = {
+        "CPU": resources.nano_cpus / 1e9,
+        "Memory": f"{resources.memory_bytes / 2**20:g}MiB" if resources.memory_bytes else "",
+        "Pids": resources.pids,
+        **resources.generic,
+    }
+    return {heading: value for heading, value in lines.items() if value}
+
+
+def _time(duration: Duration) -> str:
+    return f"{duration.ToNanoseconds() / 1e9:g}s"

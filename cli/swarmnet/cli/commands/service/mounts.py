@@ -1,0 +1,81 @@
+"""`--mount`, as docker reads it: fields of CSV, so that one with commas stands in quotes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.parsing.booleans import parse_boolean
+from swarmnet.cli.parsing.values import choice_of, columns_of, fields_of, number_of, parse_bytes
+from swarmnet.core.errors import InvalidArgument
+
+_TYPES: Final = {
+    "volume": types.MOUNT_TYPE_VOLUME,
+    "bind": types.MOUNT_TYPE_BIND,
+    "tmpfs": types.MOUNT_TYPE_TMPFS,
+}
+_PAIRS: Final = ("volume-opt", "volume-label")
+"""Fields that there may be many of, each with a name and a value of its own."""
+_KNOWN: Final = (
+    "type",
+    "source",
+    "target",
+    "readonly",
+    "tmpfs-size",
+    "tmpfs-mode",
+    "bind-propagation",
+    "volume-driver",
+    "volume-nocopy",
+)
+_OTHERS: Final[Mapping[str, str]] = {
+    "consistency": "Leave it out: what the node and its tasks see is the same at any time.",
+    **dict.fromkeys(
+        ("bind-nonrecursive", "bind-recursive"),
+        "Leave it out: what is mounted below the source comes along. Bind a folder that has no mounts.",
+    ),
+    "volume-subpath": "Mount the whole volume, or bind a folder of the node: type=bind,source=/PATH.",
+    "image-subpath": "Mount a volume, or a folder of the node.",
+}
+"""Fields that docker has besides, and the way out."""
+
+
+def parse_mount(text: str) -> types.Mount:
+    """`type=volume,source=data,target=/data[,readonly][,"volume-opt=o=addr=192.0.2.1,rw"]`."""
+    pairs: dict[str, dict[str, str]] = {name: {} for name in _PAIRS}
+    parts = []
+    for part in columns_of(text, f"--mount {text!r}"):
+        name, _, pair = part.partition("=")
+        if name.strip().lower() in _PAIRS:
+            key, _, value = pair.partition("=")
+            pairs[name.strip().lower()][key] = value
+        else:
+            parts.append(part)
+    _refuse_others(text, parts)
+    fields = fields_of(parts, f"--mount {text!r}", _KNOWN, "--mount type=volume,source=data,target=/data")
+    flags = {name: parse_boolean(fields.get(name, "false"), name) for name in ("readonly", "volume-nocopy")}
+    return types.Mount(
+        type=choice_of(fields, "type", _TYPES, "volume"),  # type: ignore[arg-type]
+        source=_absolute(fields.get("source", "")),
+        target=fields.get("target", ""),
+        read_only=flags["readonly"],
+        tmpfs_size_bytes=parse_bytes(fields.get("tmpfs-size", "0")),
+        tmpfs_mode=number_of(fields.get("tmpfs-mode", "0"), "tmpfs-mode", 8, 0o7777),
+        bind_propagation=fields.get("bind-propagation", "").lower(),
+        volume_driver=fields.get("volume-driver", ""),
+        volume_options=pairs["volume-opt"],
+        volume_labels=pairs["volume-label"],
+        volume_nocopy=flags["volume-nocopy"],
+    )
+
+
+def _refuse_others(text: str, parts: Iterable[str]) -> None:
+    for name in (part.partition("=")[0].strip().lower() for part in parts):
+        if name in _OTHERS:
+            raise InvalidArgument(f"invalid --mount {text!r}: there is no {name}", hint=_OTHERS[name])
+
+
+def _absolute(source: str) -> str:
+    """`.` and `./site` begin in the folder where the command is typed."""
+    return os.path.abspath(source) if source == "." or source.startswith("./") else source

@@ -1,0 +1,118 @@
+"""`swarmnet service ls|ps|inspect`: what there is of services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.commands.service.document import service_document, service_summary
+from swarmnet.cli.commands.service.view import (
+    SERVICE_FILTERS,
+    SERVICES,
+    TASK_FILTERS,
+    TASKS,
+    hint_lines,
+    service_row,
+    task_rows,
+    truncate_task,
+)
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import (
+    Row,
+    check_pretty,
+    fail_with,
+    gather,
+    inspect_each,
+    list_options,
+    print_pairs,
+    say,
+)
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.filters import Filter
+from swarmnet.cli.parsing.groups import Verb
+
+
+def find_service(session: Session, ref: str) -> control_pb2.ServiceView:
+    request = control_pb2.GetRequest(ref=ref)
+    return session.manager.GetService(request)
+
+
+@click.command(cls=Verb)
+@list_options("name, id, label, mode")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List services.
+
+    \b
+    Example:
+      swarmnet service ls --filter name=web --format '{{.Name}} {{.Replicas}}'
+    """
+    matches = Filter(filters, SERVICE_FILTERS)
+    request = control_pb2.ListRequest()
+    answer = session.manager.ListServices(request)
+    found = sorted(filter(matches, answer.services), key=lambda view: view.service.spec.name)
+    SERVICES.print([service_row(view, no_trunc=no_trunc) for view in found], format_=format_, quiet=quiet)
+
+
+@click.command(cls=Verb)
+@click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
+@list_options("name, id, node, desired-state")
+@click.pass_obj
+def ps(session: Session, *, services: tuple[str, ...], format_: str, quiet: bool, filters: tuple[str, ...],
+       no_trunc: bool) -> None:  # fmt: skip
+    """List the tasks of services: where they run, and why one does not.
+
+    \b
+    Example:
+      swarmnet service ps web --no-trunc
+    """
+    matches = Filter(filters, TASK_FILTERS)
+    requests = (control_pb2.ListTasksRequest(services=[ref]) for ref in services)
+    answers, errors = gather(requests, session.manager.ListTasks)
+    if answers:
+        rows = list(filter(matches, rows_of(session, answers)))
+        print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)
+    fail_with(errors)
+
+
+def print_tasks(rows: Iterable[Row], format_: str, *, quiet: bool, no_trunc: bool) -> None:
+    shown = [row if no_trunc else truncate_task(row) for row in rows]
+    TASKS.print(shown, format_=format_, quiet=quiet)
+    if not format_ and not quiet:
+        for line in hint_lines(shown):
+            say(line, err=True)
+
+
+def rows_of(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) -> list[Row]:
+    """The tasks in the answers, each once, as `service ps` and `node ps` list them."""
+    nodes = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
+    hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
+    tasks = {task.meta.id: task for answer in answers for task in answer.tasks}
+    hints = {task_id: hint for answer in answers for task_id, hint in answer.hints.items()}
+    return task_rows(tasks.values(), hostnames, hints)
+
+
+@click.command(cls=Verb)
+@click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
+@click.option("--pretty", is_flag=True, help="Print it for people.")
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.pass_obj
+def inspect(session: Session, services: tuple[str, ...], pretty: bool, format_: str) -> None:
+    """Show services in full, as JSON.
+
+    \b
+    Example:
+      swarmnet service inspect --pretty web
+    """
+    if not check_pretty(pretty, format_):
+        inspect_each(services, lambda ref: service_document(find_service(session, ref)), format_)
+        return
+    views, errors = gather(services, lambda ref: find_service(session, ref))
+    networks = session.manager.ListNetworks(control_pb2.ListRequest()).networks if views else ()
+    names_by_id = {each.meta.id: each.name for each in networks}
+    for view in views:
+        print_pairs(service_summary(view, names_by_id))
+        say()
+    fail_with(errors)

@@ -1,0 +1,146 @@
+"""Services and tasks as lists show them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.commands.service.document import replicas_text
+from swarmnet.cli.output.durations import ago, rfc3339
+from swarmnet.cli.output.output import Listing, Row, first_few, labels_text, shorten
+from swarmnet.cli.parsing.filters import Matcher, has_label
+from swarmnet.cli.parsing.values import port_text
+from swarmnet.core.ids import SHORT_ID_LENGTH
+from swarmnet.core.orchestrator.modes import mode_word
+from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, state_word, task_name
+
+SERVICES: Final = Listing(
+    {
+        "ID": "ID",
+        "Name": "NAME",
+        "Mode": "MODE",
+        "Replicas": "REPLICAS",
+        "Image": "IMAGE",
+        "Ports": "PORTS",
+        "Networks": "NETWORKS",
+        "Labels": "LABELS",
+        "CreatedAt": "CREATED AT",
+    },
+    shown=("ID", "Name", "Mode", "Replicas", "Image", "Ports"),
+)
+SERVICE_FILTERS: Final[Mapping[str, Matcher[control_pb2.ServiceView]]] = {
+    "name": lambda view, text: view.service.spec.name.startswith(text),
+    "id": lambda view, text: view.service.meta.id.startswith(text),
+    "label": lambda view, text: has_label(view.service.spec.labels, text),
+    "mode": lambda view, text: mode_word(view.service.spec) == text,
+}
+TASKS: Final = Listing(
+    {
+        "ID": "ID",
+        "Name": "NAME",
+        "Image": "IMAGE",
+        "Node": "NODE",
+        "DesiredState": "DESIRED STATE",
+        "CurrentState": "CURRENT STATE",
+        "Error": "ERROR",
+        "Ports": "PORTS",
+        "NodeID": "NODE ID",
+        "Addresses": "ADDRESSES",
+        "ExitCode": "EXIT CODE",
+        "Hint": "HINT",
+    },
+    shown=("ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"),
+)
+TASK_FILTERS: Final[Mapping[str, Matcher[Row]]] = {
+    "name": lambda row, text: row["Name"].removeprefix(EARLIER).startswith(text),
+    "id": lambda row, text: row["ID"].startswith(text),
+    "node": lambda row, text: row["Node"] == text or row["NodeID"].startswith(text),
+    "desired-state": lambda row, text: row["DesiredState"].lower() == text.lower(),
+}
+EARLIER: Final = " \\_ "
+_NO_HINTS: Final[Mapping[str, str]] = MappingProxyType({})
+_NAMED_TASKS: Final = 3
+
+
+def service_row(view: control_pb2.ServiceView, *, no_trunc: bool) -> Row:
+    meta, spec = view.service.meta, view.service.spec
+    return {
+        "ID": meta.id if no_trunc else meta.id[:SHORT_ID_LENGTH],
+        "Name": spec.name,
+        "Mode": mode_word(spec),
+        "Replicas": replicas_text(view),
+        "Image": spec.image,
+        "Ports": ", ".join(port_text(port) for port in spec.endpoint.ports),
+        "Networks": ",".join(spec.networks),
+        "Labels": labels_text(spec.labels),
+        "CreatedAt": rfc3339(meta.created_at),
+    }
+
+
+def task_rows(
+    tasks: Iterable[types.Task], hostnames: Mapping[str, str], hints: Mapping[str, str] = _NO_HINTS
+) -> list[Row]:
+    """One row a task, nothing cut: by name, the newest of a name first, earlier ones marked."""
+    rows: list[Row] = []
+    previous = ""
+    newest_first = sorted(tasks, key=lambda task: -task.meta.created_at.ToNanoseconds())
+    for task in sorted(
+        newest_first, key=lambda task: (task.spec.name, task.slot, "" if task.slot else task.node_id)
+    ):
+        name = task_name(task.spec.name, task.slot, task.node_id)
+        row = _task_row(task, f"{EARLIER}{name}" if name == previous else name, hostnames)
+        rows.append({**row, "Hint": hints.get(task.meta.id, "")})
+        previous = name
+    return rows
+
+
+def _desired(task: types.Task) -> types.TaskState.ValueType:
+    """The desired state. A task that has ended and gets no successor is left as it is; docker's word for that
+    is Shutdown."""
+    desired = desired_state(task)
+    left = task.state > types.TASK_STATE_RUNNING and desired == types.TASK_STATE_RUNNING
+    return types.TASK_STATE_SHUTDOWN if left else desired
+
+
+def _task_row(task: types.Task, name: str, hostnames: Mapping[str, str]) -> Row:
+    return {
+        "ID": task.meta.id,
+        "Name": name,
+        "Image": task.spec.image,
+        "Node": hostnames.get(task.node_id, task.node_id),
+        "DesiredState": state_word(_desired(task)),
+        "CurrentState": f"{state_word(task.state)} {ago(task.state_at)}".strip(),
+        "Error": _quoted(task.message),
+        "Ports": ",".join(port_text(port) for port in published_on_node(task)),
+        "NodeID": task.node_id,
+        "Addresses": ",".join(
+            address
+            for attachment in task.attachments
+            for address in (attachment.address, attachment.address_v6)
+            if address
+        ),
+        "ExitCode": str(task.exit_code),
+    }
+
+
+def hint_lines(rows: Iterable[Row]) -> Iterator[str]:
+    """One line for each hint, with the tasks that it is about: below the table there is room for all of
+    it."""
+    names: dict[str, list[str]] = {}
+    for row in rows:
+        if row["Hint"]:
+            names.setdefault(row["Hint"], []).append(row["Name"])
+    for hint, tasks in names.items():
+        yield f"{first_few(tasks, _NAMED_TASKS)}: {hint}"
+
+
+def truncate_task(row: Row) -> Row:
+    """The row as a table shows it unless --no-trunc is given."""
+    return {**row, "ID": row["ID"][:SHORT_ID_LENGTH], "Error": _quoted(shorten(row["Error"][1:-1]))}
+
+
+def _quoted(message: str) -> str:
+    return f'"{message}"' if message else ""

@@ -1,0 +1,163 @@
+"""`swarmnet stack`: services, networks, secrets and configs from files, as docker's client does it."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from typing import Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.commands.service.show import print_tasks, rows_of
+from swarmnet.cli.commands.service.view import SERVICE_FILTERS, SERVICES, TASK_FILTERS, service_row
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.formatting import write
+from swarmnet.cli.output.output import Listing, act_on_each, list_options, say
+from swarmnet.cli.parsing.arguments import FILE
+from swarmnet.cli.parsing.filters import Filter
+from swarmnet.cli.parsing.groups import Noun
+from swarmnet.core.docker.compose.specs import NAMESPACE
+from swarmnet.core.errors import NotFound
+from swarmnet.core.ids import check_name
+
+_FILES: Final = click.option(
+    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
+    help="A stack file; - is standard input. Several are laid over each other.",
+)  # fmt: skip
+STACKS: Final = Listing({"Name": "NAME", "Services": "SERVICES"}, shown=("Name", "Services"), quiet="Name")
+
+
+@click.group(cls=Noun)
+def stack() -> None:
+    """Deploy and remove stacks: services with their networks, secrets and configs, from files."""
+
+
+@stack.command()
+@_FILES
+@click.option("--prune", is_flag=True, help="Remove services that the files have no longer.")
+@click.option("--with-registry-auth", is_flag=True, help="Pull images with what `docker login` keeps here.")
+@click.argument("name", metavar="STACK")
+@click.pass_obj
+def deploy(
+    session: Session, *, files: tuple[str, ...], prune: bool, with_registry_auth: bool, name: str
+) -> None:
+    """Make a stack, or change it to what its files say.
+
+    \b
+    Example:
+      swarmnet stack deploy -c stack.yml shop
+    """
+    from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
+    from swarmnet.cli.commands.stack.deploying import Deployment
+    from swarmnet.cli.commands.stack.files import STDIN, load_stack
+    from swarmnet.core.docker.compose.stack import Plan, ignored
+
+    check_name(name, "stack")
+    stack_ = load_stack(files, os.environ)
+    for line in ignored(stack_):
+        say(f"{line}\n", err=True)
+    folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
+    file = config_file()
+    Deployment(
+        session.manager,
+        Plan(name, stack_),
+        folder,
+        lambda spec: registry_auth(spec.image, file) if with_registry_auth else None,
+    ).run(prune=prune)
+
+
+@stack.command()
+@_FILES
+def config(files: tuple[str, ...]) -> None:
+    """Print what stack files come to: variables filled in, files laid over each other.
+
+    \b
+    Example:
+      swarmnet stack config -c base.yml -c production.yml
+    """
+    from swarmnet.cli.commands.stack.files import load_stack
+
+    stack_ = load_stack(files, os.environ)
+    import yaml
+
+    write(yaml.safe_dump(stack_.document(), sort_keys=True, allow_unicode=True).rstrip())
+
+
+@stack.command()
+@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.pass_obj
+def ls(session: Session, format_: str) -> None:
+    """List stacks, also those that docker's client made.
+
+    \b
+    Example:
+      swarmnet stack ls
+    """
+    services = session.manager.ListServices(control_pb2.ListRequest()).services
+    names = (each.service.spec.labels.get(NAMESPACE) for each in services)
+    counts = Counter(name for name in names if name)
+    rows = [{"Name": name, "Services": str(count)} for name, count in sorted(counts.items())]
+    STACKS.print(rows, format_=format_)
+
+
+@stack.command()
+@click.argument("name", metavar="STACK")
+@list_options("name, id, label, mode")
+@click.pass_obj
+def services(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple[str, ...],
+             no_trunc: bool) -> None:  # fmt: skip
+    """List the services of a stack.
+
+    \b
+    Example:
+      swarmnet stack services shop
+    """
+    matches = Filter(filters, SERVICE_FILTERS)
+    found = sorted(filter(matches, _views(session, name)), key=lambda view: view.service.spec.name)
+    SERVICES.print([service_row(view, no_trunc=no_trunc) for view in found], format_=format_, quiet=quiet)
+
+
+@stack.command()
+@click.argument("name", metavar="STACK")
+@list_options("name, id, node, desired-state")
+@click.pass_obj
+def ps(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple[str, ...],
+       no_trunc: bool) -> None:  # fmt: skip
+    """List the tasks of a stack: where they run, and why one does not.
+
+    \b
+    Example:
+      swarmnet stack ps shop
+    """
+    matches = Filter(filters, TASK_FILTERS)
+    request = control_pb2.ListTasksRequest(services=[view.service.meta.id for view in _views(session, name)])
+    rows = filter(matches, rows_of(session, [session.manager.ListTasks(request)]))
+    print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)
+
+
+def _views(session: Session, name: str) -> list[control_pb2.ServiceView]:
+    """The services of a stack. NotFound if there are none."""
+    every = session.manager.ListServices(control_pb2.ListRequest()).services
+    if not (views := [each for each in every if each.service.spec.labels.get(NAMESPACE) == name]):
+        raise NotFound(f"Nothing found in stack: {name}", hint="`swarmnet stack ls` lists the stacks.")
+    return views
+
+
+@stack.command()
+@click.argument("names", nargs=-1, required=True, metavar="STACK...")
+@click.pass_obj
+def rm(session: Session, names: tuple[str, ...]) -> None:
+    """Remove stacks: their services, secrets, configs and networks, but no volumes.
+
+    \b
+    Example:
+      swarmnet stack rm shop
+    """
+    from swarmnet.cli.commands.stack.deploying import remove_stack
+
+    def remove(name: str) -> str:
+        remove_stack(session.manager, name)
+        return name
+
+    act_on_each(names, remove)

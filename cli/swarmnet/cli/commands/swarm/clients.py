@@ -1,0 +1,157 @@
+"""`swarmnet swarm credentials`: certificates for clients on other hosts: make, list and remove them."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.cli.connection.session import CREDENTIALS_DIR, Session
+from swarmnet.cli.output.durations import ago, rfc3339
+from swarmnet.cli.output.output import Listing, Row, act_on_each, list_options, say
+from swarmnet.cli.parsing.arguments import FOLDER
+from swarmnet.cli.parsing.filters import Filter
+from swarmnet.cli.parsing.groups import Noun
+from swarmnet.core.errors import FailedPrecondition
+
+_CLIENTS: Final = Listing(
+    {
+        "ID": "ID",
+        "Name": "NAME",
+        "Access": "ACCESS",
+        "MadeBy": "MADE BY",
+        "CreatedAt": "CREATED",
+        "RenewedAt": "RENEWED",
+        "ExpiresAt": "EXPIRES",
+        "Status": "STATUS",
+    },
+    shown=("ID", "Name", "Access", "MadeBy", "CreatedAt", "RenewedAt", "ExpiresAt"),
+)
+_MAKE: Final = "create"
+
+
+class _Credentials(Noun):
+    """`swarm credentials DIR` is short for `swarm credentials create DIR`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        known = args and (args[0] == "--help" or self.get_command(ctx, args[0]) is not None)
+        return super().parse_args(ctx, args if known else [_MAKE, *args])
+
+
+@click.group(cls=_Credentials)
+def credentials() -> None:
+    """Make, list and remove certificates that let clients on other hosts ask the managers.
+
+    `swarmnet swarm credentials DIR` is short for `swarmnet swarm credentials create DIR`.
+    """
+
+
+@credentials.command()
+@click.argument("folder", type=FOLDER, default=CREDENTIALS_DIR)
+@click.option("--name", default="", metavar="NAME", help="Its name in lists and events.  [default: client-N]")
+@click.option("--read-only", is_flag=True, help="It can see all but secrets, and change nothing.")
+@click.pass_obj
+def create(session: Session, folder: str, name: str, read_only: bool) -> None:
+    """Make a certificate that lets `swarmnet` on another host ask the managers, as files in FOLDER.
+
+    \b
+    Example:
+      swarmnet swarm credentials create --name monitoring --read-only ./credentials
+    """
+    from swarmnet.cli.connection.credentials import reads_only, save
+    from swarmnet.host.node.identity import make_request
+
+    mine = make_request()
+    answer = session.manager.certify(mine.pem.decode(), another=True, name=name, read_only=read_only)
+    if read_only and not reads_only(answer.certificate_pem):
+        raise FailedPrecondition(
+            "the leading manager runs 0.1.0, which cannot issue read-only certificates",
+            hint="Upgrade all managers first. No file was written.",
+        )
+    folder = os.path.abspath(os.path.expanduser(folder))
+    files = save(folder, mine.key, answer.certificate_pem, answer.root_certificate_pem)
+    say(
+        f"export SWARMNET_HOST={','.join(answer.manager_addresses)}\n"
+        f"export SWARMNET_CACERT={files.root}\n"
+        f"export SWARMNET_CERT={files.certificate}\n"
+        f"export SWARMNET_KEY={files.key}\n"
+        f"# or by a name: swarmnet context create --host $SWARMNET_HOST --credentials {folder} NAME"
+    )
+
+
+@credentials.command()
+@list_options("name, id, access, status")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List clients whose certificates count.
+
+    Those that were removed are shown with --filter status=removed, until their certificates have expired.
+
+    \b
+    Example:
+      swarmnet swarm credentials ls
+    """
+    del no_trunc  # removing one that was never listed takes its whole id
+    status = "removed" if "status=removed" in filters else "valid"
+    matches = Filter(
+        filters,
+        {
+            "name": lambda each, text: text in each.name,
+            "id": lambda each, text: each.id.startswith(text),
+            "access": lambda each, text: _access(each) == text,
+            "status": lambda each, text: _status(each) == text,
+        },
+    )
+    clients = session.manager.ListClients(control_pb2.ListClientsRequest()).clients
+    found = sorted((each for each in clients if _status(each) == status), key=lambda each: each.name)
+    _CLIENTS.print([_row(each) for each in found if matches(each)], format_=format_, quiet=quiet)
+
+
+@credentials.command()
+@click.argument("clients", nargs=-1, required=True, metavar="CLIENT...")
+@click.pass_obj
+def rm(session: Session, clients: tuple[str, ...]) -> None:
+    """Remove clients, by name or id: their certificates are refused at once, and never renewed.
+
+    The id is also in the certificate: `openssl x509 -noout -subject -in cert.pem` prints it as CN.
+
+    \b
+    Example:
+      swarmnet swarm credentials rm monitoring
+    """
+
+    def remove(ref: str) -> str:
+        answer = session.manager.RemoveClient(control_pb2.GetRequest(ref=ref))
+        if answer.made:
+            say(
+                f"Warning: {ref} has made other clients, which still count. To remove them, too:\n"
+                f"    swarmnet swarm credentials rm {' '.join(answer.made)}",
+                err=True,
+            )
+        return ref
+
+    act_on_each(clients, remove)
+
+
+def _access(client: types.Client) -> str:
+    return "read-only" if client.read_only else "full"
+
+
+def _status(client: types.Client) -> str:
+    return "removed" if client.removed else "valid"
+
+
+def _row(client: types.Client) -> Row:
+    return {
+        "ID": client.id,
+        "Name": client.name,
+        "Access": _access(client),
+        "MadeBy": client.made_by or "an earlier release",
+        "CreatedAt": ago(client.created_at),
+        "RenewedAt": ago(client.renewed_at) if client.HasField("renewed_at") else "",
+        "ExpiresAt": rfc3339(client.expires_at)[:10],
+        "Status": _status(client),
+    }

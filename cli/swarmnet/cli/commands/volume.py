@@ -1,0 +1,136 @@
+"""`swarmnet volume`: ls, inspect, rm."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
+
+import click
+
+from swarmnet.api.v1 import control_pb2, volumes_pb2
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.output.output import (
+    Listing,
+    act_on_each,
+    inspect_each,
+    labels_text,
+    list_options,
+    ordered,
+    say,
+)
+from swarmnet.cli.parsing import names
+from swarmnet.cli.parsing.booleans import parse_boolean
+from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
+from swarmnet.cli.parsing.groups import Noun
+
+VOLUMES: Final = Listing(
+    {
+        "Driver": "DRIVER",
+        "Name": "VOLUME NAME",
+        "Node": "NODE",
+        "Tasks": "USED BY",
+        "Executor": "EXECUTOR",
+        "Labels": "LABELS",
+    },
+    shown=("Driver", "Name", "Node", "Tasks"),
+    quiet="Name",
+)
+_FILTERS: Final[Mapping[str, Matcher[volumes_pb2.Volume]]] = {
+    "name": lambda each, text: text in each.name,
+    "node": lambda each, text: each.hostname == text or each.node_id.startswith(text),
+    "label": lambda each, text: has_label(each.labels, text),
+    "driver": lambda each, text: text == _driver(each),
+    "dangling": lambda each, text: (not each.tasks) is parse_boolean(text, "dangling"),
+}
+_node = click.option(
+    "--node", default="", metavar="NODE", shell_complete=names.nodes, help="Only the one on this node."
+)
+
+
+def _driver(volume: volumes_pb2.Volume) -> str:
+    return volume.driver or "local"
+
+
+@click.group(cls=Noun)
+def volume() -> None:
+    """Manage what `--mount type=volume` leaves behind on nodes."""
+
+
+@volume.command()
+@list_options("name, node, label, driver, dangling")
+@click.pass_obj
+def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
+    """List the named volumes of all nodes.
+
+    \b
+    Example:
+      swarmnet volume ls --filter dangling=true
+    """
+    del no_trunc  # names are whole anyway, as docker has it
+    matches = Filter(filters, _FILTERS)
+    answer = session.manager.ListVolumes(control_pb2.ListVolumesRequest())
+    for warning in answer.warnings:
+        say(f"Warning: {warning}", err=True)
+    rows = [
+        {
+            "Driver": _driver(volume),
+            "Name": volume.name,
+            "Node": volume.hostname,
+            "Tasks": ", ".join(volume.tasks),
+            "Executor": volume.executor,
+            "Labels": labels_text(volume.labels),
+        }
+        for volume in filter(matches, answer.volumes)
+    ]
+    VOLUMES.print(rows, format_=format_, quiet=quiet)
+
+
+@volume.command()
+@click.argument("volumes", nargs=-1, required=True, metavar="VOLUME...")
+@_node
+@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.pass_obj
+def inspect(session: Session, volumes: tuple[str, ...], node: str, format_: str) -> None:
+    """Show volumes in full, as JSON: where they are and who uses them.
+
+    \b
+    Example:
+      swarmnet volume inspect --node w1 --format '{{.Mountpoint}}' data
+    """
+    inspect_each(volumes, partial(inspect_one, session, node=node), format_)
+
+
+def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any]:
+    """The volume of that name, on that node if one is named."""
+    volume = session.manager.GetVolume(control_pb2.VolumeRequest(ref=name, node=node))
+    return {
+        "Name": volume.name,
+        "Driver": _driver(volume),
+        "Labels": ordered(volume.labels),
+        "Scope": "local",
+        "Node": {"ID": volume.node_id, "Hostname": volume.hostname},
+        "Executor": volume.executor,
+        "Mountpoint": volume.mountpoint,
+        "Tasks": list(volume.tasks),
+    }
+
+
+@volume.command()
+@click.argument("volumes", nargs=-1, required=True, metavar="VOLUME...")
+@_node
+@click.option("-f", "--force", is_flag=True, help="Do not fail if there is none.")
+@click.pass_obj
+def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> None:
+    """Remove volumes, with all that is in them.
+
+    \b
+    Example:
+      swarmnet volume rm --node w1 data
+    """
+
+    def remove(name: str) -> str:
+        session.manager.RemoveVolume(control_pb2.VolumeRequest(ref=name, node=node))
+        return name
+
+    act_on_each(volumes, remove, force=force)

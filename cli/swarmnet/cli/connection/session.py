@@ -1,0 +1,118 @@
+"""What one run of `swarmnet` works with: the managers to ask, and the folder of this host's daemons."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from swarmnet.cli.connection.endpoint import Credentials, Endpoint, credentials_in, parse_endpoints
+from swarmnet.core.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from swarmnet.cli.connection.contexts import Contexts
+    from swarmnet.cli.connection.manager import Manager
+    from swarmnet.client.client import Client
+
+DEFAULT_RUN_DIR = "/run/swarmnet"
+CREDENTIALS_DIR = "~/.config/swarmnet"
+_VARIABLES = ("SWARMNET_CACERT", "SWARMNET_CERT", "SWARMNET_KEY")
+
+
+class Session:
+    """Reads SWARMNET_HOST, _CONTEXT, _CACERT, _CERT, _KEY and _RUN_DIR.
+
+    InvalidArgument for both a host and a context.
+    """
+
+    def __init__(self, environment: Mapping[str, str], host: str = "", context: str = "") -> None:
+        if host and context:
+            raise InvalidArgument(
+                "conflicting options: --host and --context", hint="Give one of them: a context has its host."
+            )
+        self._environment = environment
+        self._context = context
+        self._host = host or ("" if context else environment.get("SWARMNET_HOST", ""))
+        self.run_dir = environment.get("SWARMNET_RUN_DIR") or DEFAULT_RUN_DIR
+
+    @cached_property
+    def contexts(self) -> Contexts:
+        from swarmnet.cli.connection.contexts import Contexts
+
+        return Contexts(os.path.expanduser(CREDENTIALS_DIR))
+
+    @property
+    def own_manager(self) -> str:
+        """The address of this host's own manager."""
+        return f"unix://{self.run_dir}/manager.sock"
+
+    @property
+    def own_run_dir(self) -> str:
+        """The folder of this host's daemons, if its manager is the one asked; else empty."""
+        asked, _ = self._asked()
+        return self.run_dir if str(asked[0]) == self.own_manager else ""
+
+    @cached_property
+    def context(self) -> str:
+        """The name of the context that is asked; empty when a host was given instead."""
+        if self._host:
+            return ""
+        return self._context or self._environment.get("SWARMNET_CONTEXT") or self.contexts.current()
+
+    def overriding(self) -> str:
+        """The variable, if any, that comes before what `context use` chose."""
+        return next(
+            (each for each in ("SWARMNET_HOST", "SWARMNET_CONTEXT") if self._environment.get(each)), ""
+        )
+
+    @cached_property
+    def manager(self) -> Manager:
+        """The managers asked for, or this host's own. InvalidArgument when the settings make no sense."""
+        from swarmnet.cli.connection.manager import Manager
+
+        endpoints, credentials = self._asked()
+        worker_socket = f"{self.run_dir}/worker.sock" if self.asks_own_host else ""
+        return Manager(endpoints, credentials, worker_socket=worker_socket)
+
+    @property
+    def asks_own_host(self) -> bool:
+        """Whether no manager was named anywhere."""
+        return not self._host and not self.contexts.get(self.context).host
+
+    def client(self) -> Client:
+        """A client of the same managers, for many calls at once, on an event loop."""
+        from swarmnet.client.client import Client
+        from swarmnet.client.managers import Identity
+
+        endpoints, credentials = self._asked()
+        identity = None
+        if credentials is not None:
+            identity = Identity.in_files(credentials.root, credentials.certificate, credentials.key)
+        return Client([str(each) for each in endpoints], identity)
+
+    def _asked(self) -> tuple[tuple[Endpoint, ...], Credentials | None]:
+        if self._host:
+            endpoints = parse_endpoints(self._host)
+            return endpoints, None if endpoints[0].path else self._credentials()
+        chosen = self.contexts.get(self.context)
+        return parse_endpoints(chosen.host or self.own_manager), chosen.credentials
+
+    def _credentials(self) -> Credentials | None:
+        given = [self._environment.get(name, "") for name in _VARIABLES]
+        if all(given):
+            root, certificate, key = map(os.path.expanduser, given)
+            return Credentials(root, certificate, key)
+        if any(given):
+            missing = ", ".join(n for n, value in zip(_VARIABLES, given, strict=True) if not value)
+            raise InvalidArgument(f"{missing} not set", hint=f"Set all of {', '.join(_VARIABLES)}, or none.")
+        files = credentials_in(os.path.expanduser(CREDENTIALS_DIR))
+        return files if os.path.exists(files.certificate) else None
+
+    def close(self) -> None:
+        if "manager" in self.__dict__:
+            if (credentials := self.manager.certificate_to_renew()) is not None:
+                from swarmnet.cli.connection.credentials import renew
+
+                renew(self.manager.certify, credentials)
+            self.manager.close()

@@ -1,0 +1,58 @@
+"""`swarmnet doctor`: what is wrong with this host, and with the swarm, and how to mend it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from swarmnet.api.v1 import control_pb2
+from swarmnet.cli.connection.session import Session
+from swarmnet.cli.doctor import host_checks, swarm_health
+from swarmnet.cli.doctor.findings import DEGRADED, Finding, degraded, print_findings
+from swarmnet.cli.output.durations import now_s
+from swarmnet.cli.parsing.groups import Verb
+from swarmnet.core.errors import FailedPrecondition, SwarmLocked, Unavailable
+
+STATE_DIR = "/var/lib/swarmnet"
+
+
+@click.command(cls=Verb)
+@click.option("--host-only", is_flag=True, help="Look at this host only, not at the swarm.")
+@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.pass_obj
+def doctor(session: Session, *, host_only: bool, format_: str) -> None:
+    """Find what is wrong with this host, and with the swarm as far as a manager can be asked.
+
+    Each thing is tried: the kernel's tunnels and encryption, capabilities, ports, MTU, clocks, disks,
+    certificates, gossip. Exit status 0 if all is well, 2 if not.
+
+    \b
+    Example:
+      swarmnet doctor
+    """
+    findings = list(host_checks.host_findings(session.run_dir, STATE_DIR))
+    if not host_only:
+        findings += _swarm(session)
+    print_findings(findings, format_)
+    if degraded(findings):
+        raise SystemExit(DEGRADED)
+
+
+def _swarm(session: Session) -> Iterator[Finding]:
+    try:
+        swarm = swarm_health.read(session.manager)
+    except SwarmLocked as error:
+        yield Finding("swarm", "this manager is locked", "problem", error.hint or "`swarmnet swarm unlock`")
+        return
+    except (FailedPrecondition, Unavailable) as error:
+        yield Finding("swarm", f"not looked at: {error.message}", "ok")
+        return
+    yield from swarm_health.findings(swarm, now_s())
+    if swarm.raft.leader_id:
+        yield swarm_health.versions(swarm)
+        yield swarm_health.way_out(swarm)
+        yield swarm_health.key_exchange(swarm)
+        request = control_pb2.GetHealthRequest()
+        health = session.manager.GetHealth(request)
+        yield from swarm_health.host_findings(health)

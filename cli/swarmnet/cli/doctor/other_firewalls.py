@@ -1,0 +1,152 @@
+"""Findings for host firewalls that drop what the swarm needs ("Ports to open" in docs/sizing.md).
+
+A packet of an encrypted network passes a host's firewall twice: as ESP, and as UDP to a port of its network,
+before it is encrypted or once it is decrypted. And what tasks send outside is forwarded. The worker accepts
+that UDP and this forwarding in iptables. A table of nftables decides by itself, whatever others accept.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from swarmnet.cli.doctor.findings import Finding, State
+from swarmnet.cli.doctor.rulesets import BaseChain, Packet, iptables_chains, nftables_chains
+from swarmnet.core import limits
+from swarmnet.core.network.datapath.egress import EGRESS
+
+
+class Host(NamedTuple):
+    """What decides which ports a host needs.
+
+    `running` names the daemons. `moved` has the default ports, as "2377/tcp", that a daemon was told not to
+    use. `encap`: the worker has ESP in UDP.
+    """
+
+    running: Collection[str] = ()
+    moved: Collection[str] = ()
+    encap: bool = False
+    ip_version: int = 4
+
+
+class _Need(NamedTuple):
+    """Traffic that the `daemons` need at a hook, and how each firewall accepts it. Without `iptables`, the
+    worker adds the rule there."""
+
+    name: str
+    purpose: str
+    hook: str
+    daemons: tuple[str, ...]
+    packets: tuple[Packet, ...]
+    nftables: tuple[str, ...]
+    firewalld: str
+    iptables: str = ""
+
+
+def _port(protocol: str, number: int, purpose: str, listens: str, *connects: str) -> Iterator[_Need]:
+    name, packets = f"{number}/{protocol}", (Packet(protocol, number),)
+    rules = (f"{protocol} dport {number}",), f"--add-port={name}", f"-p {protocol} --dport {number}"
+    yield _Need(name, purpose, "input", (listens,), packets, *rules)
+    yield _Need(name, purpose, "output", (listens, *connects), packets, *rules)
+
+
+def _encrypted(hook: str, purpose: str, protected: str) -> Iterator[_Need]:
+    esp = ("meta l4proto 50",), "--add-protocol=esp", "-p 50"
+    yield _Need(_ESP, "ESP", hook, ("worker",), (Packet("esp"),), *esp)
+    ends = limits.ENCRYPTED_PORT_FIRST, limits.ENCRYPTED_PORT_LAST
+    ports, packets = "-".join(map(str, ends)), tuple(Packet("udp", each, in_ipsec=True) for each in ends)
+    rules = (f"udp dport {ports} {protected} ipsec exists",), f"--add-port={ports}/udp"
+    yield _Need(f"{ports}/udp", purpose, hook, ("worker",), packets, *rules)
+
+
+_ESP, _ESP_IN_UDP = "IP protocol 50", f"{limits.ESP_IN_UDP_PORT}/udp"
+_NEEDS: Final = (
+    *_port("tcp", limits.RAFT_PORT, "Raft", "manager"),
+    *_port("tcp", limits.MANAGER_PORT, "the managers' API", "manager", "worker"),
+    *_port("tcp", limits.BOOTSTRAP_PORT, "joining", "manager", "worker"),
+    *_port("tcp", limits.GOSSIP_PORT, "gossip", "worker"),
+    *_port("udp", limits.GOSSIP_PORT, "gossip", "worker"),
+    *_port("udp", limits.PLAIN_VXLAN_PORT, "plain networks", "worker"),
+    *_port("udp", limits.ESP_IN_UDP_PORT, "ESP with --data-path-encap udp", "worker"),
+    *_encrypted("input", "encrypted networks, after decryption", "meta"),
+    *_encrypted("output", "encrypted networks, before encryption", "rt"),
+    _Need(
+        f"traffic of {EGRESS}",
+        "egress and published ports",
+        "forward",
+        ("worker",),
+        (Packet(link=EGRESS),),
+        (f"iifname {EGRESS}", f"oifname {EGRESS}"),
+        f"--zone=trusted --add-interface={EGRESS}",
+    ),
+)
+_DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "forwarded"}
+
+
+def findings(host: Host) -> Iterator[Finding]:
+    """Yield a finding for each chain and severity. What this host does not need now is a hint."""
+    for chain in _chains(host.ip_version):
+        closed = [
+            need
+            for need in _NEEDS
+            if need.hook == chain.hook
+            and need.name not in host.moved
+            and (need.iptables or chain.command == "nft")
+            and any(map(chain.drops, need.packets))
+        ]
+        states: tuple[State, ...] = ("problem", "warning", "ok")
+        for state in states:
+            if needs := [each for each in closed if _state(each, host) == state]:
+                yield Finding("firewall", _message(chain, needs, state), state, _fix(chain, needs))
+
+
+def _state(need: _Need, host: Host) -> State:
+    if need.name == (_ESP if host.encap else _ESP_IN_UDP):
+        return "ok"
+    if not host.running:
+        return "warning"
+    return "problem" if any(each in host.running for each in need.daemons) else "ok"
+
+
+def _message(chain: BaseChain, needs: Iterable[_Need], state: State) -> str:
+    where = f"table {chain.family} {chain.table}" if chain.command == "nft" else chain.command
+    listed = ", ".join(f"{each.name} ({each.purpose})" for each in needs)
+    unneeded = ", which this host does not need now" if state == "ok" else ""
+    return f"{where} drops {_DIRECTIONS[chain.hook]} {listed}{unneeded}"
+
+
+def _fix(chain: BaseChain, needs: Sequence[_Need]) -> str:
+    if chain.table == "firewalld" and chain.hook != "output":
+        return (
+            f"firewall-cmd --permanent {' '.join(each.firewalld for each in needs)} && firewall-cmd --reload"
+        )
+    if chain.command == "nft":
+        place = f"{chain.family} {chain.table} {chain.name}"
+        commands = [f"nft insert rule {place} {rule} accept" for each in needs for rule in each.nftables]
+        configuration = "/etc/nftables.conf"
+    else:
+        commands = [f"{chain.command} -I {chain.name} {each.iptables} -j ACCEPT" for each in needs]
+        configuration = "with `ufw allow`"
+    return (
+        f"{'; '.join(commands)}. An inserted rule is lost at the next reload or boot: "
+        f"add it to the firewall's configuration too (for example {configuration})."
+    )
+
+
+def _chains(ip_version: int) -> Iterator[BaseChain]:
+    family, iptables = ("ip6", "ip6tables") if ip_version == 6 else ("ip", "iptables")
+    if listed := _output("nft", "-j", "list", "ruleset"):
+        chains = nftables_chains(json.loads(listed)["nftables"])
+        yield from (each for each in chains if each.family in ("inet", family))
+    for command in (f"{iptables}-nft", f"{iptables}-legacy"):
+        yield from iptables_chains(command, _output(f"{command}-save"))
+
+
+def _output(*argv: str) -> str:
+    """Return the command's output; nothing if the command is missing or the kernel lacks that firewall."""
+    try:
+        return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
+    except (OSError, subprocess.CalledProcessError):
+        return ""

@@ -1,0 +1,203 @@
+"""What the commands print: docker's tables, one JSON object a line, templates, and JSON arrays of inspect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+
+import click
+
+from swarmnet.cli.output.formatting import exact, to_json, to_text, write
+from swarmnet.core.errors import InvalidArgument, NotFound, SwarmnetError
+from swarmnet.core.text.plain import plain
+
+if TYPE_CHECKING:
+    from swarmnet.cli.output.template import Template
+
+T = TypeVar("T")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+Row: TypeAlias = Mapping[str, str]
+Document: TypeAlias = Mapping[str, Any]
+
+_MIN_WIDTH: Final = 10
+_GAP: Final = 3
+SHORT_TEXT: Final = 30
+"""Longest error message in a table, unless --no-trunc."""
+
+
+def say(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+    """A message for people, of one line or more. Whatever is quoted in it commands no terminal."""
+    click.echo(plain(text, "\t\n"), err=err, nl=nl)
+
+
+class Listing(NamedTuple):
+    """How a list command prints: every field with its heading, and those shown unless asked otherwise."""
+
+    headings: Mapping[str, str]
+    shown: Sequence[str]
+    quiet: str = "ID"
+    marked: str = ""
+    """A field; where it is "true", the table's first column gets an asterisk."""
+
+    def print(self, rows: Sequence[Row], *, format_: str = "", quiet: bool = False) -> None:
+        """Print the rows as `--format` and `-q` ask; InvalidArgument for a field that there is not."""
+        if lines := self.lines(rows, format_, quiet=quiet):
+            write("\n".join(lines))
+
+    def lines(self, rows: Sequence[Row], format_: str, *, quiet: bool) -> list[str]:
+        if quiet and not format_:
+            return [exact(row[self.quiet]) for row in rows]
+        if format_ == "json":
+            return [to_json(row) for row in rows]
+        if format_.startswith("table ") or format_ in {"", "table"}:
+            return self._table(rows, format_.removeprefix("table").strip())
+        template = _parse(format_)
+        template.render(self.headings)  # an unknown field is an error even when there is no row
+        return [template.render(row) for row in rows]
+
+    def _table(self, rows: Sequence[Row], fields: str) -> list[str]:
+        if not fields:
+            heading = [self.headings[name] for name in self.shown]
+            cells = [self._cells(row) for row in rows]
+            return align([heading, *(list(map(plain, each)) for each in cells)])
+        template = _parse(fields)
+        shown = [{name: plain(text) for name, text in row.items()} for row in rows]
+        return align([template.render(row).split("\t") for row in (self.headings, *shown)])
+
+    def _cells(self, row: Row) -> list[str]:
+        first, *others = (row[name] for name in self.shown)
+        return [f"{first} *" if self.marked and row[self.marked] == "true" else first, *others]
+
+
+def align(table: Sequence[Sequence[str]]) -> list[str]:
+    """Columns at least ten wide and three apart, the last one as long as it is."""
+    count = max(map(len, table), default=0)
+    widths = [
+        max([_MIN_WIDTH, *(len(cells[i]) + _GAP for cells in table if i < len(cells))]) for i in range(count)
+    ]
+    return ["".join(_pad(cells, widths)).rstrip() for cells in table]
+
+
+def _pad(cells: Sequence[str], widths: Sequence[int]) -> Iterable[str]:
+    return (text.ljust(width) for text, width in zip(cells, widths, strict=False))
+
+
+def shorten(text: str, longest: int = SHORT_TEXT) -> str:
+    """One line, cut with an ellipsis."""
+    line = " ".join(text.split())
+    return line if len(line) <= longest else f"{line[: longest - 1]}…"
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def first_few(names: Collection[str], most: int = 5) -> str:
+    """Join the first names, and count the rest."""
+    return ", ".join(list(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
+
+
+def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
+    """A protobuf map as inspect shows it: its own order is a different one in every process."""
+    return dict(sorted(pairs.items()))
+
+
+def labels_text(labels: Mapping[str, str]) -> str:
+    return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
+
+
+def list_options(keys: str) -> Callable[[F], F]:
+    """`--format`, `-q/--quiet`, `--filter`, `--no-trunc`: the options of every list command. `keys`: those of
+    its filter."""
+    options = (
+        click.option("--no-trunc", is_flag=True, help="Do not shorten ids and messages."),
+        click.option("-q", "--quiet", is_flag=True, help="Only print ids."),
+        click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template."),
+        click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE",
+                     help=f"Show only what fits; KEY: {keys}."),
+    )  # fmt: skip
+
+    def add(command: F) -> F:
+        for option in options:
+            command = option(command)
+        return command
+
+    return add
+
+
+def inspect_each(refs: Iterable[str], find: Callable[[str], Document], format_: str = "") -> None:
+    """Print a JSON array, or a line by the template for each; errors go to stderr, with status 1."""
+    template = _parse(format_) if format_ and format_ != "json" else None
+    documents, errors = gather(refs, find)
+    if template is not None:
+        for each in documents:
+            write(template.render(each))
+    else:
+        write(to_json(documents, indent=None if format_ == "json" else 4))
+    fail_with(errors)
+
+
+def check_pretty(pretty: bool, format_: str) -> bool:
+    """Whether `inspect` prints for people; InvalidArgument if that has to be in a format, too."""
+    if pretty and format_:
+        raise InvalidArgument(
+            "--format is incompatible with human friendly format", hint="Leave out --pretty, or --format."
+        )
+    return pretty
+
+
+def gather(items: Iterable[T], act: Callable[[T], R]) -> tuple[list[R], list[SwarmnetError]]:
+    """What `act` gave for each, and the errors of those that failed; one failure does not stop the others."""
+    results, errors = [], []
+    for item in items:
+        try:
+            results.append(act(item))
+        except SwarmnetError as error:
+            errors.append(error)
+    return results, errors
+
+
+def act_on_each(refs: Iterable[str], act: Callable[[str], str], *, force: bool = False) -> None:
+    """Print what `act` returns for each as it is done, as `rm` does; the errors come last, with status 1.
+    With `force` it is none that there is nothing of that name."""
+
+    def act_and_print(ref: str) -> None:
+        say(act(ref))
+
+    errors = gather(refs, act_and_print)[1]
+    fail_with([error for error in errors if not (force and isinstance(error, NotFound))])
+
+
+def fail_with(errors: Sequence[SwarmnetError]) -> None:
+    """Tell each error; exit status 1 if there was any."""
+    for error in errors:
+        print_error(error)
+    if errors:
+        raise SystemExit(1)
+
+
+def print_error(error: SwarmnetError) -> None:
+    say(f"Error: {error}", err=True)
+
+
+def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:
+    """`--pretty`: a heading and its value a line, mappings and lists indented below their heading."""
+    for heading, value in pairs:
+        if isinstance(value, Mapping):
+            click.echo(f"{indent}{plain(heading)}:")
+            print_pairs(value.items(), indent + " ")
+        elif isinstance(value, list | tuple):
+            click.echo(f"{indent}{plain(heading)}:")
+            for element in value:
+                click.echo(f"{indent} - {plain(to_text(element))}")
+        else:
+            click.echo(f"{indent}{plain(heading) + ':':<20} {plain(to_text(value))}".rstrip())
+
+
+def _parse(format_: str) -> Template:
+    from swarmnet.cli.output.template import (
+        parse,  # most commands print a line of text and start faster without it
+    )
+
+    return parse(format_)

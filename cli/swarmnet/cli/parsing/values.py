@@ -1,0 +1,199 @@
+"""Values of options as docker writes them: sizes, shares of CPUs, and KEY=VALUE lists of mounts and more."""
+
+from __future__ import annotations
+
+import csv
+import math
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final, Literal
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.text.quantities import size_bytes
+
+_PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}
+_PUBLISHED: Final = {"ingress": types.PUBLISH_MODE_INGRESS, "host": types.PUBLISH_MODE_HOST}
+_SAME: Final = {"src": "source", "dst": "target", "destination": "target", "ro": "readonly"}
+
+
+def parse_bytes(text: str) -> int:
+    """The number of bytes in `512M`. InvalidArgument for what is no size."""
+    if (size := size_bytes(text)) is None:
+        raise InvalidArgument(
+            f"invalid size {text!r}", hint="Write a number and a unit, for example 512M or 2G."
+        )
+    return size
+
+
+def size_text(number: int, base: Literal[1000, 1024] = 1024) -> str:
+    """A size as docker prints it: memory in powers of 1024, traffic in those of 1000.
+
+    >>> size_text(0), size_text(64 << 20), size_text(1234567), size_text(1234567, 1000)
+    ('0B', '64MiB', '1.177MiB', '1.23MB')
+    """
+    units, digits = (
+        (("B", "KiB", "MiB", "GiB", "TiB"), 4) if base == 1024 else (("B", "kB", "MB", "GB", "TB"), 3)
+    )
+    power = min(int(math.log(number, base)) if number else 0, len(units) - 1)
+    return f"{number / base**power:.{digits}g}{units[power]}"
+
+
+def parse_cpus(text: str) -> int:
+    """Billionths of a CPU, for `0.5`, `2` or `1/2`."""
+    number, _, parts = text.partition("/")
+    try:
+        share = float(number) / int(parts or 1)
+    except (ValueError, ZeroDivisionError):
+        share = -1
+    if not 0 <= share < 1e6:
+        raise InvalidArgument(f"invalid number of CPUs {text!r}", hint="Write it as 0.5 or 2.")
+    return round(share * 1e9)
+
+
+def parse_ratio(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise InvalidArgument(f"invalid ratio {text!r}", hint="Write a number from 0 to 1.") from None
+
+
+def parse_ulimit(text: str) -> types.Ulimit:
+    """`nofile=1024:4096`: soft and hard; `nofile=1024` is both."""
+    name, _, values = text.partition("=")
+    soft, _, hard = values.partition(":")
+    try:
+        return types.Ulimit(name=name, soft=int(soft), hard=int(hard or soft))
+    except ValueError:
+        raise InvalidArgument(
+            f"invalid ulimit {text!r}", hint="Write it as nofile=1024 or nofile=1024:4096."
+        ) from None
+
+
+def _fields(text: str, what: str, known: Collection[str], example: str) -> dict[str, str]:
+    what = f"{what} {text!r}"
+    return fields_of(columns_of(text, what), what, known, example)
+
+
+def columns_of(text: str, what: str) -> list[str]:
+    """What commas separate. One with commas of its own stands in quotes."""
+    try:
+        return next(csv.reader([text], strict=True), [])
+    except csv.Error as error:
+        raise InvalidArgument(
+            f"invalid {what}: {error}",
+            hint='Quote a field with commas as a whole: "volume-opt=o=a,b".',
+        ) from None
+
+
+def fields_of(parts: Iterable[str], what: str, known: Collection[str], example: str) -> dict[str, str]:
+    """`a=b`, `c` as {"a": "b", "c": "true"}; every name once, and known."""
+    fields: dict[str, str] = {}
+    for part in parts:
+        name, equals, value = part.partition("=")
+        name = _SAME.get(name.strip().lower(), name.strip().lower())
+        if name not in known or name in fields:
+            why = "twice" if name in fields else "which is not known"
+            raise InvalidArgument(f"invalid {what}: it has {name!r} {why}", hint=f"Write {example}.")
+        fields[name] = value if equals else "true"
+    return fields
+
+
+def choice_of(fields: Mapping[str, str], name: str, choices: Mapping[str, int], default: str) -> int:
+    value = fields.get(name, default).lower()
+    if value not in choices:
+        raise InvalidArgument(f"invalid {name} {fields[name]!r}", hint=f"Use one of: {', '.join(choices)}.")
+    return choices[value]
+
+
+def number_of(text: str, what: str, base: int, most: int) -> int:
+    try:
+        number = int(text, base)
+    except ValueError:
+        number = -1
+    if not 0 <= number <= most:
+        raise InvalidArgument(
+            f"invalid {what} {text!r}", hint=f"Use a number from 0 to {most:{'o' if base == 8 else 'd'}}."
+        )
+    return number
+
+
+def parse_file(text: str) -> types.FileReference:
+    """`NAME`, or `source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0440]`: a secret or a config."""
+    if "=" not in text and "," not in text:
+        return types.FileReference(name=text)
+    fields = _fields(
+        text, "file", ("source", "target", "uid", "gid", "mode"), "source=NAME,target=FILE,mode=0440"
+    )
+    if not fields.get("source"):
+        raise InvalidArgument(f"invalid file {text!r}: source is required", hint="Write source=NAME.")
+    reference = types.FileReference(
+        name=fields["source"],
+        target=fields.get("target", ""),
+        uid=fields.get("uid", ""),
+        gid=fields.get("gid", ""),
+    )
+    if "mode" in fields:
+        reference.mode = number_of(fields["mode"], "mode", 8, 0o7777)
+    return reference
+
+
+def parse_port(text: str) -> types.PublishedPort:
+    """`8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`."""
+    if "=" in text:
+        fields = _fields(
+            text,
+            "--publish",
+            ("published", "target", "protocol", "mode"),
+            "--publish published=8080,target=80,mode=host",
+        )
+    else:
+        ports, slash, protocol = text.partition("/")
+        published, colon, target = ports.rpartition(":")
+        fields = {"target": target, "published": published if colon else "0"}
+        if slash:
+            fields["protocol"] = protocol
+    target_port = number_of(fields.get("target", "0"), "target port", 10, 65535)
+    if not target_port:
+        raise InvalidArgument(f"invalid --publish {text!r}: target is required", hint="Write 8080:80.")
+    return types.PublishedPort(
+        published=number_of(fields.get("published", "0"), "published port", 10, 65535),
+        target=target_port,
+        protocol=choice_of(fields, "protocol", _PROTOCOLS, "tcp"),  # type: ignore[arg-type]
+        mode=choice_of(fields, "mode", _PUBLISHED, "ingress"),  # type: ignore[arg-type]
+    )
+
+
+def parse_network(text: str) -> types.NetworkAliases:
+    """`my-network`, or `name=my-network,alias=database[,alias=...]`."""
+    if "=" not in text:
+        return types.NetworkAliases(network=text)
+    network = types.NetworkAliases()
+    for part in columns_of(text, f"--network {text!r}"):
+        name, _, value = (each.strip() for each in part.partition("="))
+        if name == "name" and value and not network.network:
+            network.network = value
+        elif name == "alias" and value:
+            network.names.append(value)
+        else:
+            raise InvalidArgument(
+                f"invalid --network {text!r}: it has {part!r}", hint="Write name=my-network,alias=database."
+            )
+    if not network.network:
+        raise InvalidArgument(
+            f"invalid --network {text!r}: no name", hint="Write name=my-network,alias=NAME."
+        )
+    return network
+
+
+def parse_host(text: str) -> str:
+    """`db:192.0.2.7` of that, or of `db=192.0.2.7`; an IPv6 address may have brackets."""
+    name, _, address = text.partition("=" if "=" in text else ":")
+    if address[:1] == "[" and address[-1:] == "]":
+        address = address[1:-1]
+    return f"{name}:{address}"
+
+
+def port_text(port: types.PublishedPort) -> str:
+    """`*:8080->80/tcp`, as docker lists it."""
+    protocol = "udp" if port.protocol == types.PORT_PROTOCOL_UDP else "tcp"
+    return f"*:{port.published or ''}->{port.target}/{protocol}"

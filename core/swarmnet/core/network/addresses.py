@@ -1,0 +1,302 @@
+"""Subnets and addresses of overlay networks: checked, chosen, and never given twice. All pure.
+
+A subnet's gateway, its first address unless another one is asked for, is reserved as docker does.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
+from functools import lru_cache
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from itertools import chain
+from typing import Final, TypeAlias
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument, ResourceExhausted
+from swarmnet.core.limits import MAX_NETWORKS
+from swarmnet.core.network.endpoints import ipv6_beside
+from swarmnet.core.network.ipam import given_out
+from swarmnet.core.network.numbering import TakenBlocks
+
+IPNetwork: TypeAlias = IPv4Network | IPv6Network
+
+_LONGEST_PREFIX: Final = {4: 29, 6: 125}
+"""The smallest subnets with room for a gateway and a few tasks, by IP version."""
+_BESIDE_IPV4: Final = 96
+
+
+def check_subnets(subnets: Sequence[str], networks: Iterable[types.Network]) -> list[types.Subnet]:
+    """The subnets an operator gave, as they are stored. InvalidArgument if they overlap."""
+    taken = list(_subnets_of(networks)) if subnets else []
+    checked = []
+    for text in subnets:
+        subnet = parse_subnet(text)
+        _check_free(subnet, taken)
+        taken.append((subnet, "the same request"))
+        checked.append(_as_message(subnet))
+    if sum(ip_network(each.cidr).version == 6 for each in checked) > 1:  # their MACs are the last four bytes
+        raise InvalidArgument(
+            "more than one IPv6 subnet for one network",
+            hint="Give one IPv6 subnet, as large as is needed, and as many IPv4 subnets as you like.",
+        )
+    _check_room_for_both(checked)
+    return checked
+
+
+def _check_room_for_both(subnets: Sequence[types.Subnet]) -> None:
+    """InvalidArgument for an IPv6 subnet that is too small to stand beside an IPv4 one. A task's IPv6 address
+    ends in its IPv4 address, because the MAC is made of these four bytes."""
+    parsed = [ip_network(each.cidr) for each in subnets]
+    for subnet in parsed:
+        if (
+            subnet.version == 6
+            and subnet.prefixlen > _BESIDE_IPV4
+            and any(other.version == 4 for other in parsed)
+        ):
+            raise InvalidArgument(
+                f"subnet {subnet} is too small to stand beside an IPv4 subnet",
+                hint=f"Use a prefix length of {_BESIDE_IPV4} or less, "
+                f"for example {subnet.network_address}/64.",
+            )
+
+
+def parse_subnet(text: str) -> IPNetwork:
+    """A CIDR such as 10.1.0.0/24. InvalidArgument unless tasks can live in it."""
+    try:
+        subnet = ip_network(text, strict=False)
+    except ValueError as error:
+        raise InvalidArgument(
+            f"invalid subnet {text!r}: not an address and prefix length",
+            hint="Write it as CIDR, for example --subnet 10.1.0.0/24.",
+        ) from error
+    if "/" not in text or ip_address(text.split("/", maxsplit=1)[0]) != subnet.network_address:
+        raise InvalidArgument(
+            f"invalid subnet {text!r}: it does not name a network but an address in {subnet}",
+            hint=f"Did you mean --subnet {subnet}?" if "/" in text else f"Add a prefix length: {text}/24.",
+        )
+    if subnet.prefixlen > _LONGEST_PREFIX[subnet.version]:
+        raise InvalidArgument(
+            f"invalid subnet {text!r}: too small for a gateway and tasks",
+            hint=f"Use a prefix length of {_LONGEST_PREFIX[subnet.version]} or less.",
+        )
+    if subnet.is_multicast or subnet.is_loopback or subnet.is_link_local or subnet.is_unspecified:
+        raise InvalidArgument(
+            f"invalid subnet {text!r}: tasks cannot use these addresses",
+            hint="Use a private range, for example one in 10.0.0.0/8.",
+        )
+    return subnet
+
+
+def _check_free(subnet: IPNetwork, taken: Iterable[tuple[IPNetwork, str]]) -> None:
+    for other, owner in taken:
+        if _overlap(subnet, other):
+            raise InvalidArgument(
+                f"subnet {subnet} overlaps {other} of {owner}",
+                hint="Choose another subnet, or none: the swarm then chooses a free one.",
+            )
+
+
+def next_subnet(
+    pools: Iterable[str], prefix_length: int, networks: Iterable[types.Network], avoid: Iterable[str] = ()
+) -> types.Subnet:
+    """Calls free_subnet with the subnets of `networks`, and those of `avoid`, as the taken ones."""
+    taken = TakenBlocks(each.cidr for network in networks for each in network.subnets)
+    return free_subnet(list(pools), prefix_length, (taken, TakenBlocks(avoid)))
+
+
+def free_subnet(pools: Sequence[str], prefix_length: int, taken: Sequence[TakenBlocks]) -> types.Subnet:
+    """The first subnet of the pools in which nothing is taken. ResourceExhausted."""
+    for pool in (ip_network(each) for each in pools):
+        size = 1 << (pool.max_prefixlen - prefix_length)
+        first, end = int(pool.network_address), int(pool.broadcast_address)
+        while prefix_length >= pool.prefixlen and first <= end:
+            found = (each.end_of_taken(pool.version, first, first + size - 1) for each in taken)
+            if not (ends := [each for each in found if each is not None]):
+                return _as_message(type(pool)((first, prefix_length)))
+            first = (max(ends) // size + 1) * size
+    raise ResourceExhausted(
+        f"no free subnet of prefix length {prefix_length} in the address pools {', '.join(pools)}",
+        hint="Remove networks that are no longer used, or give a subnet: --subnet 172.20.0.0/24.",
+    )
+
+
+def by_version(subnets: Iterable[types.Subnet]) -> list[list[types.Subnet]]:
+    """The subnets in a list for each IP version that they have, IPv4 first."""
+    versions: dict[int, list[types.Subnet]] = {}
+    for each in subnets:
+        versions.setdefault(ip_network(each.cidr).version, []).append(each)
+    return [versions[version] for version in sorted(versions)]
+
+
+_BLOCK_BITS: Final = 8
+_BLOCK: Final = 1 << _BLOCK_BITS
+Holder: TypeAlias = types.Task | types.Service
+
+
+class TakenAddresses:
+    """The taken addresses of each network, updated with each change of a task or a service."""
+
+    def __init__(self) -> None:
+        self._networks: dict[str, Taken] = defaultdict(Taken)
+
+    def on(self, network_id: str) -> Taken:
+        return self._networks.get(network_id) or Taken()
+
+    def replace(self, old: Holder | None, new: Holder | None) -> None:
+        """Updates the addresses after a task or a service was created, changed or removed."""
+        if old is not None and new is not None and _has_the_same(old, new):
+            return
+        before, after = _places(old), _places(new)
+        for network_id, address, ended in after:
+            self._networks[network_id].count(address, 1, ended=ended)
+        for network_id, address, ended in before:
+            taken = self._networks[network_id]
+            taken.count(address, -1, ended=ended)
+            if taken.is_empty():
+                del self._networks[network_id]
+
+
+def _has_the_same(old: Holder, new: Holder) -> bool:
+    """Whether the addresses are the same, as after most changes. To read them takes ten times as long."""
+    if isinstance(old, types.Service) or isinstance(new, types.Service):
+        return _places(old) == _places(new)
+    ended = types.TASK_STATE_COMPLETE
+    return (old.state >= ended) == (new.state >= ended) and old.attachments == new.attachments
+
+
+def _places(holder: Holder | None) -> list[tuple[str, str, bool]]:
+    """The network, the address there, and whether it belongs to a task that has ended."""
+    if holder is None:
+        return []
+    # Slices: protobuf's own iterators end with an exception each, whose text is made for nobody.
+    places = holder.virtual_addresses[:] if isinstance(holder, types.Service) else holder.attachments[:]
+    ended = not isinstance(holder, types.Service) and holder.state >= types.TASK_STATE_COMPLETE
+    return [(each.network_id, bare(address), ended) for each in places if (address := each.address)]
+
+
+class Taken:
+    """The taken addresses of one network, as numbers.
+
+    The address of a task that has ended is free, but neighbours may still remember it, so it is given out
+    again last. The addresses that are not free are bits in blocks of 256: the first free address of a large
+    subnet takes no longer to find than that of a small one.
+    """
+
+    def __init__(self) -> None:
+        self._held: dict[int, int] = {}
+        self._ended: dict[int, int] = {}
+        self._blocks: dict[int, int] = {}
+
+    def count(self, address: str, step: int, *, ended: bool = False) -> None:
+        """One more task or service has the address (`step` 1), or one fewer (-1)."""
+        number = _number(address)
+        holders = self._ended if ended else self._held
+        holders[number] = holders.get(number, 0) + step
+        if not holders[number]:
+            del holders[number]
+        block, bit = number >> _BLOCK_BITS, 1 << (number % _BLOCK)
+        if number in self._held or number in self._ended:
+            self._blocks[block] = self._blocks.get(block, 0) | bit
+        elif left := self._blocks[block] & ~bit:
+            self._blocks[block] = left
+        else:
+            del self._blocks[block]
+
+    def is_empty(self) -> bool:
+        return not self._blocks
+
+    def free_places(self, subnets: Iterable[types.Subnet]) -> Iterator[tuple[str, ...]]:
+        """The addresses that one new task after the other gets on the network: one of each IP version that
+        the network has, IPv4 first, with their prefix lengths."""
+        first, *others = by_version(subnets)
+        beside = [IPv6Network(each.cidr) for each in chain.from_iterable(others)]
+        for address in self.free(first):
+            yield (address, *(f"{ipv6_beside(bare(address), each)}/{each.prefixlen}" for each in beside))
+
+    def free(self, subnets: Iterable[types.Subnet]) -> Iterator[str]:
+        """Addresses to give out, each once, with their prefix lengths, e.g. "10.0.1.3/24"."""
+        parsed = [(ip_network(each.cidr), *given_out(each)) for each in subnets]
+        for subnet, first, last, reserved in parsed:
+            of = type(subnet.network_address)
+            for number in self._never_used(first, last):
+                if number not in reserved:
+                    yield f"{of(number)}/{subnet.prefixlen}"
+        for subnet, first, last, reserved in parsed:
+            of = type(subnet.network_address)
+            again = self._ended.keys() - self._held.keys() - reserved
+            for number in sorted(each for each in again if first <= each <= last):
+                yield f"{of(number)}/{subnet.prefixlen}"
+
+    def _never_used(self, first: int, last: int) -> Iterator[int]:
+        for block in range(first >> _BLOCK_BITS, (last >> _BLOCK_BITS) + 1):
+            start = block << _BLOCK_BITS
+            room = (1 << min(last - start + 1, _BLOCK)) - (1 << max(first - start, 0))
+            free = room & ~self._blocks.get(block, 0)
+            while free:
+                lowest = free & -free
+                yield start + lowest.bit_length() - 1
+                free ^= lowest
+
+
+def free_places(
+    subnets: Iterable[types.Subnet], used: Iterable[str], stale: Iterable[str]
+) -> Iterator[tuple[str, ...]]:
+    """Taken.free_places, where tasks have the addresses `used`, and tasks that have ended had the `stale`
+    ones."""
+    taken = Taken()
+    for address in used:
+        taken.count(address, 1)
+    for address in stale:
+        taken.count(address, 1, ended=True)
+    return taken.free_places(subnets)
+
+
+def _number(address: str) -> int:
+    """The address as a number. A manager reads tens of thousands when it starts: ipaddress takes three times
+    as long."""
+    if ":" in address:
+        return int(ip_address(address))
+    a, b, c, d = address.split(".")
+    return int(a) << 24 | int(b) << 16 | int(c) << 8 | int(d)
+
+
+def bare(address: str) -> str:
+    """The address without its prefix length."""
+    return address.partition("/")[0]
+
+
+def _subnets_of(networks: Iterable[types.Network]) -> Iterator[tuple[IPNetwork, str]]:
+    for network in networks:
+        for subnet in network.subnets:
+            yield _stored(subnet.cidr), f"network {network.name}"
+
+
+@lru_cache(MAX_NETWORKS)
+def _stored(cidr: str) -> IPNetwork:
+    """The subnet of a network, parsed once. A new network is compared with all others, and to parse thousands
+    each time would hold up the leader."""
+    return ip_network(cidr)
+
+
+def _overlap(a: IPNetwork, b: IPNetwork) -> bool:
+    return (
+        a.version == b.version
+        and int(a.network_address) <= int(b.broadcast_address)
+        and (int(b.network_address) <= int(a.broadcast_address))
+    )
+
+
+def _as_message(subnet: IPNetwork) -> types.Subnet:
+    return types.Subnet(cidr=str(subnet), gateway=str(subnet[1]))
+
+
+def next_index(used: AbstractSet[int], given: int, last: int, what: str) -> int:
+    """The first free index after `given`, the one that was given out last. After `last` the search goes on
+    from 1."""
+    given = given or max(used, default=0)
+    for index in chain(range(given + 1, last + 1), range(1, last + 1)):
+        if index not in used:
+            return index
+    raise ResourceExhausted(f"the swarm has {last} {what}, its limit", hint=f"Remove unused {what}.")

@@ -1,0 +1,116 @@
+"""Filters of the ingress network: only the routing mesh reaches a task there, and only on published ports.
+
+    VXLAN device   takes in frames from a mesh task, and frames for this node's mesh task
+    a task's port  is isolated from the other tasks' ports, and lets out what `port_filter` passes
+    a mesh task    forwards no connection that begins on the ingress network (its balancer's rules)
+
+The receiving node decides, so the rule holds whatever release the sender runs. The filters are classic BPF,
+and work with any firewall.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
+from typing import Final
+
+from swarmnet.core.network.datapath import headers as at
+from swarmnet.core.network.datapath.frames import (
+    ANY_BIT,
+    AT_LEAST,
+    BYTE,
+    BYTE_AT_X,
+    DROP,
+    EQUAL,
+    GO_TO,
+    HALF,
+    HALF_AT_X,
+    PASS,
+    RETURN,
+    VERDICTS,
+    WORD,
+    Line,
+    Step,
+    address_in,
+    assembled,
+)
+from swarmnet.core.network.datapath.matching import find_transport, pass_if_among
+
+MAX_MESH_TASKS: Final = 3000
+"""The most senders that the tunnel's filter can list: a classic program has at most 4,096 instructions."""
+_ICMP_ERRORS: Final = (3, 11, 12)
+_FIRST_ICMPV6_QUERY, _SOLICITATION, _ADVERTISEMENT = 128, 135, 136
+
+
+@lru_cache(maxsize=4)
+def tunnel_filter(local: frozenset[str], remote: frozenset[str]) -> bytes:
+    """Return the filter for frames from other nodes, given the MACs of the mesh tasks here and there.
+
+    With more than MAX_MESH_TASKS it passes every sender, and only the ports' filters apply.
+    """
+    if len(remote) > MAX_MESH_TASKS:
+        return assembled([Step(RETURN, PASS)])
+    return assembled(
+        (
+            Step(WORD, at.TO_MAC_ADDRESS),
+            *pass_if_among(map(address_in, local), "receiver"),
+            Step(WORD, at.MAC_ADDRESS),
+            *pass_if_among(map(address_in, remote), "sender"),
+            Step(RETURN, DROP),
+        )
+    )
+
+
+@lru_cache(maxsize=256)
+def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
+    """Return the filter for frames to a task that publishes these ports, each a protocol and a number.
+
+    ICMP errors and neighbour discovery pass too. So does TCP that opens no connection: requests in progress
+    can finish when a port is no longer published.
+    """
+    return assembled(
+        (
+            *find_transport(),
+            Step(EQUAL, at.UDP, "udp"),
+            Step(EQUAL, at.TCP, "tcp"),
+            Step(EQUAL, at.ICMPV6, "icmpv6"),
+            Step(EQUAL, at.ICMP, no="drop"),
+            Step(BYTE_AT_X, at.IP),
+            *(Step(EQUAL, kind, "pass") for kind in _ICMP_ERRORS),
+            Step(GO_TO, yes="drop"),
+            "icmpv6",
+            Step(BYTE_AT_X, at.IP),
+            Step(AT_LEAST, _FIRST_ICMPV6_QUERY, no="pass"),
+            Step(EQUAL, _SOLICITATION, "pass"),
+            Step(EQUAL, _ADVERTISEMENT, "pass", "drop"),
+            "udp",
+            Step(GO_TO, yes="udp port"),
+            "tcp",
+            *_if_fragment("tcp port"),  # the flags could be in the next one
+            Step(BYTE_AT_X, at.IP + at.TCP_FLAGS),
+            Step(ANY_BIT, at.SYN, "tcp port"),
+            *VERDICTS,
+            *_published("tcp", ports),
+            *_published("udp", ports),
+        )
+    )
+
+
+def _if_fragment(label: str) -> Iterator[Line]:
+    """Go to the label if a TCP packet may be a first fragment."""
+    yield from (
+        Step(HALF, at.TYPE),
+        Step(EQUAL, at.IPV4, "tcp in ipv4"),
+        Step(BYTE, at.IPV6_NEXT),
+        Step(EQUAL, at.TCP, "whole", label),
+        "tcp in ipv4",
+        Step(HALF, at.IPV4_FRAGMENT),
+        Step(ANY_BIT, at.IPV4_MORE_FRAGMENTS, label),
+        "whole",
+    )
+
+
+def _published(protocol: str, ports: Iterable[tuple[str, int]]) -> Iterator[Line]:
+    yield from (f"{protocol} port", Step(HALF_AT_X, at.IP + at.TO_PORT))
+    yield from pass_if_among((number for each, number in ports if each == protocol), protocol)
+    yield Step(RETURN, DROP)

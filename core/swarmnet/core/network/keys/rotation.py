@@ -1,0 +1,369 @@
+"""How a scope's key changes without a packet lost: make before break, each step gated on acknowledgement.
+
+    STABLE   n current
+      |  by time, on request, when an SA wears out, or when a holder has already retired n
+    PREPARE  n current, n+1 next          until every holder has n+1 installed
+      |
+    SWITCH   n previous, n+1 current      until every holder sends with n+1
+      |
+    RETIRE   n previous, n+1 current      for the grace time, for packets still under way; less of it when
+      |                                   another rotation waits: a node was removed, and knows n+1
+      |
+    STABLE   n+1 current
+
+The state is a KeyScope; the acks are the holders' latest reports, which may be lost and sent again. So a new
+leader that knows the state and no acks yet goes on where the old one stopped.
+
+Phases only move forward, and a rotation has one deadline, counted from its start. A step that still waits
+near the deadline gets one hearing of fixed length. When the hearing ends, holders that never acknowledged
+during it are fenced, and the step is taken whatever the others report.
+
+The state has wall-clock times, and clocks get set. So a leader measures by a monotonic clock (moment.py).
+
+Invariants: epochs ascend, at most three, exactly one current. An epoch becomes current only when every
+holder that stayed up can receive it; it is dropped only when every such holder sends with a newer one.
+tests/sim/rotation.pml is a model of this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final, NamedTuple
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.limits import (
+    EPOCH_BITS,
+    EPOCHS_A_MILLISECOND,
+    EPOCHS_SKIPPED,
+    HURRIED_GRACE_S,
+    MAX_LIVE_EPOCHS,
+    RETIRE_GRACE_S,
+)
+from swarmnet.core.moment import steady
+from swarmnet.core.network.keys import rotation_budget
+from swarmnet.core.text.timestamps import seconds, stamp
+
+STABLE: Final = types.ROTATION_PHASE_STABLE
+PREPARE: Final = types.ROTATION_PHASE_PREPARE
+SWITCH: Final = types.ROTATION_PHASE_SWITCH
+RETIRE: Final = types.ROTATION_PHASE_RETIRE
+
+
+@dataclass(frozen=True, slots=True)
+class Ack:
+    """What a holder's kernel and gossip really have of a scope."""
+
+    installed: frozenset[int] = frozenset()
+    sending: int = 0
+    exhausted: bool = False
+    error: str = ""
+    retired: int = 0
+    """The holder refuses every epoch up to this one."""
+
+
+HEARING_S: Final = 60.0
+"""The length of a hearing, unless the deadline is shorter."""
+ROLLED_BACK: Final = "state was rolled back"
+_MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
+"""Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
+_SILENT: Final = Ack()
+"""What is known of a holder that has not reported."""
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """How often to rotate; how long a rotation waits for holders; how long an old epoch is received."""
+
+    period_s: float
+    deadline_s: float
+    grace_s: float = RETIRE_GRACE_S
+
+
+class Hearing(NamedTuple):
+    """The last wait of a step. `silent` has the holders that have been waited for ever since it began."""
+
+    ends_at: float
+    silent: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Timers:
+    """A leader's memory of the phase in progress. Times are by the monotonic clock; None: not known yet."""
+
+    rotation_began: float | None = None
+    phase_began: float | None = None
+    hearing: Hearing | None = None
+    lagging: bool = False
+    """In RETIRE: a holder reports that it still sends with the old epoch."""
+    drained_at: float | None = None
+    """In RETIRE: when the last packets of a holder that lagged will have arrived."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """What to do next. With no new `scope` and nobody to fence: wait until `wake_at`."""
+
+    wake_at: float
+    scope: types.KeyScope | None = None
+    create: int = 0
+    """This epoch of `scope` needs a new secret; 0 = none does."""
+    fence: frozenset[str] = frozenset()
+    timers: Timers = field(default=Timers(), compare=False)
+    """For the next `advance` in the same phase."""
+    decisive: str | None = None
+    """The holder without whose ack there is nothing to do before `wake_at`, unless another one asks for a
+    rotation; empty: no ack leads on; None: any may."""
+    cause: str = ""
+    """The holder whose report starts this rotation, if any."""
+
+
+class LastSteps:
+    """The timers of each scope. The next look in the same phase goes on from them."""
+
+    def __init__(self) -> None:
+        self._timers: dict[str, tuple[tuple[int, int, int], Timers]] = {}
+
+    def of(self, scope: types.KeyScope) -> Timers:
+        known, timers = self._timers.get(scope.meta.id, ((0, 0, 0), Timers()))
+        if known == (phase := _phase_id(scope)):
+            return timers
+        return Timers(timers.rotation_began if known[0] == phase[0] else None)
+
+    def note(self, scope: types.KeyScope, timers: Timers) -> None:
+        """Call this for committed scopes only: a step that fails to commit must not restart a hearing."""
+        self._timers[scope.meta.id] = _phase_id(scope), timers
+
+    def keep_only(self, scope_ids: Collection[str]) -> None:
+        """Forget the others."""
+        for gone in self._timers.keys() - set(scope_ids):
+            del self._timers[gone]
+
+    def forget(self, scope_id: str) -> None:
+        self._timers.pop(scope_id, None)
+
+
+def _phase_id(scope: types.KeyScope) -> tuple[int, int, int]:
+    return _newest(scope), scope.phase, scope.phase_started_at.ToMicroseconds()
+
+
+def first_epoch(scope_id: str, now: float, period_s: float) -> types.KeyScope:
+    """A new scope: epoch 1 is current, the first rotation is due in a period."""
+    return types.KeyScope(
+        meta=types.Meta(id=scope_id),
+        epochs=[types.Epoch(number=1, role=types.EPOCH_ROLE_CURRENT, created_at=stamp(now))],
+        due_at=stamp(now + period_s),
+        phase_started_at=stamp(now),
+    )
+
+
+def fresh_epoch(scope: types.KeyScope, now: float, period_s: float) -> types.KeyScope:
+    """The scope with one new epoch in place of all others, for a state that may be older than its nodes are.
+
+    Nodes may have sent with later epochs than it knows, so none that it knows may be used again: the new
+    one's number is above any that can have been made since, also by another swarm of the same state.
+    """
+    fresh = first_epoch(scope.meta.id, now, period_s)
+    fresh.meta.CopyFrom(scope.meta)
+    fresh.epochs[0].number = max(_newest(scope) + EPOCHS_SKIPPED, _epoch_by_clock(now))
+    return fresh
+
+
+def _epoch_by_clock(now: float) -> int:
+    return int(now * 1000) * EPOCHS_A_MILLISECOND
+
+
+def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
+    """The number of the scope's epoch in that role; 0 = there is none."""
+    return next((epoch.number for epoch in scope.epochs if epoch.role == role), 0)
+
+
+def progress(scope: types.KeyScope) -> tuple[int, int]:
+    """How far the scope's rotations are: it never gets lower."""
+    # A leader older than 0.3.0 may go back from RETIRE to SWITCH.
+    return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
+
+
+def _newest(scope: types.KeyScope) -> int:
+    return max((epoch.number for epoch in scope.epochs), default=0)
+
+
+def kept_secrets(
+    scope: types.KeyScope, secrets: Mapping[int, bytes], create: int, fresh: bytes
+) -> dict[int, bytes]:
+    """The secrets of the epochs that are live, by number. `fresh` is the secret of epoch `create`, unless
+    that is 0."""
+    known = {**secrets, create: fresh}
+    return {epoch.number: known[epoch.number] for epoch in scope.epochs if epoch.number in known}
+
+
+def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack]) -> frozenset[str]:
+    """Return the holders in `up` that have not acknowledged the step in progress.
+
+    A holder that has retired all epochs of the scope cannot acknowledge any; the next rotation serves it.
+    """
+    if scope.phase == STABLE:
+        return frozenset()
+    newest = _newest(scope)
+    if scope.phase == PREPARE:
+        waiting = (n for n in up if newest not in acks.get(n, _SILENT).installed)
+    else:
+        waiting = (n for n in up if acks.get(n, _SILENT).sending != newest)
+    return frozenset(n for n in waiting if acks.get(n, _SILENT).retired < newest)
+
+
+def advance(
+    scope: types.KeyScope,
+    up: frozenset[str],
+    acks: Mapping[str, Ack],
+    now: float,
+    terms: Terms,
+    *,
+    timers: Timers | None = None,
+) -> Step:
+    """Take at most one step of the scope's rotation. `up` has its holders that are not down.
+
+    `timers` are those of this leader's last Step in the same phase (LastSteps).
+    """
+    if scope.phase == STABLE:
+        return _start(scope, up, acks, now, terms)
+    timers = timers or Timers()
+    rotation_began = _began(timers.rotation_began, seconds(scope.epochs[-1].created_at), now)
+    phase_began = _began(timers.phase_began, seconds(scope.phase_started_at), now)
+    timers = replace(timers, rotation_began=rotation_began, phase_began=phase_began)
+    waiting = waiting_for(scope, up, acks)
+    if scope.phase == RETIRE:
+        timers = _note_lag(timers, now, lagging=not waiting.isdisjoint(acks))
+        # The grace may end early when the clock is set forward, but never late.
+        lasted_s = max(steady(now) - phase_began, now - seconds(scope.phase_started_at))
+        if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
+            return Step(now + left_s, timers=timers)
+    step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(HEARING_S, terms.deadline_s))
+    if step is not None:
+        each_counts = step.timers.hearing is not None or scope.phase == RETIRE
+        return step if each_counts else replace(step, decisive=max(waiting))
+    if scope.phase == PREPARE:
+        return _switch(scope, now)
+    return Step(now, _in_phase(scope, RETIRE, now)) if scope.phase == SWITCH else _retire(scope, now)
+
+
+def _began(known: float | None, by_state: float, now: float) -> float:
+    """Return when something began by the monotonic clock; `by_state` is that time by a wall clock."""
+    return steady(now) - max(0.0, now - by_state) if known is None else min(known, steady(now))
+
+
+def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
+    caught_up = timers.lagging and not lagging
+    drained_at = steady(now) + HURRIED_GRACE_S if caught_up else timers.drained_at
+    return replace(timers, lagging=lagging, drained_at=drained_at)
+
+
+def _wait(
+    waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, hearing_s: float
+) -> Step | None:
+    """Wait for holders, or fence them. Return None when the step is to be taken."""
+    clock, hearing = steady(now), timers.hearing
+    if hearing is None and waiting and clock >= deadline_at - hearing_s:
+        hearing = Hearing(clock + hearing_s, waiting)
+    elif hearing is not None:
+        hearing = Hearing(hearing.ends_at, hearing.silent & waiting)
+    timers = replace(timers, hearing=hearing)
+    if hearing is not None and clock >= hearing.ends_at:
+        return Step(now, fence=hearing.silent, timers=timers) if hearing.silent else None
+    if waiting:
+        until = deadline_at - hearing_s if hearing is None else hearing.ends_at
+    elif timers.drained_at is not None and clock < timers.drained_at:
+        until = timers.drained_at if hearing is None else min(timers.drained_at, hearing.ends_at)
+    else:
+        return None
+    return Step(now + (until - clock), timers=timers)
+
+
+def _start(
+    scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float, terms: Terms
+) -> Step:
+    current, cause = _newest(scope), ""
+    if scope.again:
+        reason = scope.reason or scope.again_reason or "requested"
+    elif now >= seconds(scope.due_at):
+        reason = scope.again_reason or "scheduled"
+    elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _SILENT), current)), default="")):
+        return _keep_due(scope, now, terms)
+    elif (available_at := rotation_budget.available_at(scope, now)) > now:
+        return Step(min(available_at, seconds(scope.due_at)), decisive="")
+    else:
+        reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached"
+    retired = max((acks[node].retired for node in up & acks.keys()), default=0)
+    coming = current + 1 if retired < current else _epoch_past(retired, current, now)
+    changed = _in_phase(scope, PREPARE, now)
+    changed.epochs.add(number=coming, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
+    changed.due_at.CopyFrom(stamp(now + terms.period_s))
+    changed.reason, changed.again, changed.again_reason = reason, False, ""
+    if cause or (scope.again_reason and not scope.again):  # the latter: a request that the limit delayed
+        rotation_budget.spend(changed, now)
+    return Step(now, changed, create=coming, cause=cause)
+
+
+def _asks_to_rotate(ack: Ack, current: int) -> bool:
+    # An ack with another epoch in it may complain of the one that has just been dropped.
+    return ack.retired >= current or (ack.exhausted and ack.installed == {current})
+
+
+def _epoch_past(retired: int, current: int, now: float) -> int:
+    """Return a number above all epochs that holders can have seen before the state was rolled back.
+
+    Its low bits, which are in the SPI, differ from those of `current` and of the epochs after `retired`.
+    Holders use these until the switch.
+    """
+    modulus = 1 << EPOCH_BITS
+    plausible = min(retired, _epoch_by_clock(now + _MAX_CLOCK_ERROR_S))
+    above = (max(current, plausible, _epoch_by_clock(now)) // modulus + 2) * modulus
+    number = above + (retired + MAX_LIVE_EPOCHS + 1) % modulus
+    return number + 1 if number % modulus == current % modulus else number
+
+
+def _keep_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
+    """Corrects when the next rotation is due: a period that was made shorter counts from now."""
+    latest = stamp(now + terms.period_s)
+    if scope.due_at.ToMicroseconds() <= latest.ToMicroseconds():  # as written down: a float has more digits
+        return Step(seconds(scope.due_at), decisive="")
+    changed = _in_phase(scope, STABLE, now)
+    changed.due_at.CopyFrom(latest)
+    return Step(now, changed)
+
+
+def _switch(scope: types.KeyScope, now: float) -> Step:
+    changed = _in_phase(scope, SWITCH, now)
+    moved = {
+        types.EPOCH_ROLE_NEXT: types.EPOCH_ROLE_CURRENT,
+        types.EPOCH_ROLE_CURRENT: types.EPOCH_ROLE_PREVIOUS,
+    }
+    for epoch in changed.epochs:
+        epoch.role = moved.get(epoch.role, epoch.role)
+    return Step(now, changed)
+
+
+def _grace_s(
+    scope: types.KeyScope, up: frozenset[str], acks: Mapping[str, Ack], now: float, terms: Terms
+) -> float:
+    newest = _newest(scope)
+    asked = any(acks[node].exhausted or acks[node].retired >= newest for node in up & acks.keys())
+    hurried = scope.again or (asked and rotation_budget.available_at(scope, now) <= now)
+    return min(terms.grace_s, HURRIED_GRACE_S) if hurried else terms.grace_s
+
+
+def _retire(scope: types.KeyScope, now: float) -> Step:
+    changed = _in_phase(scope, STABLE, now)
+    kept = [epoch for epoch in scope.epochs if epoch.role != types.EPOCH_ROLE_PREVIOUS]
+    del changed.epochs[:]
+    changed.epochs.extend(kept)
+    changed.reason = ""
+    return Step(now, changed)
+
+
+def _in_phase(scope: types.KeyScope, phase: types.RotationPhase.ValueType, now: float) -> types.KeyScope:
+    changed = types.KeyScope()
+    changed.CopyFrom(scope)
+    changed.phase = phase
+    changed.phase_started_at.CopyFrom(stamp(now))
+    return changed

@@ -1,0 +1,209 @@
+"""What is in the key-value store that hosts without managers share, as one of them has been told.
+
+shared.proto has the keys. What somebody else wrote there and makes no sense is left out, and named in
+`strange`. Times are those of one monotonic clock, in seconds, which stands still while the store is away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final, TypeAlias, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.kvstore.claims import claimant
+from swarmnet.core.network.kvstore.sealing import is_earlier
+from swarmnet.core.text.cidr import ip_of
+
+ROOT: Final = "swarmnet/1/"
+NETWORKS: Final = "networks"
+HOSTS: Final = "hosts/"
+PRESENT: Final = "present/"
+KEYS: Final = "keys/"
+KEEPER: Final = "keeper"
+SILENT_S: Final = 600.0
+"""How long a host without a lease keeps its addresses and names, and packets go to it: only its worker may be
+away, for an upgrade. Names lead there no longer."""
+
+Row: TypeAlias = tuple[bytes, int]
+"""A value and its version."""
+M = TypeVar("M", bound=Message)
+
+
+class Picture:
+    """Keys are those below ROOT. Attributes are not to be changed from outside."""
+
+    def __init__(self) -> None:
+        self.rows: dict[str, Row] = {}
+        self.networks = shared.SharedNetworks()
+        self.hosts: dict[int, shared.SharedHost] = {}
+        self.present: dict[int, shared.SharedPresence] = {}
+        self.endpoints: dict[str, dict[str, shared.SharedEndpoint]] = {}
+        """Endpoints by network id and address."""
+        self.keys: dict[str, shared.SharedKeys] = {}
+        self.strange: set[str] = set()
+        self.behind: set[str] = set()
+        """Keys with an earlier value in the store than here, where the later one stays."""
+        self._ends: dict[str, dict[str, Endpoint]] = {}
+        self._remote_endpoints: dict[str, tuple[Endpoint, ...]] = {}
+        self._gone_at: dict[int, float] = {}
+        self._claims: dict[str, dict[str, str]] = {}
+        """The task behind each claimed key, by host id."""
+        self._claimants: dict[str, str] = {}
+        """The host that claims each key."""
+
+    def see(self, changes: Mapping[str, Row | None], now: float, *, whole: bool = False) -> None:
+        """`whole`: there is nothing else."""
+        gone = dict.fromkeys(self.rows.keys() - changes.keys()) if whole else {}
+        for key, change in {**gone, **changes}.items():
+            if self.rows.get(key) == change:
+                continue
+            row = self._latest(key, change)
+            if row is None:
+                del self.rows[key]
+            else:
+                self.rows[key] = row
+            self._take(key, row[0] if row is not None else None, now)
+
+    def host_of(self, host_id: str) -> shared.SharedHost | None:
+        return next((each for each in self.hosts.values() if each.id == host_id), None)
+
+    def is_present(self, host_id: str) -> bool:
+        """Whether it holds its lease."""
+        return any(each.host_id == host_id for each in self.present.values())
+
+    def dead(self, now: float) -> list[shared.SharedHost]:
+        """The hosts that have been without a lease for SILENT_S, as far as this one has seen."""
+        return [
+            host
+            for index, host in self.hosts.items()
+            if index not in self.present and now - self._gone_at.setdefault(index, now) >= SILENT_S
+        ]
+
+    def on_network(self, network_id: str) -> list[shared.SharedHost]:
+        """The hosts that have endpoints there."""
+        ids = {each.task.node_id for each in self.endpoints.get(network_id, {}).values()}
+        return [host for host in self.hosts.values() if host.id in ids]
+
+    def others(self, network_id: str, host_id: str) -> tuple[Endpoint, ...]:
+        """The endpoints of other hosts that are present: the same object as long as they are the same."""
+        there = {each.host_id for each in self.present.values()} - {host_id}
+        endpoints = tuple(each for each in self._ends.get(network_id, {}).values() if each.node_id in there)
+        if endpoints != self._remote_endpoints.get(network_id, ()):
+            self._remote_endpoints[network_id] = endpoints
+        return self._remote_endpoints.get(network_id, ())
+
+    def of_host(self, host_id: str) -> list[shared.SharedEndpoint]:
+        return [
+            endpoint
+            for there in self.endpoints.values()
+            for endpoint in there.values()
+            if endpoint.task.node_id == host_id
+        ]
+
+    def claims_of(self, host_id: str) -> dict[str, str]:
+        """The addresses and then the names that a host has: the task of each, by key."""
+        return dict(sorted(self._claims.get(host_id, {}).items()))
+
+    def lasting(self) -> dict[str, bytes]:
+        """All but what is under leases."""
+        return {
+            key: value
+            for key, (value, _) in self.rows.items()
+            if key != KEEPER and not key.startswith(PRESENT)
+        }
+
+    def _latest(self, key: str, row: Row | None) -> Row | None:
+        """The row as it counts here. A network's keys never go back, as after a store was restored: what was
+        sent with an earlier key nobody remembers, and its sequence numbers would be used a second time."""
+        self.behind.discard(key)
+        known = self.rows.get(key)
+        if row is None or known is None or not key.startswith(KEYS):
+            return row
+        with suppress(DecodeError):
+            if is_earlier(row[0], known[0]):
+                self.behind.add(key)
+                return known[0], row[1]
+        return row
+
+    def _take(self, key: str, value: bytes | None, now: float) -> None:
+        self.strange.discard(key)
+        try:
+            self._put(key, value, now)
+        except (ValueError, DecodeError):
+            self.strange.add(key)
+            with suppress(ValueError):
+                self._put(key, None, now)
+
+    def _put(self, key: str, value: bytes | None, now: float) -> None:
+        kind, _, rest = key.partition("/")
+        match kind:
+            case "networks":
+                self.networks = _read(shared.SharedNetworks, value) or shared.SharedNetworks()
+            case "hosts":
+                _keep(self.hosts, int(rest), _read(shared.SharedHost, value), lambda each: each.index)
+                self._gone_at.pop(int(rest), None)
+            case "present":
+                _keep(self.present, int(rest), _read(shared.SharedPresence, value))
+                if value is None:
+                    self._gone_at[int(rest)] = now
+                else:
+                    self._gone_at.pop(int(rest), None)
+            case "endpoints":
+                self._put_endpoint(rest, _read(shared.SharedEndpoint, value))
+                self._put_claim(key, value)
+            case "names":
+                self._put_claim(key, value)
+            case "keys":
+                _keep(self.keys, rest, _read(shared.SharedKeys, value), _scope_id)
+            case "keeper":
+                pass
+            case _:
+                raise ValueError(key)
+
+    def _put_endpoint(self, key: str, endpoint: shared.SharedEndpoint | None) -> None:
+        network_id, _, address = key.partition("/")
+        endpoints, ends = self.endpoints.setdefault(network_id, {}), self._ends.setdefault(network_id, {})
+        if endpoint is None:
+            endpoints.pop(address, None)
+            ends.pop(address, None)
+            return
+        (place,) = endpoint.task.attachments
+        ip = ip_of(place.address)
+        if str(ip) != address or place.network_id != network_id:
+            raise ValueError(address)
+        endpoints[address] = endpoint
+        ends[address] = Endpoint(network_id, endpoint.task.meta.id, ip, place.mac, endpoint.task.node_id)
+
+    def _put_claim(self, key: str, value: bytes | None) -> None:
+        if key in self._claimants:
+            del self._claims[self._claimants.pop(key)][key]
+        if value is not None:
+            host_id, task_id = claimant(key, value)
+            self._claimants[key] = host_id
+            self._claims.setdefault(host_id, {})[key] = task_id
+
+
+K = TypeVar("K", int, str)
+
+
+def _keep(into: dict[K, M], key: K, value: M | None, named: Callable[[M], K] | None = None) -> None:
+    """ValueError for one that does not name its own key."""
+    if value is None:
+        into.pop(key, None)
+    elif named is not None and named(value) != key:
+        raise ValueError(key)
+    else:
+        into[key] = value
+
+
+def _scope_id(keys: shared.SharedKeys) -> str:
+    return types.KeyScope.FromString(keys.scope).meta.id
+
+
+def _read(kind: type[M], value: bytes | None) -> M | None:
+    return kind.FromString(value) if value is not None else None

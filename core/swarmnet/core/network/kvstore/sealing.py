@@ -1,0 +1,89 @@
+"""Epoch secrets on their way through a store that must not read them.
+
+    line of the key file   32 random bytes, base64
+    key of a scope         HKDF-SHA256 of it, info = "swarmnet/1 shared keys" . scope id
+    sealed                 nonce (12 random bytes) . AES-256-GCM of a ScopeSecrets
+    authenticated with it  the KeyScope as it stands beside it: numbers and roles cannot be changed
+
+The first line seals and every line opens, so a file is replaced without a pause: add the new line at the end
+on every host, then put it first on every host, then drop the old one once all scopes have rotated.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from binascii import Error
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.hkdf import hkdf
+from swarmnet.core.network.keys.rotation import progress
+from swarmnet.core.secret import SecretBytes
+
+KEY_BYTES: Final = 32
+NONCE_BYTES: Final = 12
+_LABEL: Final = b"swarmnet/1 shared keys"
+_MAKE: Final = "Make one with `head -c 32 /dev/urandom | base64`, and give every host the same file."
+
+
+def parse_keys(text: bytes) -> tuple[SecretBytes, ...]:
+    """The lines of a key file. InvalidArgument for what is none."""
+    try:
+        raw = [b64decode(line, validate=True) for line in text.split()]
+    except Error:
+        raw = []
+    if not raw or any(len(each) != KEY_BYTES for each in raw):
+        raise InvalidArgument(
+            f"the keys for the cluster store are not lines of {KEY_BYTES} bytes", hint=_MAKE
+        )
+    return tuple(map(SecretBytes, raw))
+
+
+def seal(
+    keys: Sequence[SecretBytes], scope: types.KeyScope, secrets: Mapping[int, bytes], nonce: bytes
+) -> shared.SharedKeys:
+    """`secrets`: 32 bytes for each epoch of the scope."""
+    public = scope.SerializeToString(deterministic=True)
+    plain = store.ScopeSecrets(secrets=secrets).SerializeToString()
+    return shared.SharedKeys(
+        scope=public, sealed=nonce + _cipher(keys[0], scope).encrypt(nonce, plain, public)
+    )
+
+
+def read_scope(stored: shared.SharedKeys) -> types.KeyScope:
+    """What anybody can read of it."""
+    return types.KeyScope.FromString(stored.scope)
+
+
+def is_earlier(stored: bytes, known: bytes) -> bool:
+    """Whether these SharedKeys are from before those. DecodeError for what are none."""
+    then, now = (read_scope(shared.SharedKeys.FromString(each)) for each in (stored, known))
+    return progress(then) < progress(now)
+
+
+def unseal(keys: Sequence[SecretBytes], stored: shared.SharedKeys) -> dict[int, bytes]:
+    """The secrets by epoch. FailedPrecondition if none of the keys opens it."""
+    scope = read_scope(stored)
+    nonce, rest = stored.sealed[:NONCE_BYTES], stored.sealed[NONCE_BYTES:]
+    for key in keys:
+        try:
+            plain = _cipher(key, scope).decrypt(nonce, rest, stored.scope)
+        except (InvalidTag, ValueError):
+            continue
+        return dict(store.ScopeSecrets.FromString(plain).secrets)
+    raise FailedPrecondition(
+        f"the keys of network {scope.meta.id} were sealed with other --cluster-store-keys than this host's, "
+        "or changed in the store",
+        hint="Give every host the same file.",
+    )
+
+
+def _cipher(key: SecretBytes, scope: types.KeyScope) -> AESGCM:
+    return AESGCM(hkdf(key.reveal(), _LABEL + scope.meta.id.encode(), KEY_BYTES))

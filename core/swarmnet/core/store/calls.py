@@ -1,0 +1,155 @@
+"""Repeated calls: a request id repeats only the call that first used it.
+
+The state remembers a digest of each applied call beside its request id (core/store/requests.py), and the
+store
+refuses another call with that id. Request ids are forgotten eventually, so the id of a created object is also
+derived from the call, and a late retry still finds its object:
+
+    cluster version 0.3     HMAC(ClusterSecrets.id_key, request id and digest), which no caller can predict
+    before                  SHA-256(request id), which is where managers of 0.1.0 and 0.2.0 look for it
+
+Managers of those releases record no digest. A retry of a call that they applied is compared with the object.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Any, Final, NamedTuple, TypeVar
+
+from google.protobuf.message import Message
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.ids import id_of_request, make_attachment_id, make_id
+from swarmnet.core.store.state import Object, State, Transaction
+
+M = TypeVar("M", bound=Object)
+ID_KEY_BYTES: Final = 32
+_DIGEST_BYTES: Final = 12
+_ID_LABEL: Final = b"swarmnet/1 object id"
+_NOT_DIGESTED: Final = frozenset(
+    f"swarmnet.api.v1.{name}"
+    for name in (
+        "CreateSecretRequest.data",
+        "UpdateSecretRequest.data",
+        "RegistryAuth.password",
+        "RegistryAuth.identity_token",
+        "RotateRootCertificateRequest.root_key_pem",
+    )
+)
+"""Secrets that are erased on removal. A digest would outlive them and let a thief test guesses, so the
+handlers compare them with the stored value."""
+
+
+class Call(NamedTuple):
+    """A request id with the digest of its call. `node_id` is set for a worker, whose request ids must not
+    use up those of other callers."""
+
+    request_id: str = ""
+    digest: bytes = b""
+    node_id: str = ""
+
+    @property
+    def key(self) -> str:
+        """The id under which the state remembers the call."""
+        return f"{self.node_id}/{self.request_id}" if self.node_id else self.request_id
+
+
+NO_CALL: Final = Call()
+
+
+def call_of(request: Any, node_id: str = "") -> Call:
+    """Return the Call of a request that has a `request_id` field. The message type identifies the rpc."""
+    if not request.request_id:
+        return NO_CALL
+    encoded = ascii((request.DESCRIPTOR.full_name, _canonical(request))).encode()
+    return Call(request.request_id, sha256(encoded).digest()[:_DIGEST_BYTES], node_id)
+
+
+def _canonical(value: Any) -> object:
+    """Convert a message to lists and scalars. Its wire encoding may differ between protobuf libraries."""
+    if not isinstance(value, Message):
+        return value
+    fields: list[tuple[int, object]] = []
+    for field, content in value.ListFields():
+        if field.full_name in _NOT_DIGESTED:
+            fields.append((field.number, None))
+        elif not field.is_repeated:
+            fields.append((field.number, _canonical(content)))
+        elif field.message_type is not None and field.message_type.GetOptions().map_entry:
+            fields.append((field.number, [(key, _canonical(content[key])) for key in sorted(content)]))
+        else:
+            fields.append((field.number, [_canonical(each) for each in content]))
+    return fields
+
+
+def reused(request_id: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"request id {request_id!r} was already used for a different call",
+        hint="Give each call a new request id, and reuse one only to repeat the same call.",
+    )
+
+
+def check_same_call(state: State, call: Call) -> None:
+    """Raise InvalidArgument if the state remembers a different call with this request id.
+
+    A manager's own commands have random ids and no digest, and are not checked.
+    """
+    if call.digest and state.request_digest(call.key) not in (b"", call.digest):
+        raise reused(call.request_id)
+
+
+def first_applied(state: State, call: Call, updated: Object) -> int:
+    """Return the index at which this update of the object took effect, or 0 if it has not."""
+    first = state.applied(call.key)
+    if first > updated.meta.version and not state.request_digest(call.key):
+        raise reused(call.request_id)  # an older manager applied it, and not to this object
+    return first
+
+
+def find_created(
+    state: State,
+    transaction: Transaction,
+    call: Call,
+    kind: type[M],
+    *,
+    matches: Callable[[M], bool],
+    random16: bytes,
+) -> tuple[str, bool]:
+    """Return the id of the object that the call creates, and whether an earlier try has created it.
+
+    `matches` compares an existing object with the request, as far as no update can change it. Raise
+    InvalidArgument if the request id belongs to a different call.
+    """
+    to_id = make_attachment_id if kind is types.Task else make_id
+    if not call.request_id:
+        return to_id(random16), False
+    ids = [id_of_request(call.request_id, random16)]
+    if key := _id_key(transaction):
+        ids.insert(0, to_id(hmac.digest(key, _ID_LABEL + call.digest + call.key.encode(), "sha256")[:16]))
+    for id_ in ids:
+        if (found := transaction.get(kind, id_)) is not None:
+            if not matches(found):
+                raise reused(call.request_id)
+            return id_, True
+    if state.applied(call.key) and (kind is types.Secret or not state.request_digest(call.key)):
+        # The command would be dropped as a duplicate, and nothing shows that this is the same call.
+        raise InvalidArgument(
+            f"request id {call.request_id!r} was already used, for a different call or a removed object",
+            hint="Use a new request id.",
+        )
+    return ids[0], False
+
+
+def _id_key(transaction: Transaction) -> bytes:
+    """Return the key for object ids, or nothing before cluster version 0.3. The key never changes, so only
+    its absence becomes a precondition."""
+    cluster_id = transaction.cluster().meta.id
+    held = transaction.peek(store.ClusterSecrets, cluster_id)
+    if held is not None and held.id_key:
+        return held.id_key
+    transaction.get(store.ClusterSecrets, cluster_id)
+    return b""

@@ -1,0 +1,66 @@
+"""The version monitor: records the managers' versions and raises the cluster version (core/compat)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature
+from swarmnet.core.compat.version import CURRENT, common_version, format_version
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import stamp
+
+KINDS = (types.Cluster,)
+# Nodes change too often to scan them after each change, and Raft's connections cause no change at all.
+_POLL_UPGRADING_S: Final = 1.0
+_POLL_S: Final = 10.0
+
+
+class VersionMonitor:
+    """`reported` returns the version that a manager last sent over Raft: 0 from releases 0.1.0 and 0.2.0,
+    None if it has not connected. Workers' versions are recorded when they register."""
+
+    def __init__(self, reported: Callable[[str], int | None]) -> None:
+        self._reported = reported
+
+    def plan(self, transaction: Transaction, now: float) -> float | None:
+        if (cluster := next(iter(transaction.scan(types.Cluster)), None)) is None:
+            return None
+        self._record_managers(transaction)
+        if cluster.cluster_version >= CURRENT:
+            return now + _POLL_S
+        if common_version(transaction.scan(types.Node)) > cluster.cluster_version:
+            _raise_version(transaction, cluster, now)
+        return now + _POLL_UPGRADING_S
+
+    def _record_managers(self, transaction: Transaction) -> None:
+        for node in transaction.scan(types.Node):
+            version = self._reported(node.meta.id) if node.role == types.ROLE_MANAGER else None
+            if version is not None and version != node.capabilities.cluster_version:
+                changed = transaction.edit(node)
+                changed.capabilities.cluster_version = version
+                transaction.put(changed)
+
+
+def _raise_version(transaction: Transaction, cluster: types.Cluster, now: float) -> None:
+    changed = transaction.edit(cluster)
+    # `all` makes the commit fail if an older node joins or registers first.
+    changed.cluster_version = common_version(transaction.all(types.Node))
+    if cluster.cluster_version < Feature.LISTED_KEYS.since <= changed.cluster_version:
+        changed.unlisted_clients_before.CopyFrom(stamp(now))
+    transaction.put(changed)
+    transaction.tell(
+        types.Event(
+            type=types.EVENT_TYPE_SWARM,
+            action="version-raise",
+            subjects=[types.EventSubject(id=cluster.meta.id)],
+            attributes={"version": format_version(changed.cluster_version)},
+        )
+    )
+
+
+def guard_admission(transaction: Transaction, supported: int) -> None:
+    """Make the admission of an older node fail if the cluster version rises before the commit."""
+    if supported < CURRENT:
+        transaction.get(types.Cluster, transaction.cluster().meta.id)

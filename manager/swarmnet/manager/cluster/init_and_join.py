@@ -1,0 +1,127 @@
+"""How a manager comes into a swarm: it makes a new one (`swarm init`), or joins one (`swarm join`)."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from swarmnet.api.v1 import ca_pb2, raft_pb2, raft_pb2_grpc
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.errors import Internal, Unavailable
+from swarmnet.core.identity.tokens import JoinToken
+from swarmnet.core.ids import make_id
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.host.node.channel import ask_any, node_channel
+from swarmnet.host.node.enrol import Enrolment, enrol, prepare
+from swarmnet.host.node.identity import Identity, make_request
+from swarmnet.manager.active import ActiveManager
+from swarmnet.manager.ca.authority import Authority, Subject
+from swarmnet.manager.ca.files import ManagerFiles
+from swarmnet.manager.ca.roots import Issuing
+from swarmnet.manager.cluster.cluster_creation import FIRST_LOCK, Wishes, create_cluster
+from swarmnet.manager.raft.member import Joined, Member, end_of, member_of, message_of
+from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.settings import Settings
+
+FIRST_LEAD_S: Final = 10.0
+_JOIN_S: Final = 10.0
+_PAUSE_S: Final = 0.1
+
+
+async def found_swarm(settings: Settings, files: ManagerFiles, wishes: Wishes) -> ActiveManager:
+    """Makes a cluster of this one manager. The identity is saved last: before, there is nothing to start
+    from."""
+    files.begin()
+    if wishes.unlock_key is not None:
+        files.lock.make(FIRST_LOCK, wishes.unlock_key)
+    cluster_id, node_id = make_id(secrets.token_bytes(16)), make_id(secrets.token_bytes(16))
+    authority = Authority.create(cluster_id, datetime.now(UTC))
+    by = Issuing(authority, b"", authority.root_pem, seconds(wishes.certificate_lifetime))
+    credentials = own_credentials(by, node_id, cluster_id)
+    node = types.Node(
+        meta=types.Meta(id=node_id),
+        role=types.ROLE_MANAGER,
+        hostname=socket.gethostname(),
+        address=settings.address,
+        bootstrap_address=settings.bootstrap_address,
+        capabilities=types.NodeCapabilities(cluster_version=CURRENT),
+    )
+    active = ActiveManager(settings, files, credentials)
+    await active.start(bootstrap=True)
+    try:
+        await active.wait_until_leading(FIRST_LEAD_S)
+        now = seconds(active.store.now())
+        await active.store.transact(
+            lambda transaction: create_cluster(
+                transaction, now, cluster_id=cluster_id, authority=authority, wishes=wishes, node=node
+            )
+        )
+        files.save(active.credentials)
+    except BaseException:
+        await active.stop()
+        raise
+    return active
+
+
+def own_credentials(by: Issuing, node_id: str, cluster_id: str, key: SecretBytes | None = None) -> Identity:
+    """Return the identity that a manager with the authority issues to itself, for `key` or a new one."""
+    mine = make_request(key)
+    subject = Subject(node_id, CallerRole.MANAGER, cluster_id)
+    certificate = by.authority.issue(mine.pem, subject, datetime.now(UTC), by.lifetime_s)
+    return Identity(certificate + by.chain_pem, mine.key, by.roots_pem)
+
+
+async def join_swarm(
+    settings: Settings, files: ManagerFiles, token: JoinToken, addresses: Sequence[str]
+) -> ActiveManager:
+    """Gets a certificate for the join token, then a place in Raft."""
+    files.begin()
+    request = ca_pb2.IssueCertificateRequest(
+        hostname=socket.gethostname(),
+        role=types.ROLE_MANAGER,
+        address=settings.address,
+        bootstrap_address=settings.bootstrap_address,
+        key_derivation=types.KEY_DERIVATION_GOSSIP,
+    )
+    enrolment = await enrol(token, addresses, request, await asyncio.to_thread(prepare))
+    active = ActiveManager(settings, files, enrolment.identity)
+    me = settings.member(active.node_id)
+
+    async def ask() -> Joined:
+        return await join_raft(enrolment, me)
+
+    await active.start(join=ask)
+    try:
+        files.save(active.credentials)
+    except BaseException:
+        await active.stop()
+        raise
+    return active
+
+
+async def join_raft(enrolment: Enrolment, me: Member) -> Joined:
+    """Ask the managers, in rounds, until the leader among them has added us."""
+    others = [each for each in enrolment.managers if each != me.address]  # who know our own by now
+    request = raft_pb2.RaftJoinRequest(member=message_of(me), cluster_version=CURRENT)
+    deadline = asyncio.get_running_loop().time() + _JOIN_S
+    while True:
+        try:
+            answer = await ask_any(
+                others,
+                lambda address: node_channel(enrolment.identity, address),
+                lambda channel: raft_pb2_grpc.RaftStub(channel).Join(request, timeout=_JOIN_S),
+            )
+            break
+        except Unavailable:
+            if asyncio.get_running_loop().time() >= deadline:
+                raise
+        await asyncio.sleep(_PAUSE_S)
+    if me.node_id not in {each.node_id for each in answer.members}:
+        raise Internal("the managers added another node than this one")
+    return Joined(tuple(member_of(each) for each in answer.members), end_of(answer.at))

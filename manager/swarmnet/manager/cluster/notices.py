@@ -1,0 +1,56 @@
+"""What managers notice of each other's hosts, as events of the swarm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.store.events import DUPLICATE, OUTDATED
+from swarmnet.core.store.state import State
+from swarmnet.manager.event_window import Deliver, EventWindow
+
+_WINDOW_S: Final = 1.0
+_REASONS: Final = {
+    DUPLICATE: "another host, at {}, has the identity of this manager, too, and is refused. `swarmnet info` "
+    "there says what to do.",
+    OUTDATED: "its state directory is a copy, or its machine was set back to a snapshot. It takes part again "
+    "once the other managers have told it what it lacks.",
+}
+
+
+class ManagerNotices:
+    """All managers notice the same; the one that leads tells it."""
+
+    def __init__(
+        self, state: State, deliver: Deliver, leads: Callable[[], bool], window_s: float = _WINDOW_S
+    ) -> None:
+        self._state = state
+        self._deliver = deliver
+        self._leads = leads
+        self._pending = EventWindow("managers", self._tell, window_s)
+
+    def note(self, node_id: str, action: str, address: str) -> None:
+        """Takes what Raft notices (`raft.node.Notice`)."""
+        if self._leads():
+            self._pending.add((node_id, action, address), partial(self._event, node_id, action, address))
+
+    async def run(self) -> None:
+        """Tells the notices of each window as events. Never returns."""
+        await self._pending.run()
+
+    async def _tell(self, events: Sequence[types.Event], request_id: str) -> None:
+        if self._leads():
+            await self._deliver(events, request_id)
+
+    def _event(self, node_id: str, action: str, address: str) -> types.Event:
+        node = self._state.get(types.Node, node_id)
+        return types.Event(
+            type=types.EVENT_TYPE_NODE,
+            action=action,
+            subjects=[types.EventSubject(id=node_id, name=node.hostname)] if node is not None else [],
+            nodes=[node_id],
+            reason=_REASONS[action].format(address),
+            attributes={"address": address},
+        )

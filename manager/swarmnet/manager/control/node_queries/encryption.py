@@ -1,0 +1,148 @@
+"""What the nodes' kernels really do to the packets of encrypted networks, asked of the nodes themselves."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import encryption_pb2 as encryption
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.limits import MAX_MESSAGE_BYTES
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.tunnel_totals import sums_in
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.paging import check_size, joined, portion
+from swarmnet.manager.loops.slices import in_slices
+
+_TUNNEL_BYTES: Final = 120
+"""About the size of a tunnel in an answer."""
+_SUMS_BYTES: Final = 60
+_PROBES_BYTES: Final = 70
+"""About the size of what a node says of its packets to and from another one."""
+_ANSWER_BYTES: Final = MAX_MESSAGE_BYTES // 2
+
+
+class EncryptionNoun(Noun):
+    async def GetEncryption(
+        self, request: control.GetEncryptionRequest, context: object
+    ) -> control.GetEncryptionResponse:
+        """All nodes of a page are asked at once. Each answer of a node fits a message to a manager: one about
+        very many networks comes in several."""
+        networks = [self._encrypted(ref) for ref in request.networks] or self._all_encrypted()
+        sizes, questions = await self._questions(networks, summed=request.summed)
+        nodes = sorted(sizes)
+        asked, following = portion(request, nodes, [sizes[each] for each in nodes])
+        answers: dict[str, dispatcher.Answer] = {}
+        for question, holders in questions:
+            whom = [each for each in asked if each in holders]
+            for node, answer in (await self._context.ask(whom, question)).items():
+                answers[node] = _with_more(answers.get(node), answer)
+        names = {each.meta.id: each.hostname for each in self._store.state.all(types.Node)}
+        parts = []
+        async for node in in_slices(asked):
+            described = await self._node_encryption(node, answers.pop(node), names, summed=request.summed)
+            told = control.GetEncryptionResponse(nodes=[described])
+            parts.append(told.SerializeToString())
+        parts.append(control.GetEncryptionResponse(next_page_token=following).SerializeToString())
+        return joined(control.GetEncryptionResponse, parts)
+
+    async def _questions(
+        self, networks: Sequence[types.Network], *, summed: bool
+    ) -> tuple[Mapping[str, int], Sequence[tuple[dispatcher.Question, AbstractSet[str]]]]:
+        """About how many bytes each node will answer; and what to ask whom, so that each answer fits."""
+        total: Counter[str] = Counter()
+        here: Counter[str] = Counter()
+        questions = []
+        ids: list[str] = []
+        async for network in in_slices(networks):
+            holders = self._holders(network)
+            size = _SUMS_BYTES if summed else self._tunnels_bytes(network, len(holders))
+            if ids and any(here[each] + size > _ANSWER_BYTES for each in holders):
+                questions.append((_question(ids, summed), here.keys()))
+                ids, here = [], Counter()
+            ids.append(network.meta.id)
+            for node_id in holders:
+                here[node_id] += size
+                total[node_id] += size
+        return total, [*questions, (_question(ids, summed), here.keys())]
+
+    def _tunnels_bytes(self, network: types.Network, holders: int) -> int:
+        scope = self._store.state.get(types.KeyScope, network.meta.id)
+        return _TUNNEL_BYTES * holders * (len(scope.epochs) if scope is not None else 1)
+
+    async def VerifyEncryption(
+        self, request: control.VerifyEncryptionRequest, context: object
+    ) -> control.VerifyEncryptionResponse:
+        network = self._encrypted(request.network)
+        nodes = sorted(self._holders(network))
+        if len(nodes) < 2:
+            raise FailedPrecondition(
+                f"network {network.name} has tasks on {len(nodes)} nodes: there are no packets between nodes",
+                hint="Give it tasks on two nodes at least, for example `swarmnet service scale SERVICE=2`.",
+            )
+        hint = f"`swarmnet encryption status {network.name}` tells what each node counts."
+        check_size(_PROBES_BYTES * len(nodes) * (len(nodes) - 1), hint)
+        question = dispatcher.Question(probe=encryption.ProbeQuestion(network_id=network.meta.id))
+        answers = await self._context.ask(nodes, question)
+        parts = []
+        async for node in in_slices(nodes):
+            told = control.VerifyEncryptionResponse(nodes=[await self._node_probes(node, answers[node])])
+            parts.append(told.SerializeToString())
+        return joined(control.VerifyEncryptionResponse, parts)
+
+    def _encrypted(self, ref: str) -> types.Network:
+        network = lookup.network(self._store.state, ref)
+        if not network.encrypted:
+            raise FailedPrecondition(
+                f"network {network.name} is not encrypted",
+                hint="Networks are encrypted from the start: `swarmnet network create --opt encrypted NAME`.",
+            )
+        return network
+
+    def _all_encrypted(self) -> list[types.Network]:
+        return [each for each in self._store.state.all(types.Network) if each.encrypted]
+
+    def _holders(self, network: types.Network) -> frozenset[str]:
+        return entitled(self._store.state, network.meta.id)
+
+    async def _node_encryption(
+        self, node_id: str, answer: dispatcher.Answer, names: Mapping[str, str], *, summed: bool
+    ) -> encryption.NodeEncryption:
+        view = answer.encryption
+        view.node_id, view.hostname, view.error = node_id, self._hostname(node_id), answer.error
+        async for network in in_slices(view.networks):
+            known = self._store.state.get(types.Network, network.network_id)
+            network.name = known.name if known is not None else ""
+            if summed:  # 0.1.0 workers send tunnels instead
+                network.sums.CopyFrom(sums_in(network))
+                network.ClearField("tunnels")
+            for tunnel in network.tunnels:
+                tunnel.peer_hostname = names.get(tunnel.peer_node_id, "")
+        return view
+
+    async def _node_probes(self, node_id: str, answer: dispatcher.Answer) -> encryption.NodeProbes:
+        probes = answer.probes
+        probes.node_id, probes.hostname, probes.error = node_id, self._hostname(node_id), answer.error
+        async for peer in in_slices(probes.peers):
+            peer.peer_hostname = self._hostname(peer.peer_node_id)
+        return probes
+
+
+def _question(network_ids: Sequence[str], summed: bool) -> dispatcher.Question:
+    question = encryption.EncryptionQuestion(network_ids=network_ids, summed=summed)
+    return dispatcher.Question(encryption=question)
+
+
+def _with_more(known: dispatcher.Answer | None, answer: dispatcher.Answer) -> dispatcher.Answer:
+    """What a node has answered so far; the answer with an error, if it gave one."""
+    if known is None or answer.error:
+        return answer
+    if not known.error:
+        known.encryption.MergeFrom(answer.encryption)
+    return known

@@ -1,0 +1,88 @@
+"""How the workers are and whom they reach, asked of the nodes themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import health_pb2 as health
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.text.timestamps import duration, seconds
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.paging import check_size, joined, portion
+from swarmnet.manager.loops.slices import in_slices
+
+_MEMBER_BYTES: Final = 80
+"""About the size of a worker in an answer."""
+_REACH_BYTES: Final = 140
+"""About the size of what a node says of another one on one network."""
+
+
+class HealthNoun(Noun):
+    async def GetHealth(
+        self, request: control.GetHealthRequest, context: object
+    ) -> control.GetHealthResponse:
+        """Each node tells of all others."""
+        workers = {n.meta.id: n for n in self._store.state.all(types.Node) if n.role == types.ROLE_WORKER}
+        sizes = [_MEMBER_BYTES * len(workers)] * len(workers)
+        asked, following = portion(request, list(workers), sizes)
+        parts = [control.GetHealthResponse(next_page_token=following).SerializeToString()]
+        async for told in in_slices(await asyncio.gather(*(self._health_of(workers[id_]) for id_ in asked))):
+            parts.append(control.GetHealthResponse(nodes=[told]).SerializeToString())
+        return joined(control.GetHealthResponse, parts)
+
+    async def _health_of(self, node: types.Node) -> health.NodeHealth:
+        question = dispatcher.Question(health=health.HealthQuestion())
+        asked_s = time.time()
+        answer = (await self._context.ask([node.meta.id], question))[node.meta.id]
+        view = answer.health
+        view.node_id, view.hostname, view.error = node.meta.id, node.hostname, answer.error
+        if not answer.error:
+            ahead_s = clock_ahead_s(seconds(view.clock), asked_s, time.time())
+            view.clock_ahead.CopyFrom(duration(ahead_s))
+        return view
+
+    async def TestConnectivity(
+        self, request: control.TestConnectivityRequest, context: object
+    ) -> control.TestConnectivityResponse:
+        """Each node tries all others that have a task on one of its networks."""
+        networks = [lookup.network(self._store.state, ref) for ref in request.networks]
+        holders, pairs = set[str](), 0
+        async for network in in_slices(networks or list(self._store.state.all(types.Network))):
+            nodes = entitled(self._store.state, network.meta.id)
+            holders |= nodes
+            pairs += len(nodes) * (len(nodes) - 1)
+        check_size(_REACH_BYTES * pairs, "Name networks, a few at a time.")
+        question = dispatcher.Question(
+            reach=health.ReachQuestion(network_ids=[each.meta.id for each in networks])
+        )
+        answers = await self._context.ask(sorted(holders), question)
+        parts = []
+        async for node_id in in_slices(sorted(holders)):
+            told = control.TestConnectivityResponse(nodes=[await self._reach(node_id, answers[node_id])])
+            parts.append(told.SerializeToString())
+        return joined(control.TestConnectivityResponse, parts)
+
+    async def _reach(self, node_id: str, answer: dispatcher.Answer) -> health.NodeReach:
+        """The node's answer, with the names that it does not know."""
+        view = answer.reach
+        view.node_id, view.hostname, view.error = node_id, self._hostname(node_id), answer.error
+        async for reach in in_slices(view.reaches):
+            network = self._store.state.get(types.Network, reach.network_id)
+            reach.network = network.name if network is not None else ""
+            reach.peer_hostname = self._hostname(reach.peer_node_id)
+        return view
+
+
+def clock_ahead_s(clock_s: float, asked_s: float, answered_s: float) -> float:
+    """How far a clock that was read between two moments of ours is ahead, at least; negative if it is behind.
+
+    >>> clock_ahead_s(15.0, 10.0, 11.0), clock_ahead_s(10.5, 10.0, 11.0), clock_ahead_s(8.0, 10.0, 11.0)
+    (4.0, 0.0, -2.0)
+    """
+    return max(clock_s - answered_s, 0.0) + min(clock_s - asked_s, 0.0)

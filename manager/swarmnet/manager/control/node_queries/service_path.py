@@ -1,0 +1,153 @@
+"""The whole way to a service, tried from every node: which hops there are, the managers know."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.health_pb2 import (
+    HOP_KIND_ADDRESS,
+    HOP_KIND_NAME,
+    HOP_KIND_PUBLISHED,
+    HOP_KIND_TASK,
+    Hop,
+    HopKind,
+    HopsQuestion,
+    NodeHops,
+)
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.network.addresses import bare
+from swarmnet.core.store.state import State
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.paging import bounded
+
+MOST_TASKS: Final = 20
+MOST_PORTS: Final = 5
+_LOOPBACK: Final = "127.0.0.1"
+"""The host reaches published ports there, whatever other addresses it has."""
+
+
+class WayNoun(Noun):
+    async def TestService(
+        self, request: control.TestServiceRequest, context: object
+    ) -> control.TestServiceResponse:
+        state = self._store.state
+        service = lookup.service(state, request.ref)
+        name = service.spec.name
+        ports = _ports(service, request.ports)
+        running = [each for each in state.placement.tasks_of(service.meta.id).values() if _runs(each)]
+        if not running:
+            raise FailedPrecondition(
+                f"no task of service {name} runs", hint=f"`swarmnet service ps {name}` says why."
+            )
+        running.sort(key=lambda task: (task.slot, task.node_id))
+        ready = [each for each in state.all(types.Node) if _is_up(each)]
+        hops = {each.meta.id: list(_hops(state, service, running, ports, each.meta.id)) for each in ready}
+        if not any(hops.values()):
+            raise FailedPrecondition(
+                f"no node has a way to service {name}",
+                hint=f"Put it on a network: `swarmnet service update --network-add NETWORK {name}`.",
+            )
+        told = await asyncio.gather(*(self._try(*each) for each in hops.items() if each[1]))
+        found = control.TestServiceResponse(nodes=told, tasks=len(running), tried=len(running[:MOST_TASKS]))
+        return bounded(found, "Name one port.")
+
+    async def _try(self, node_id: str, hops: list[Hop]) -> NodeHops:
+        question = dispatcher.Question(hops=HopsQuestion(hops=hops))
+        answer = (await self._context.ask([node_id], question))[node_id]
+        view = answer.hops
+        view.node_id, view.hostname, view.error = node_id, self._hostname(node_id), answer.error
+        return view
+
+
+def _ports(service: types.Service, requested: Sequence[int]) -> list[int]:
+    """The ports of the tasks to try. InvalidArgument for none, and for too many."""
+    name = service.spec.name
+    published = {each.target for each in service.spec.endpoint.ports if _is_tcp(each)}
+    ports = sorted(set(requested) or published)
+    if not ports:
+        raise InvalidArgument(
+            f"service {name} publishes no TCP port", hint="Say at which port its tasks listen: --port 80."
+        )
+    if len(ports) > MOST_PORTS:
+        raise InvalidArgument(
+            f"{len(ports)} ports are more than the {MOST_PORTS} that are tried at once",
+            hint=f"Choose some: --port {ports[0]}.",
+        )
+    if not all(0 < each < 65536 for each in ports):
+        raise InvalidArgument(f"invalid port {ports[-1]}", hint="There are those from 1 to 65535.")
+    return ports
+
+
+def _hops(
+    state: State, service: types.Service, running: Sequence[types.Task], ports: Sequence[int], node_id: str
+) -> Iterator[Hop]:
+    """The hops from a node, in the order in which a client takes them."""
+    here = sorted(
+        (each for each in state.placement.tasks_on(node_id).values() if _runs(each)),
+        key=lambda task: task.service_id == service.meta.id,
+    )
+    virtual = {
+        vip.network_id: vip.address or vip.address_v6
+        for vip in service.virtual_addresses
+        if not _is_mesh(state.get(types.Network, vip.network_id))
+    }
+    entries = service.spec.endpoint.ports
+    forwarded = {each.target for each in entries if _is_tcp(each) and each.mode == types.PUBLISH_MODE_INGRESS}
+    right = [bare(each) for each in virtual.values()]
+    for network_id in dict.fromkeys(each.network_id for task in running for each in task.attachments):
+        network = state.get(types.Network, network_id)
+        is_mesh = _is_mesh(network)  # there, only the mesh's tasks reach others, at published ports
+        clients = (task for task in here if task.spec.mesh or not is_mesh)
+        client = next((task for task in clients if _address(task, network_id)), None)
+        if network is None or client is None:
+            continue
+        start = Hop(task_id=client.meta.id, network=network.name)
+        if not is_mesh:  # there are no names on the mesh's
+            yield _hop(start, HOP_KIND_NAME, service.spec.name, right)
+        for port in (each for each in ports if each in forwarded or not is_mesh):
+            if address := virtual.get(network_id):
+                yield _hop(start, HOP_KIND_ADDRESS, service.spec.name, [bare(address)], port)
+            for task in running[:MOST_TASKS]:
+                if address := _address(task, network_id):
+                    yield _hop(start, HOP_KIND_TASK, lookup.title(state, task), [bare(address)], port)
+    has_task = any(each.node_id == node_id for each in running)
+    for entry in entries:
+        if (
+            _is_tcp(entry)
+            and entry.target in ports
+            and (has_task or entry.mode == types.PUBLISH_MODE_INGRESS)
+        ):
+            yield _hop(Hop(), HOP_KIND_PUBLISHED, service.spec.name, [_LOOPBACK], entry.published)
+
+
+def _hop(start: Hop, kind: HopKind.ValueType, to: str, addresses: Iterable[str], port: int = 0) -> Hop:
+    hop = Hop(kind=kind, to=to, addresses=addresses, port=port)
+    hop.MergeFrom(start)
+    return hop
+
+
+def _address(task: types.Task, network_id: str) -> str:
+    """The task's address on that network; empty if it is not on it."""
+    return next((e.address or e.address_v6 for e in task.attachments if e.network_id == network_id), "")
+
+
+def _is_mesh(network: types.Network | None) -> bool:
+    return network is not None and network.ingress
+
+
+def _is_tcp(port: types.PublishedPort) -> bool:
+    return port.protocol == types.PORT_PROTOCOL_TCP
+
+
+def _runs(task: types.Task) -> bool:
+    return task.state == types.TASK_STATE_RUNNING and task.desired_state == types.TASK_STATE_RUNNING
+
+
+def _is_up(node: types.Node) -> bool:
+    return node.role == types.ROLE_WORKER and node.state == types.NODE_STATE_READY

@@ -1,0 +1,61 @@
+"""What tasks use of their nodes, asked of the nodes themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.usage_pb2 import TaskUsage, UsageQuestion
+from swarmnet.core.errors import NotFound
+from swarmnet.core.store.state import State
+from swarmnet.manager.control import lookup
+from swarmnet.manager.control.noun import Noun
+from swarmnet.manager.control.paging import bounded
+
+
+class UsageNoun(Noun):
+    async def GetTaskUsage(
+        self, request: control.GetTaskUsageRequest, context: object
+    ) -> control.GetTaskUsageResponse:
+        by_node: defaultdict[str, dict[str, types.Task]] = defaultdict(dict)
+        for task in _meant(self._store.state, request.refs):
+            by_node[task.node_id][task.meta.id] = task
+        told = await asyncio.gather(*(self._usage_at(*each) for each in by_node.items()))
+        found = sorted((each for node in told for each in node), key=lambda each: (each.name, each.task_id))
+        return bounded(control.GetTaskUsageResponse(tasks=found), "Name services or tasks.")
+
+    async def _usage_at(self, node_id: str, tasks: dict[str, types.Task]) -> list[TaskUsage]:
+        """The usage of each task, with the names and limits that the node does not know."""
+        question = dispatcher.Question(usage=UsageQuestion(task_ids=tasks))
+        answer = (await self._context.ask([node_id], question))[node_id]
+        usages = {each.task_id: each for each in answer.usage.tasks}
+        state = self._store.state
+        node = state.get(types.Node, node_id) or types.Node()
+        for task_id, task in tasks.items():
+            usage = usages.setdefault(task_id, TaskUsage(task_id=task_id, error="it does not run any more"))
+            usage.name, usage.hostname = lookup.title(state, task), node.hostname
+            usage.error = answer.error or usage.error
+            usage.memory_limit_bytes = task.spec.limits.memory_bytes or node.capabilities.memory_bytes
+        return [usages[task_id] for task_id in tasks]
+
+
+def _meant(state: State, refs: Sequence[str]) -> Iterable[types.Task]:
+    """Running tasks by their ids, names or services; all without any."""
+    if not refs:
+        return (task for task in state.all(types.Task) if task.state == types.TASK_STATE_RUNNING)
+    return (task for ref in refs for task in lookup.running_tasks(state, ref) or _of_service(state, ref))
+
+
+def _of_service(state: State, ref: str) -> list[types.Task]:
+    try:
+        service_id = lookup.service(state, ref).meta.id
+    except NotFound:
+        raise NotFound(
+            f"no such running task or service: {ref}", hint="`swarmnet service ps SERVICE` lists tasks."
+        ) from None
+    tasks = state.placement.tasks_of(service_id).values()
+    return [task for task in tasks if task.state == types.TASK_STATE_RUNNING]

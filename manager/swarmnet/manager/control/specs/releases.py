@@ -1,0 +1,55 @@
+"""Refuses options of services and networks that a 0.1.0 manager would misread, while there is one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled, managers_without
+from swarmnet.core.compat.version import describe_node, format_version
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.network.ipam import given_out
+from swarmnet.core.orchestrator import contents
+from swarmnet.core.orchestrator.modes import is_job
+from swarmnet.core.orchestrator.node_features import needed
+from swarmnet.core.orchestrator.templates import has_templates
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.orchestrator.constraints import parse_constraints
+
+_KEYS: Final = ("node.id", "node.hostname", "node.role", "node.labels.")
+"""The constraint keys of 0.1.0. Any other key makes its control loops fail for all services."""
+
+
+def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
+    """FailedPrecondition names a manager whose release does not know what the service asks for."""
+    _check(transaction, _new(transaction, spec))
+
+
+def check_managers_of_network(transaction: Transaction, network: types.Network) -> None:
+    """FailedPrecondition names a manager whose release would give tasks addresses that others have."""
+    if any(given_out(each) != given_out(types.Subnet(cidr=each.cidr)) for each in network.subnets):
+        _check(transaction, ["reserved addresses"])
+
+
+def _check(transaction: Transaction, new: Iterable[str]) -> None:
+    if not is_enabled(transaction, Feature.SPEC_OPTIONS) and (asked := sorted(set(new))):
+        node = managers_without(transaction, Feature.SPEC_OPTIONS)[0]
+        raise FailedPrecondition(
+            f"manager {describe_node(node)} does not support {', '.join(asked)}",
+            hint=f"Upgrade it to {format_version(Feature.SPEC_OPTIONS.since)}.0 or later. If it is gone, "
+            "remove it: `swarmnet node rm`.",
+        )
+
+
+def _new(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
+    yield from needed(spec)
+    for constraint in parse_constraints(spec.constraints):
+        if not constraint.key.startswith(_KEYS):
+            yield f"constraints by {constraint.key}"
+    if is_job(spec):
+        yield "jobs"
+    if spec.reservations.generic:
+        yield "generic resources"
+    if has_templates(spec) or any(contents.templates(transaction, spec)):
+        yield "templates"

@@ -1,0 +1,194 @@
+"""What a service asks for each of its tasks: resources, mounts, health checks, files.
+
+InvalidArgument names what is wrong with it, and what is right.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeVar
+
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import Message
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.ids import check_name
+from swarmnet.core.orchestrator.generic_resources import parse_wanted
+from swarmnet.core.orchestrator.log_options import FILES, rotation
+from swarmnet.core.orchestrator.mounts import check_options
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.signals import signal_of
+from swarmnet.manager.control import lookup
+
+_MIN_MEMORY_BYTES: Final = 4 * 1024 * 1024
+_SECRETS: Final = "/run/secrets/"
+_NONE: Final = "NONE"
+_FORMS: Final = {_NONE: 1, "CMD": 2, "CMD-SHELL": 2}
+"""Kinds of health checks, and how many words each has at least."""
+_MOST_NS: Final = 1 << 63
+"""docker has no longer times either."""
+BlobT = TypeVar("BlobT", types.Secret, types.Config)
+
+
+def check_time(value: Duration, what: str) -> None:
+    """InvalidArgument for one that nobody can wait."""
+    if value.ToNanoseconds() < 0:
+        raise InvalidArgument(f"a negative {what}", hint="Use a time of zero or more, such as 10s.")
+    if value.ToNanoseconds() >= _MOST_NS:
+        raise InvalidArgument(f"the {what} is above the limit of 292 years", hint="Use a shorter one.")
+
+
+def check_texts(value: object, name: str = "") -> None:
+    """No text of a service's holds a NUL character: to the kernel, a text ends with its first."""
+    match value:
+        case str() if "\0" in value:
+            raise InvalidArgument(f"{name} has a NUL character", hint="Leave it out.")
+        case Message():
+            for field, inner in value.ListFields():
+                check_texts(inner, f"{name}.{field.name}" if name else field.name)
+        case Mapping():
+            check_texts([*value.keys(), *value.values()], name)
+        case Sequence() if not isinstance(value, str | bytes):
+            for each in value:
+                check_texts(each, name)
+
+
+def check_task(spec: types.ServiceSpec) -> None:
+    """Checks all but the references to secrets and configs."""
+    _check_resources(spec.limits, "limit")
+    _check_resources(spec.reservations, "reservation")
+    if spec.limits.generic:
+        raise InvalidArgument("generic resources have no limits", hint="Reserve them: --generic-resource.")
+    parse_wanted(f"{kind}={number}" for kind, number in spec.reservations.generic.items())
+    if spec.reservations.pids:
+        raise InvalidArgument("pids cannot be reserved", hint="Use --limit-pids.")
+    for name, what in (("nano_cpus", "CPUs"), ("memory_bytes", "memory")):
+        limit, reserved = getattr(spec.limits, name), getattr(spec.reservations, name)
+        if limit and reserved > limit:
+            raise InvalidArgument(
+                f"more {what} reserved than the limit allows", hint="Reserve at most as much as the limit."
+            )
+    _check_swap(spec.limits)
+    _check_output(spec)
+    for mount in spec.mounts:
+        _check_mount(mount)
+    _check_once((mount.target for mount in spec.mounts), "mount")
+    _check_health(spec.health)
+    _check_stop_signal(spec.stop_signal)
+    if spec.hostname:
+        check_name(spec.hostname, "host")
+    for label in spec.container_labels:
+        if "=" not in label[1:]:
+            raise InvalidArgument(f"invalid container label {label!r}", hint="Write KEY=VALUE.")
+    if spec.workdir and not spec.workdir.startswith("/"):
+        raise InvalidArgument(f"working directory {spec.workdir!r} is not absolute", hint="Begin it with /.")
+
+
+def _check_resources(resources: types.Resources, what: str) -> None:
+    if min(resources.nano_cpus, resources.memory_bytes, resources.pids) < 0:
+        raise InvalidArgument(f"a negative {what}", hint="Use 0 for none.")
+    if 0 < resources.memory_bytes < _MIN_MEMORY_BYTES:
+        raise InvalidArgument(
+            f"a memory {what} of {resources.memory_bytes} bytes: must be at least 4MiB",
+            hint="Write it with a unit, for example 64M.",
+        )
+
+
+def _check_output(spec: types.ServiceSpec) -> None:
+    """Checks the log driver, and what is killed first."""
+    if not -1000 <= spec.oom_score_adj <= 1000:
+        raise InvalidArgument(f"oom-score-adj {spec.oom_score_adj}", hint="Use a number from -1000 to 1000.")
+    if spec.log_driver.name in FILES:
+        rotation(spec.log_driver)
+
+
+def _check_stop_signal(text: str) -> None:
+    try:
+        if text:
+            signal_of(text)
+    except ValueError:
+        raise InvalidArgument(
+            f"unknown stop signal {text!r}", hint="Use a name such as SIGTERM or SIGINT."
+        ) from None
+
+
+def _check_swap(limits: types.Resources) -> None:
+    if limits.HasField("swap_bytes") and (limits.swap_bytes < -1 or not limits.memory_bytes):
+        raise InvalidArgument(
+            "a limit of swap is one beside that of memory",
+            hint="Use --limit-memory, too; -1 is no limit of swap.",
+        )
+    if limits.swappiness > 100:
+        raise InvalidArgument(f"swappiness {limits.swappiness}", hint="Use a number from 0 to 100.")
+
+
+def _check_mount(mount: types.Mount) -> None:
+    if not _is_path(mount.target) or mount.target == "/":
+        raise InvalidArgument(
+            f"invalid mount target {mount.target!r}", hint="Use an absolute path other than /, without `..`."
+        )
+    if mount.type == types.MOUNT_TYPE_BIND and not _is_path(mount.source):
+        raise InvalidArgument(
+            f"invalid mount source {mount.source!r}", hint="A bind mount's source is an absolute path."
+        )
+    if mount.type == types.MOUNT_TYPE_VOLUME and mount.source:
+        check_name(mount.source, "volume")
+    check_options(mount)
+    if mount.type == types.MOUNT_TYPE_TMPFS and mount.source:
+        raise InvalidArgument("a tmpfs mount has no source", hint="Leave source= out.")
+    if mount.type != types.MOUNT_TYPE_TMPFS and (mount.tmpfs_size_bytes or mount.tmpfs_mode):
+        raise InvalidArgument("tmpfs options of a mount that is none", hint="Write type=tmpfs.")
+
+
+def _is_path(text: str) -> bool:
+    return text.startswith("/") and ".." not in text.split("/")
+
+
+def _check_once(targets: Iterable[str], what: str) -> None:
+    twice = [target for target, count in Counter(targets).items() if count > 1]
+    if twice:
+        raise InvalidArgument(f"two {what}s at {twice[0]}", hint="Give each a target of its own.")
+
+
+def _check_health(health: types.HealthCheck) -> None:
+    test = list(health.test)
+    if test and len(test) < _FORMS.get(test[0], len(test) + 1):
+        raise InvalidArgument(
+            f"invalid health check {test}", hint="Write CMD and its arguments, CMD-SHELL and a line, or NONE."
+        )
+    for name in ("interval", "timeout", "start_period", "start_interval"):
+        check_time(getattr(health, name), f"health {name}")
+    if test[:1] == [_NONE] and len(health.ListFields()) > 1:
+        raise InvalidArgument("a health check that is off has no options", hint="Leave the others out.")
+
+
+def resolve_files(transaction: Transaction, spec: types.ServiceSpec) -> None:
+    """Replace names by ids, and choose targets where none is given. What is referred to becomes a
+    precondition: it cannot be removed meanwhile. NotFound, InvalidArgument."""
+    _resolve(transaction, spec.secrets, lookup.secret, types.Secret, _SECRETS)
+    _resolve(transaction, spec.configs, lookup.config, types.Config, "/")
+    mounts = (mount.target for mount in spec.mounts)
+    _check_once((*(each.target for each in (*spec.secrets, *spec.configs)), *mounts), "file")
+
+
+def _resolve(
+    transaction: Transaction,
+    references: Iterable[types.FileReference],
+    find: Callable[[Transaction, str], BlobT],
+    kind: type[BlobT],
+    folder: str,
+) -> None:
+    for reference in references:
+        blob = find(transaction, reference.id or reference.name)
+        transaction.get(kind, blob.meta.id)
+        reference.id, reference.name = blob.meta.id, blob.name
+        target = reference.target or blob.name
+        reference.target = target if target.startswith("/") else folder + target
+        if not _is_path(reference.target) or reference.target.endswith("/"):
+            raise InvalidArgument(
+                f"invalid target {target!r} of {blob.name}", hint="Use the path of a file, without `..`."
+            )
+        if reference.mode > 0o7777:
+            raise InvalidArgument(f"invalid mode {reference.mode:o} of {blob.name}", hint="Use e.g. 0440.")

@@ -1,0 +1,95 @@
+"""The key scheme of each epoch (core/network/keys/derivation.py), which is chosen when the epoch is created.
+
+From cluster version 0.2 on, every new epoch has per-pair keys. Below it, a scope gets them once all managers
+support them and all of its holders have a pair key. A scope that has them keeps them: a 0.1.0 worker that
+comes later uses the common keys with its peers, and weakens only its own traffic.
+
+The epochs of the scope "gossip" decide the scheme of gossip in all scopes. Each of them lists the workers
+without a signing key, because their peers cannot tell.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.store.state import State, Transaction
+
+_PAIRS: Final = types.KEY_DERIVATION_PAIRS
+_NOTED_AT_ONCE: Final = 500
+"""Networks that one command notes for a node; on others it loses packets until peers hear of its key."""
+_SCOPE_BYTES: Final = 256
+
+
+def name_derivation(
+    transaction: Transaction, scope: types.KeyScope, number: int, before: types.KeyScope | None = None
+) -> None:
+    """Names how the keys of the scope's new epoch are derived. `before` is the scope as it was, if the epoch
+    replaces all that it had."""
+    is_gossip = scope.meta.id == GOSSIP_SCOPE
+    unpaired = _workers_without_signing_key(transaction) if is_gossip else []
+    if (
+        is_enabled(transaction, Feature.PAIR_KEYS_REQUIRED)
+        or any(epoch.derivation == _PAIRS for epoch in (before or scope).epochs)
+        or (
+            is_enabled(transaction, Feature.PAIR_KEYS)
+            and (not unpaired if is_gossip else _holders_have_pair_keys(transaction, scope.meta.id))
+        )
+    ):
+        (new,) = (epoch for epoch in scope.epochs if epoch.number == number)
+        new.derivation = _PAIRS
+        new.unpaired.extend(unpaired)
+
+
+def _holders_have_pair_keys(transaction: Transaction, network_id: str) -> bool:
+    found = (transaction.peek(types.Node, each) for each in transaction.placement.nodes_on(network_id))
+    return all(node.pair_key for node in found if node is not None and may_hold_networks(node))
+
+
+def _workers_without_signing_key(transaction: Transaction) -> list[str]:
+    nodes = transaction.scan(types.Node)
+    return sorted(node.meta.id for node in nodes if may_gossip(node) and _lacks_signing_key(node))
+
+
+def _lacks_signing_key(node: types.Node) -> bool:
+    """Whether the node has registered without a key to sign with."""
+    return bool(node.address) and not node.signing_key
+
+
+def note_mute(transaction: Transaction, node: types.Node) -> None:
+    """Called when a node has registered, with the node as it is to be: if it has no key to sign with, the
+    others are to know it."""
+    scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _lacks_signing_key(node) else None
+    if scope is None or all(
+        epoch.derivation != _PAIRS or node.meta.id in epoch.unpaired for epoch in scope.epochs
+    ):
+        return
+    changed = transaction.edit(scope)
+    for epoch in changed.epochs:
+        if epoch.derivation == _PAIRS and node.meta.id not in epoch.unpaired:
+            epoch.unpaired.append(node.meta.id)
+    transaction.put(changed)
+
+
+def keep_unpaired(transaction: Transaction, node_id: str) -> None:
+    """Called when the node gets its first pair key: in the epochs that it may use already its keys stay as
+    they are."""
+    transaction.rest_on_keys(node_id)
+    for network_id in sorted(transaction.placement.networks_on(node_id))[:_NOTED_AT_ONCE]:
+        scope = transaction.get(types.KeyScope, network_id)
+        if scope is None or not any(epoch.derivation == _PAIRS for epoch in scope.epochs):
+            continue
+        changed = transaction.edit(scope)
+        for epoch in changed.epochs:
+            if epoch.derivation == _PAIRS and node_id not in epoch.unpaired:
+                epoch.unpaired.append(node_id)
+        if changed != scope:
+            transaction.put(changed)
+
+
+def size_of_unpaired(state: State, node_id: str) -> int:
+    """Bytes that `keep_unpaired` puts into a command, at most."""
+    return _SCOPE_BYTES * min(len(state.placement.networks_on(node_id)), _NOTED_AT_ONCE)

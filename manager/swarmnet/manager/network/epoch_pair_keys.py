@@ -1,0 +1,88 @@
+"""Publishes the holders' pair keys of each epoch (core/network/keys/epoch_pair_keys.py).
+
+A holder reports a spare key ahead of time, and a new epoch is created with the spare keys of all holders. So
+its keys do not change under traffic, and a rotation needs no further step. A worker that joins a network, or
+has lost its keys in a reboot, asks for keys to be published in the live epochs before it starts a task there.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.moment import steady
+from swarmnet.core.network.keys.epoch_pair_keys import decode, encode
+from swarmnet.core.network.keys.pair_key import check_public
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.network.acks import Acknowledgements
+
+_REPLACE_INTERVAL_S: Final = 1.0
+"""A published key is replaced at most this often for one holder, because each peer then rebuilds its SAs."""
+
+
+def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, bytes], former: bytes) -> bytes:
+    """Return the table of a new epoch. `former` is the table of the epoch before it.
+
+    A holder that has not reported a spare key to this leader keeps its former key for one more epoch.
+    """
+    if not (spares or former) or not is_enabled(transaction, Feature.EPOCH_PAIR_KEYS):
+        return b""
+    known, keys = decode(former), {}
+    for node_id in transaction.placement.nodes_on(scope_id):
+        if (node := transaction.peek(types.Node, node_id)) is not None:
+            spare = spares.get(node_id, b"")
+            if key := spare if _is_valid(spare) else known.get(node.index):
+                keys[node.index] = key
+    return encode(keys)
+
+
+class Publisher:
+    """Writes the keys that holders ask for into the live epochs."""
+
+    def __init__(self, acks: Acknowledgements) -> None:
+        self._acks = acks
+        self._replaced_at: dict[str, dict[str, float]] = {}
+        """When a holder's key was last replaced, by scope and node, on the monotonic clock."""
+
+    def publish(self, transaction: Transaction, scope_id: str, holders: Collection[str], now: float) -> float:
+        """Publish the requested keys of the scope. Return when to try again; infinity if none is delayed."""
+        before = self._replaced_at.pop(scope_id, {})
+        recent = {node: at for node, at in before.items() if steady(now) < at + _REPLACE_INTERVAL_S}
+        if recent:
+            self._replaced_at[scope_id] = recent
+        asked = self._acks.pair_keys.requests(scope_id)
+        requests = {node_id: keys for node_id, keys in asked.items() if node_id in holders}
+        if not requests or not is_enabled(transaction, Feature.EPOCH_PAIR_KEYS):
+            return math.inf
+        if (held := transaction.get(store.ScopeSecrets, scope_id)) is None:
+            return math.inf
+        tables, retry_at = {n: decode(held.pair_keys.get(n, b"")) for n in held.secrets}, math.inf
+        for node_id, keys in requests.items():
+            if (node := transaction.peek(types.Node, node_id)) is None:
+                continue
+            new = {n: key for n, key in keys.items() if n in tables and tables[n].get(node.index) != key}
+            if any(node.index in tables[epoch] for epoch in new):
+                if node_id in recent:
+                    retry_at = min(retry_at, now + recent[node_id] + _REPLACE_INTERVAL_S - steady(now))
+                    continue
+                self._replaced_at.setdefault(scope_id, {})[node_id] = steady(now)
+            for epoch, key in new.items():
+                if _is_valid(key):
+                    tables[epoch][node.index] = key
+        changed = transaction.edit(held)
+        changed.pair_keys.update({epoch: encode(table) for epoch, table in tables.items() if table})
+        if changed != held:
+            transaction.put(changed)
+        return retry_at
+
+
+def _is_valid(public: bytes) -> bool:
+    try:
+        check_public(public)
+    except ValueError:
+        return False
+    return True

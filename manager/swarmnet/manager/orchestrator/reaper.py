@@ -1,0 +1,114 @@
+"""The reaper: forgets tasks that are over, and credentials that no service needs any more."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.limits import TASK_HISTORY
+from swarmnet.core.store.state import Event, Transaction
+from swarmnet.manager.loops.loop import BATCH, SERVICES_AT_ONCE, Batch
+from swarmnet.manager.loops.workqueue import WorkQueue, soonest
+from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
+
+KINDS = (types.Cluster, types.Task, types.Service)
+
+
+class Reaper:
+    """One queue has services, the other ids of credentials."""
+
+    def __init__(self) -> None:
+        self._services = WorkQueue(*KINDS, concerned=_changed_services, everything=_all_services)
+        self._credentials = WorkQueue(types.Service, concerned=_left_credentials, everything=_all_data)
+
+    def plan(self, transaction: Transaction, now: float) -> float | None:
+        self._services.begin(transaction, now)
+        batch = Batch()
+        for service_id in islice(self._services, SERVICES_AT_ONCE):
+            over = list(islice(_over_of(transaction, service_id), BATCH))
+            for task in over:
+                _remove(transaction, types.Task(meta=task.meta), batch)  # the rest would only fill the log
+            if not over:
+                self._services.settle(service_id)
+            if batch.full:
+                break
+        self._credentials.begin(transaction, now)
+        for id_ in self._credentials:
+            if batch.full:
+                break
+            if (data := _unused_credentials(transaction, id_)) is not None:
+                _remove(transaction, store.SecretData(meta=data.meta), batch)
+            else:
+                self._credentials.settle(id_)
+        return soonest(self._services.rest(), self._credentials.rest())
+
+
+def _changed_services(change: Event, _: Transaction) -> Iterable[str] | None:
+    match change.old, change.new:
+        case types.Cluster() as old, types.Cluster() as new:
+            return () if _history_limit(old) == _history_limit(new) else None
+        case types.Task(), types.Task() as task:  # to be made leaves nothing over
+            return (task.service_id,)
+        case _, types.Service() as service:
+            return (service.meta.id,)
+    return ()
+
+
+def _all_services(transaction: Transaction) -> Iterable[str]:
+    return transaction.placement.services()
+
+
+def _left_credentials(change: Event, _: Transaction) -> Iterable[str]:
+    """Ids of the credentials that the service had before."""
+    old = change.old
+    return _credentials_of(old) if isinstance(old, types.Service) else ()
+
+
+def _all_data(transaction: Transaction) -> Iterable[str]:
+    return transaction.ids(store.SecretData)
+
+
+def _credentials_of(service: types.Service) -> Iterable[str]:
+    return filter(None, (service.spec.registry_auth, service.previous_spec.registry_auth))
+
+
+def _history_limit(cluster: types.Cluster) -> int:
+    return cluster.task_history if cluster.HasField("task_history") else TASK_HISTORY
+
+
+def _over_of(transaction: Transaction, service_id: str) -> Iterator[types.Task]:
+    service = transaction.peek(types.Service, service_id)
+    attempts = service.spec.restart.max_attempts if service is not None else 0
+    needed = max(_history_limit(transaction.cluster()), attempts, 1)
+    return _over(transaction.placement.tasks_of(service_id).values(), needed)
+
+
+def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData | None:
+    """The data, if it is of no secret, and of no service as it is or as it was before its last change."""
+    used = transaction.references.users("credentials", id_) or transaction.peek(types.Secret, id_) is not None
+    return None if used else transaction.peek(store.SecretData, id_)
+
+
+def _remove(transaction: Transaction, obj: types.Task | store.SecretData, batch: Batch) -> None:
+    transaction.remove(obj)
+    batch.add(obj)
+
+
+def _over(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:
+    """The tasks of a service that are to be removed and run nowhere, and the oldest tasks of a place whose
+    history is too long.
+
+    `needed` of each history stay: the last one, and as many as restarts are counted by.
+    """
+    history: dict[tuple[int, str], list[types.Task]] = defaultdict(list)
+    for task in tasks:
+        if task.desired_state == types.TASK_STATE_REMOVE:
+            if is_ended(task) or task.state < types.TASK_STATE_ASSIGNED:
+                yield task
+        elif is_ended(task) and not is_wanted(task):
+            history[task.slot, "" if task.slot else task.node_id].append(task)
+    for ended in history.values():
+        yield from ended[: max(0, len(ended) - needed)]

@@ -1,0 +1,147 @@
+"""Certificates of clients: nobody pushes them, so a client is told with an answer that it should renew.
+
+Whoever has a client's certificate is that client: a copy that is renewed is in the list under the same name,
+and is removed with it. Before half of the time is over, as while the root is replaced, a renewal changes who
+issued it, and not how long it lasts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Protocol
+
+from swarmnet.api.v1 import ca_pb2
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import PermissionDenied, Unauthenticated
+from swarmnet.core.identity.certificates import expires_at, is_of_first, renew_at
+from swarmnet.core.identity.clients import add_client, counts, known_client, met_client, put_client
+from swarmnet.core.identity.listed_keys import add_client_key, credential_in
+from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.store.events import CREDENTIALS_RENEW
+from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.host.node.identity import Identity
+from swarmnet.manager.control.noun import new_id
+from swarmnet.manager.server.admission import PeerContext
+from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
+from swarmnet.manager.server.operator_audit import act, operator_name
+from swarmnet.manager.store import Store
+
+
+class Answer(Protocol):
+    """Signs a request for (PEM, id, role, lifetime in seconds)."""
+
+    def __call__(
+        self, csr_pem: str, node_id: str, role: CallerRole, lifetime_s: float, /
+    ) -> ca_pb2.IssueCertificateResponse: ...
+
+
+class ClientIssuer:
+    """`node_id`: this manager's node id."""
+
+    def __init__(self, store: Store, answer: Answer, node_id: str) -> None:
+        self._store = store
+        self._answer = answer
+        self._node_id = node_id
+
+    async def issue(self, request: ca_pb2.RenewCertificateRequest) -> ca_pb2.IssueCertificateResponse:
+        """Signs first, so that a bad request leaves no trace. The client is in the list before it gets
+        anything."""
+        caller, now = current_caller(), seconds(self._store.now())
+        if not caller.node_id or request.another:
+            return await self._make(caller, request, now)
+        client = known_client(self._store.state, caller.node_id) or met_client(caller.node_id, now)
+        answer = self._answer(request.csr_pem, caller.node_id, caller.role, _lifetime_s(client, now))
+
+        def decide(transaction: Transaction) -> None:
+            self._renew(transaction, caller, answer.certificate_pem, now)
+
+        await self._store.transact(decide)
+        return answer
+
+    async def _make(
+        self, caller: Caller, request: ca_pb2.RenewCertificateRequest, now: float
+    ) -> ca_pb2.IssueCertificateResponse:
+        if caller.role is not CallerRole.CLIENT:
+            raise PermissionDenied(
+                "a client that only reads makes no certificates",
+                hint="`swarmnet swarm credentials DIR` on a manager makes one.",
+            )
+        id_, role = new_id(), CallerRole.READER if request.read_only else CallerRole.CLIENT
+        answer = self._answer(request.csr_pem, id_, role, CERTIFICATE_LIFETIME_S)
+
+        def decide(transaction: Transaction) -> None:
+            if caller.node_id and not counts(transaction, caller.node_id):  # it was removed just now
+                raise Unauthenticated(f"client {caller.node_id} is no longer part of this swarm")
+            client = types.Client(
+                id=id_,
+                name=request.name,
+                read_only=request.read_only,
+                created_at=stamp(now),
+                made_by=operator_name(self._store.state, caller, self._node_id),
+            )
+            _certified(client, answer.certificate_pem, now)
+            add_client(transaction, client, now)
+            kind = "read-only" if client.read_only else "operator"
+            transaction.tell(self._event("credentials-create", client, kind=kind))
+
+        await self._store.transact(decide)
+        return answer
+
+    def _renew(self, transaction: Transaction, caller: Caller, certificate_pem: str, now: float) -> None:
+        if not counts(transaction, caller.node_id):  # it was removed just now
+            raise Unauthenticated(f"client {caller.node_id} is no longer part of this swarm")
+        if (client := known_client(transaction, caller.node_id)) is None:
+            client = met_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
+            add_client(transaction, client, now, limited=False)
+        changed = types.Client()
+        changed.CopyFrom(client)
+        if caller.credential is not None:  # it stays listed, however often the answer is lost
+            add_client_key(changed, caller.credential)
+        _certified(changed, certificate_pem, now)
+        put_client(transaction, changed)
+        transaction.tell(self._event(CREDENTIALS_RENEW, changed))
+
+    def _event(self, action: str, client: types.Client, **attributes: str) -> types.Event:
+        return act(self._store.state, self._node_id, action, (client.id, client.name), **attributes)
+
+
+def _lifetime_s(client: types.Client, now: float) -> float:
+    """The time that is left of the certificate, until half of it is over: then a whole lifetime."""
+    left_s = seconds(client.expires_at) - now
+    return CERTIFICATE_LIFETIME_S if left_s <= CERTIFICATE_LIFETIME_S / 2 else left_s
+
+
+def _certified(client: types.Client, certificate_pem: str, now: float) -> None:
+    """Several copies may be renewed, each for itself: the last one to end counts."""
+    ends = expires_at(certificate_pem.encode()).timestamp()
+    client.expires_at.CopyFrom(stamp(max(ends, seconds(client.expires_at))))
+    client.renewed_at.CopyFrom(stamp(now))
+    add_client_key(client, credential_in(certificate_pem.encode()))
+
+
+def renewal_due(
+    current: Callable[[], Identity], now: Callable[[], datetime] = lambda: datetime.now(UTC)
+) -> Callable[[Caller, PeerContext], bool]:
+    """Returns the interceptor's question whether a client's certificate is half over, or not of the root that
+    issues now."""
+
+    def due(caller: Caller, context: PeerContext) -> bool:
+        if not caller.is_client or caller.via:
+            return False
+        pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
+        return not _is_of_first(pem, current().root_pem) or _half_over_at(pem) <= now()
+
+    return due
+
+
+@lru_cache(maxsize=1024)
+def _is_of_first(pem: bytes, roots_pem: bytes) -> bool:
+    return is_of_first(pem, roots_pem)
+
+
+@lru_cache(maxsize=1024)
+def _half_over_at(pem: bytes) -> datetime:
+    return renew_at(pem, 0)

@@ -1,0 +1,210 @@
+"""The one interceptor of every server: who calls, may they, and what an error looks like on the wire."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, aclosing, nullcontext, suppress
+from typing import Any, Final, TypeAlias
+
+import grpc
+import grpc.aio
+import structlog
+from google.protobuf.message import DecodeError, Message
+
+from swarmnet.core.errors import Internal, SwarmnetError
+from swarmnet.core.status import RENEW, Refusal, refusal_of
+from swarmnet.host.tracing import TRACING
+from swarmnet.manager.garbage import ENDS
+from swarmnet.manager.server.admission import Admit, PeerContext, service_of
+from swarmnet.manager.server.forward import is_leaders
+from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller, set_caller
+from swarmnet.manager.server.quotas import Quotas, Release, nothing_to_release
+from swarmnet.manager.server.stream_context import StreamContext
+
+log = structlog.get_logger()
+
+Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any] | None"
+Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
+Note: TypeAlias = Callable[[SwarmnetError, PeerContext], None]
+Serving: TypeAlias = Callable[[str], AbstractContextManager[None]]
+_INTERNAL: Final = Internal(
+    "the manager failed on this call; its log says why", hint="Look at the log of the leading manager."
+)
+_LAG_ATTEMPTS: Final = 35
+_LAG_PAUSE_S: Final = 0.1
+"""Together a little longer than key_check.BEHIND_S."""
+_FIRST_S: Final = 1.0
+"""A client that sends nothing for so long is refused then."""
+
+
+class Interceptor(grpc.aio.ServerInterceptor):
+    """Admits each call, sets its caller, and turns errors into a status with details.
+
+    An error that is none of ours is a defect: it is logged, and the client learns only that it happened.
+    `refused` counts the errors by their reasons; `note` hears of those that were raised here, and not by the
+    leader that the call was forwarded to. `should_renew`: whether the answer tells the caller to renew its
+    certificate. `serving`, around the stream of a service: raises once its caller may not call any more.
+    """
+
+    def __init__(
+        self,
+        admit: Admit,
+        refused: Counter[str] | None = None,
+        should_renew: Callable[[Caller, PeerContext], bool] = lambda *_: False,
+        note: Note = lambda error, context: None,
+        serving: Serving = lambda service: nullcontext(),
+    ) -> None:
+        self._admit = admit
+        self._should_renew = should_renew
+        self._refused: Counter[str] = Counter() if refused is None else refused
+        self._note = note
+        self._serving = serving
+        self._guarded: dict[str, Handler] = {}
+        self.quotas = Quotas()
+
+    async def admit(self, path: str, peer: PeerContext) -> Caller:
+        """Return the caller if it may call that rpc; otherwise Unauthenticated or PermissionDenied.
+
+        A key that was just certified is waited for: a follower lists it a moment after the leader.
+        """
+        for _ in range(_LAG_ATTEMPTS):
+            try:
+                return self._admit(path, peer)
+            except UnlistedKey:
+                await asyncio.sleep(_LAG_PAUSE_S)
+        return self._admit(path, peer)
+
+    def say(self, path: str, error: Exception, peer: PeerContext) -> SwarmnetError:
+        """What the caller is told of an error, which is counted, or logged if it is a defect."""
+        if isinstance(error, SwarmnetError):
+            self._refused[error.reason] += 1
+            if not is_leaders(error):
+                self._note(error, peer)
+            return error
+        log.error("call failed", rpc=path, exc_info=error)
+        return _INTERNAL
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler]],
+        handler_call_details: grpc.HandlerCallDetails,
+    ) -> Handler:
+        path = str(handler_call_details.method)
+        if (guarded := self._guarded.get(path)) is None:
+            handler = await continuation(handler_call_details)
+            if handler is None:  # grpc answers UNIMPLEMENTED
+                return None
+            guarded = self._guarded[path] = self._guard(path, handler)
+        return guarded
+
+    def _guard(self, path: str, handler: grpc.RpcMethodHandler[Any, Any]) -> Handler:
+        serializers = {
+            "request_deserializer": handler.request_deserializer,
+            "response_serializer": handler.response_serializer,
+        }
+        if handler.stream_stream is not None:
+            streaming = self._streaming(path, handler.stream_stream, client_streams=True)
+            return grpc.stream_stream_rpc_method_handler(streaming, **serializers)
+        if handler.unary_stream is not None:
+            streaming = self._streaming(path, handler.unary_stream)
+            return grpc.unary_stream_rpc_method_handler(streaming, **serializers)
+        if handler.stream_unary is not None:
+            return grpc.stream_unary_rpc_method_handler(
+                self._single(path, handler.stream_unary), **serializers
+            )
+        return grpc.unary_unary_rpc_method_handler(self._single(path, handler.unary_unary), **serializers)
+
+    def _single(self, path: str, behaviour: Any) -> Any:
+        async def call(request: Any, context: Context) -> Any:
+            try:
+                with TRACING.span(path[1:], context):
+                    await self._let_in(path, context)
+                    _release_at_end(await self.quotas.begin_call(current_caller(), _size_of(request)))
+                    return await behaviour(request, context)
+            except Exception as error:
+                refusal = self._refusal(path, context, error)
+            return await refuse(context, refusal)
+
+        return call
+
+    def _streaming(self, path: str, behaviour: Any, *, client_streams: bool = False) -> Any:
+        async def call(request: Any, context: Context) -> None:
+            began, stream, refusal = time.monotonic(), StreamContext(context), None
+            try:
+                await self._let_stream_in(path, request, context, client_streams=client_streams)
+                await self._answer(path, behaviour(request, stream), stream)
+            except Exception as error:
+                refusal = self._refusal(path, context, error)
+            finally:
+                ENDS.note(time.monotonic() - began)
+            await stream.may_end()
+            if refusal is not None:
+                await refuse(context, refusal)
+
+        return call
+
+    async def _answer(self, path: str, responses: Any, stream: StreamContext) -> None:
+        if inspect.isawaitable(responses):  # it writes to the context itself
+            await responses
+            return
+        with self._serving(service_of(path)):  # also while the caller takes no more
+            async with aclosing(responses):
+                async for response in responses:
+                    await stream.write(response)
+
+    async def _let_in(self, path: str, context: Context) -> None:
+        caller = await self.admit(path, context)
+        set_caller(caller)
+        if self._should_renew(caller, context):
+            context.set_trailing_metadata(((RENEW, "1"),))
+
+    async def _let_stream_in(
+        self, path: str, request: Any, context: Context, *, client_streams: bool
+    ) -> None:
+        try:
+            await self._let_in(path, context)
+            _release_at_end(self.quotas.begin_stream(current_caller(), _size_of(request)))
+        except SwarmnetError:
+            if client_streams:
+                await _hear_first(context)
+            raise
+
+    def _refusal(self, path: str, context: Context, error: Exception) -> Refusal:
+        if isinstance(error, grpc.aio.AbortError):
+            raise error
+        return refusal_of(self.say(path, error, context))
+
+
+def _size_of(request: Any) -> int:
+    """The request's size in bytes; 0 for a stream of requests."""
+    if isinstance(request, bytes):
+        return len(request)
+    return request.ByteSize() if isinstance(request, Message) else 0
+
+
+def _release_at_end(release: Release) -> None:
+    """Release when gRPC's task for this call ends. That is after the answer is sent, which a caller can
+    delay by not reading."""
+    if release is not nothing_to_release and (task := asyncio.current_task()) is not None:
+        task.add_done_callback(lambda _: release())
+
+
+async def _hear_first(context: Context) -> None:
+    """Take in what a client's stream begins with. If the call ends while it writes, grpc's Python client
+    forgets what it was told, and calls that an internal error.
+    """
+    with suppress(TimeoutError, DecodeError):
+        async with asyncio.timeout(_FIRST_S):
+            await context.read()
+
+
+async def refuse(context: Context, refusal: Refusal) -> None:
+    """Ends the call."""
+    try:
+        await context.abort(grpc.StatusCode[refusal.status], refusal.message, refusal.trailers)
+    except grpc.aio.InternalError:  # the call is over: its caller has gone, or its time is
+        raise asyncio.CancelledError from None

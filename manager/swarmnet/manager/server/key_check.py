@@ -1,0 +1,200 @@
+"""The check that a caller's key is listed (core/identity/listed_keys.py), for gRPC, Raft and `docker-api`.
+
+The leader decides for every call that it answers, so a follower's lag refuses nobody. Raft cannot ask the
+leader: a manager that was away has to accept its peers' new keys in order to learn them. So a manager that
+has had no leader for some seconds accepts any key that the root certifies, until its state is current.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Final
+
+import structlog
+from cryptography import x509
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.errors import SwarmnetError, Unauthenticated
+from swarmnet.core.identity.clients import add_client, counts, known_client, met_client, put_client
+from swarmnet.core.identity.listed_keys import (
+    Credential,
+    accepts_node,
+    add_client_key,
+    add_node_key,
+    credential_of,
+    is_listed,
+    predates_listing,
+)
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.ca.authority import subject_of
+from swarmnet.manager.raft.transport.trust import Trust
+from swarmnet.manager.server.identity import NODE_ROLES, Caller, CallerRole, UnlistedKey
+from swarmnet.manager.store import Store
+
+log = structlog.get_logger()
+
+BEHIND_S: Final = 3.0
+"""How long a manager is without a leader before it doubts its state. An election takes less."""
+_TICK_S: Final = 0.25
+
+
+def check_key(view: State | Transaction, caller: Caller) -> None:
+    """Raise UnlistedKey unless the state accepts the caller's key, and that of the manager that forwarded
+    the call. Whether these are still members is for recognition.py to say."""
+    if not is_enabled(view, Feature.LISTED_KEYS):
+        return
+    if caller.via:
+        _check_node(view, caller.via, caller.via_credential, types.ROLE_MANAGER)
+    if not caller.is_client:
+        _check_node(view, caller.node_id, caller.credential, NODE_ROLES[caller.role])
+    elif caller.node_id and not _accepts_client(view, caller):
+        raise UnlistedKey(
+            f"this swarm does not list the certificate of client {caller.node_id}",
+            hint="A restored copy of the swarm made it, or it was not used between the upgrade and a root "
+            "rotation. `swarmnet swarm credentials DIR` on a manager makes a new one.",
+        )
+
+
+def _check_node(view: State | Transaction, node_id: str, credential: Credential | None, role: int) -> None:
+    node = view.peek(types.Node, node_id)
+    if node is not None and not accepts_node(node, credential, role):
+        raise _unlisted_node(node_id)
+
+
+def _unlisted_node(node_id: str) -> UnlistedKey:
+    return UnlistedKey(
+        f"this swarm lists another certificate for node {node_id}",
+        hint=f"If somebody has a copy of the node's key: `swarmnet node rm --force {node_id}`, then join "
+        "again. If this host or the managers were restored from a snapshot: `swarmnet node update "
+        f"--accept-certificate {node_id}`.",
+    )
+
+
+def _accepts_client(view: State | Transaction, caller: Caller) -> bool:
+    client, cluster = known_client(view, caller.node_id), view.cluster()
+    if caller.credential is None or cluster is None:
+        return False
+    if client is not None and client.read_only and caller.role is not CallerRole.READER:
+        return False
+    if client is not None and is_listed(client.listed_keys, caller.credential):
+        return True
+    return predates_listing(cluster, client, caller.credential)
+
+
+async def list_older_client(store: Store, caller: Caller) -> None:
+    """On the leader: list an accepted client, and its key, if 0.1.0 or 0.2.0 issued its certificate."""
+    if not caller.is_client or not caller.node_id or not _lacks_entry(store.state, caller):
+        return
+
+    def decide(transaction: Transaction) -> None:
+        if not counts(transaction, caller.node_id) or not _lacks_entry(transaction, caller):
+            return
+        now = seconds(store.now())
+        known = known_client(transaction, caller.node_id)
+        client = met_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
+        if known is not None:
+            client.CopyFrom(known)
+        if caller.credential is not None:
+            add_client_key(client, caller.credential)
+        if known is None:
+            add_client(transaction, client, now, limited=False)
+        else:
+            put_client(transaction, client)
+
+    try:
+        await store.transact(decide)
+    except SwarmnetError as error:  # a full disk must not keep operators out; the next call tries again
+        log.warning("failed to list a client", client=caller.node_id, error=error.message)
+
+
+def _lacks_entry(view: State | Transaction, caller: Caller) -> bool:
+    client = known_client(view, caller.node_id)
+    if client is None:
+        return True
+    return is_enabled(view, Feature.LISTED_KEYS) and not is_listed(client.listed_keys, caller.credential)
+
+
+async def list_own_key(store: Store, node_id: str, credential: Credential) -> None:
+    """On the leader: list this manager's key, which it may have made itself (cluster/own_identity.py)."""
+
+    def decide(transaction: Transaction) -> None:
+        node = transaction.get(types.Node, node_id)
+        if node is not None and not accepts_node(node, credential, types.ROLE_MANAGER):
+            changed = transaction.edit(node)
+            add_node_key(changed, credential, types.ROLE_MANAGER)
+            transaction.put(changed)
+
+    await store.transact(decide)
+
+
+class LocalKeyCheck:
+    """The check for what a manager decides without the leader.
+
+    `is_current` reports whether this manager leads, or follows a leader whose key is listed. `refused` is
+    called with a manager that Raft refuses, on any thread.
+    """
+
+    def __init__(
+        self,
+        state: State,
+        is_current: Callable[[], bool],
+        refused: Callable[[Unauthenticated, str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._state = state
+        self._is_current = is_current
+        self._refused = refused
+        self._clock = clock
+        self._current_at = clock()
+        self._current = False
+        self._enabled: bool | None = None
+        """None while the state has no cluster."""
+
+    async def run(self) -> None:
+        """Never returns."""
+        self._current_at = self._clock()
+        while True:
+            self.refresh()
+            await asyncio.sleep(_TICK_S)
+
+    def refresh(self) -> None:
+        """Read what Raft's thread may not read itself."""
+        if self._state.cluster() is not None:
+            self._enabled = is_enabled(self._state, Feature.LISTED_KEYS)
+        self._current = self._is_current()
+        if self._current:
+            self._current_at = self._clock()
+
+    def check(self, caller: Caller) -> None:
+        """Raise UnlistedKey as `check_key` does, unless this manager's state may be out of date."""
+        if not self._is_behind():
+            check_key(self._state, caller)
+
+    def judge(self, certificate: bytes, established: bool) -> Trust:
+        """Judge a manager's certificate for Raft (raft/transport/trust.py). Any thread."""
+        if self._enabled is False:
+            return Trust.LISTED
+        node_id, credential = _peer_of(certificate)
+        node = self._state.get(types.Node, node_id)
+        if node is not None and is_listed(node.listed_keys, credential, types.ROLE_MANAGER):
+            return Trust.LISTED
+        if node is None or accepts_node(node, credential, types.ROLE_MANAGER):
+            return Trust.PROVISIONAL  # Raft refuses a node that is no member
+        if not self._current and (established or self._is_behind()):
+            return Trust.PROVISIONAL
+        self._refused(_unlisted_node(node_id), node_id)
+        return Trust.REFUSED
+
+    def _is_behind(self) -> bool:
+        return not self._current and self._clock() >= self._current_at + BEHIND_S
+
+
+@lru_cache(maxsize=64)
+def _peer_of(der: bytes) -> tuple[str, Credential]:
+    certificate = x509.load_der_x509_certificate(der)
+    return subject_of(certificate).node_id, credential_of(certificate)

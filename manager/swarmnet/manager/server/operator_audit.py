@@ -1,0 +1,30 @@
+"""Who has used the power of an operator: events that name the caller."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.clients import known_client
+from swarmnet.core.store.state import State
+from swarmnet.manager.server.identity import Caller, current_caller
+
+
+def operator_name(state: State, caller: Caller, node_id: str) -> str:
+    """A client's name, or its id; `root@HOST` for root on a manager's host. `node_id`: this manager's id."""
+    if caller.node_id:
+        known = known_client(state, caller.node_id)
+        return known.name if known is not None else caller.node_id
+    host = state.get(types.Node, caller.via or node_id)
+    return f"root@{host.hostname if host is not None else caller.via or node_id}"
+
+
+def act(state: State, node_id: str, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
+    """The event that the current caller does this to `subject`: id and name."""
+    caller = current_caller()
+    event = types.Event(type=types.EVENT_TYPE_SWARM, action=action, attributes=attributes)
+    event.attributes["by"] = operator_name(state, caller, node_id)
+    event.subjects.add(id=subject[0], name=subject[1])
+    if caller.node_id:
+        event.attributes["client"] = caller.node_id
+    else:
+        event.nodes.append(caller.via or node_id)
+    return event

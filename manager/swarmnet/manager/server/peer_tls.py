@@ -1,0 +1,94 @@
+"""Mutual TLS of the managers' Raft: TLS 1.3, this swarm's root alone, and the certificate as it is now."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from cryptography import x509
+
+from swarmnet.core.errors import Internal
+from swarmnet.core.identity.key_exchange import negotiated_group
+from swarmnet.host import libc
+from swarmnet.host.node.identity import Identity
+from swarmnet.manager.ca.authority import subject_of
+from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
+from swarmnet.manager.server.identity import CallerRole
+
+_PROTOCOL: Final = "swarmnet-raft/1"
+
+
+class PeerSecurity:
+    """`current` gives this manager's credentials, which a renewal replaces. `judge` checks a peer's key."""
+
+    def __init__(self, current: Callable[[], Identity], judge: Judge = trust_all) -> None:
+        self._current = current
+        self._judge = judge
+        self._group = ""
+        self._loaded: tuple[Identity, ssl.SSLContext, ssl.SSLContext] | None = None
+
+    def client(self) -> ssl.SSLContext:
+        """Checks that the other end's certificate names who is asked for."""
+        return self._contexts()[0]
+
+    def server(self) -> ssl.SSLContext:
+        """The context for one connection that came in."""
+        return self._contexts()[1]
+
+    def manager_of(self, certificate: bytes) -> str | None:
+        """The node id of a certificate (DER) that TLS has checked, if it is a manager's of this swarm."""
+        try:
+            subject = subject_of(x509.load_der_x509_certificate(certificate))
+        except (ValueError, Internal):
+            return None
+        ours = self._current().cluster_id
+        return subject.node_id if (subject.role, subject.cluster_id) == (CallerRole.MANAGER, ours) else None
+
+    def judge(self, certificate: bytes, established: bool) -> Trust:
+        return self._judge(certificate, established)
+
+    def key_exchange(self) -> str:
+        """Return the group that two managers with this host's OpenSSL negotiate, by a handshake in memory."""
+        if self._group:
+            return self._group
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = self.client().wrap_bio(ssl.MemoryBIO(), to_server, server_hostname=self._current().node_id)
+        server = self.server().wrap_bio(to_server, to_client, server_side=True)
+        for end in (client, server):
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        self._group = negotiated_group(to_client.read())
+        return self._group
+
+    def _contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+        mine = self._current()
+        if self._loaded is None or self._loaded[0] is not mine:
+            client, server = (
+                _context(mine, kind) for kind in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
+            )
+            server.num_tickets = 0  # nobody resumes: a fresh handshake looks at fresh certificates
+            self._loaded = (mine, client, server)
+        return self._loaded[1], self._loaded[2]
+
+
+def _context(identity: Identity, kind: int) -> ssl.SSLContext:
+    context = ssl.SSLContext(kind)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=identity.root_pem.decode())
+    context.set_alpn_protocols([_PROTOCOL])
+    _load(context, identity)
+    return context
+
+
+def _load(context: ssl.SSLContext, identity: Identity) -> None:
+    """Loads certificate and key. OpenSSL takes a key from a file only: this one is in no file system."""
+    descriptor = libc.memfd_create("credentials")
+    try:
+        os.write(descriptor, identity.certificate_pem + identity.key.reveal())
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)

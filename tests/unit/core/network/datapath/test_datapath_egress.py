@@ -1,0 +1,140 @@
+"""Tasks' way out: subnets, addresses, and where it stands in a plan."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from tests.unit.datapath_cases import desired, network, task
+
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.egress import (
+    EGRESS,
+    Exits,
+    Gateway,
+    choose,
+    open_parts,
+    parse_subnets,
+    shadowed,
+)
+from swarmnet.core.network.datapath.layout import Layout, Layouts, layout
+from swarmnet.core.network.datapath.plan import BuildEgress, BuildTask, RemoveEgress, plan
+
+EXITS = Exits(("172.18.0.0/16", "fd73:6e65:1::/64"))
+
+
+def wanted(exits: Exits = EXITS, slots: int = 2) -> Layout:
+    net = network()
+    tasks = tuple(replace(task(slot, net), egress=True) for slot in range(slots))
+    return layout(replace(desired(net), tasks=tasks), 1500, exits)
+
+
+def addresses(found: Layout) -> list[str]:
+    return [interfaces[-1].addresses[0] for interfaces in found.tasks.values()]
+
+
+def test_the_subnet_is_free_or_the_configured_one() -> None:
+    assert choose((), (), ["172.18.3.0/24", "172.16.0.0/14"], (4,)) == ("172.20.0.0/16",)
+    assert choose((), ("172.25.0.0/16",), ["172.18.0.0/16"], (4,)) == ("172.25.0.0/16",)
+    assert choose((), ("172.25.0.0/16",), ["172.25.1.0/24"], (4,)) == ("172.18.0.0/16",)
+    assert choose(("10.9.0.0/16",), ("172.18.0.0/16",), [], (4, 6)) == ("10.9.0.0/16", "fd73:6e65:1::/64")
+    with pytest.raises(FailedPrecondition, match=r"10\.9\.0\.0/16 overlaps 10\.9\.1\.0/24"):
+        choose(("10.9.0.0/16",), (), ["10.9.1.0/24"], (4,))
+    with pytest.raises(FailedPrecondition, match="no IPv4 subnet is free"):
+        choose((), (), ["172.16.0.0/12", "192.168.0.0/16"], (4,))
+
+
+def test_a_vpn_that_takes_all_traffic_leaves_a_way_out() -> None:
+    """OpenVPN's redirect-gateway def1 writes its default route as two halves."""
+    assert choose((), (), ["0.0.0.0/1", "128.0.0.0/1", "10.8.0.0/24"], (4,)) == ("172.18.0.0/16",)
+
+
+def test_subnets_that_the_host_has_routes_to_are_found() -> None:
+    docker0 = ["172.17.0.1/32", "172.17.0.0/16", "172.17.255.255/32"]
+    vpn = ["0.0.0.0/1", "128.0.0.0/1", "fd00:1::/48"]
+    subnets = ["10.0.1.0/24", "172.17.0.0/24", "172.16.0.0/12", "fd00:1::/64", "fd00:2::/64"]
+    assert shadowed(subnets, [*docker0, *vpn]) == {
+        "172.17.0.0/24": "172.17.0.0/16",
+        "172.16.0.0/12": "172.17.0.0/16",
+        "fd00:1::/64": "fd00:1::/48",
+    }
+
+
+@pytest.mark.parametrize(
+    "given", [["10.1.0.0"], ["x"], ["10.0.1.1/24"], ["10.1.0.0/24", "10.2.0.0/24"], ["fd00::/112"]]
+)
+def test_impossible_subnets_are_refused(given: list[str]) -> None:
+    with pytest.raises(InvalidArgument, match="egress subnet"):
+        parse_subnets(given)
+
+
+def test_tasks_keep_the_addresses_that_they_have() -> None:
+    assert addresses(wanted()) == ["172.18.0.2/32", "172.18.0.3/32"]
+    second = list(wanted().tasks)[1]
+    assert addresses(wanted(replace(EXITS, given={second: "172.18.0.2"}))) == [
+        "172.18.0.3/32",
+        "172.18.0.2/32",
+    ]
+    assert addresses(wanted(replace(EXITS, given={second: "172.19.0.9"}))) == [
+        "172.18.0.2/32",
+        "172.18.0.3/32",
+    ]
+    with pytest.raises(ResourceExhausted, match="no free address"):
+        wanted(Exits(("172.18.0.0/28",)), slots=20)
+
+
+def test_a_task_that_may_reach_everything_has_its_address_where_the_firewall_knows_it() -> None:
+    net = network()
+    closed, opened = (replace(task(slot, net), egress=True, open_egress=slot == 1) for slot in range(2))
+    names = [task_namespace_name(each.task_id) for each in (closed, opened)]
+    for given in (
+        {},
+        dict(zip(names, ("172.18.224.5", "172.18.0.2"), strict=True)),
+    ):  # as a task before had it
+        objects = layout(replace(desired(net), tasks=(closed, opened)), 1500, replace(EXITS, given=given))
+        assert addresses(objects) == ["172.18.0.2/32", "172.18.224.0/32"]
+    assert open_parts(["172.18.0.0/28"]) == ("172.18.0.14/31",)
+
+
+def test_only_those_wait_for_whom_there_is_no_address() -> None:
+    """Of 14 addresses the bridge has one, and the last is for tasks that may reach everything."""
+    net = network()
+    closed = [replace(task(slot, net), egress=True) for slot in range(10, 24)]
+    opened = replace(task(24, net), egress=True, open_egress=True)
+    wish = replace(desired(net), tasks=(*closed, opened))
+    last = task_namespace_name(closed[-1].task_id)
+    exits = Exits(("172.18.0.0/28",), {last: "172.18.0.9"})
+    objects, allowed, waiting = Layouts().with_room(wish, 1500, exits)
+    assert list(waiting) == [task_namespace_name(each.task_id) for each in closed[11:-1]]
+    assert set(objects.tasks) == {
+        task_namespace_name(each.task_id) for each in (*closed[:11], closed[-1], opened)
+    }
+    assert len(allowed.tasks) == len(objects.tasks)
+
+
+def test_ipv6_only_for_tasks_that_have_it() -> None:
+    net = network()
+    plain = replace(task(1, net), egress=True)
+    (place,) = plain.attachments
+    both = replace(
+        plain,
+        task_id="b" * 25,
+        attachments=(replace(place, addresses=(*place.addresses, "fd00::a00:165/64")),),
+    )
+    objects = layout(replace(desired(net), tasks=(plain, both)), 1500, EXITS)
+    assert objects.egress == Gateway(("172.18.0.1/16", "fd73:6e65:1::1/64"), 1500)
+    first, second = (objects.tasks[task_namespace_name(each.task_id)][-1] for each in (plain, both))
+    assert (first.addresses, first.gateways) == (("172.18.0.2/32",), ("172.18.0.1",))
+    assert second.addresses == ("172.18.0.3/32", "fd73:6e65:1::ac12:3/128")
+    assert second.gateways == ("172.18.0.1", "fd73:6e65:1::1")
+    assert (second.network, second.mac) == (EGRESS, "02:42:ac:12:00:03")
+
+
+def test_it_stands_before_the_tasks_and_goes_after_them() -> None:
+    with_it = wanted()
+    without = layout(desired(network(), tasks=(task(0, network()), task(1, network()))), 1500)
+    there = [type(each) for each in plan(with_it, without)]
+    assert there == [BuildEgress, BuildTask, BuildTask]
+    assert [type(each) for each in plan(without, with_it)] == [BuildTask, BuildTask, RemoveEgress]
+    assert plan(with_it, with_it) == []

@@ -1,0 +1,151 @@
+"""The program at every port: run here, instruction by instruction, as the kernel does."""
+
+from __future__ import annotations
+
+import struct
+from ipaddress import ip_address, ip_network
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swarmnet.core.network.datapath import frames
+from swarmnet.core.network.endpoints import mac_of
+
+OWN, OTHER = "10.0.1.3", "10.0.1.4"
+OWN6, OTHER6 = "fd00::a00:103", "fd00::a00:104"
+BROADCAST = "ff:ff:ff:ff:ff:ff"
+
+
+def passes(frame: bytes, barred: tuple[str, ...] = ()) -> bool:
+    """What the kernel would say; a load past the end ends the program with 0, which passes."""
+    steps = list(frames.INSTRUCTION.iter_unpack(frames.program(barred)))
+    at = a = x = 0
+    while True:
+        operation, yes, no, k = steps[at]
+        at += 1
+        sizes = {frames.BYTE: 1, frames.HALF: 2, frames.WORD: 4}
+        tests = {
+            frames.EQUAL: a == k,
+            frames.EQUAL_X: a == x,
+            frames.ABOVE: a > k,
+            frames.AT_LEAST: a >= k,
+        }
+        if operation in sizes:
+            if k + sizes[operation] > len(frame):
+                return True
+            a = int.from_bytes(frame[k : k + sizes[operation]])
+        elif operation in tests:
+            at += yes if tests[operation] else no
+        elif operation == frames.TO_X:
+            x = a
+        elif operation == frames.AND:
+            a &= k
+        elif operation == frames.GO_TO:
+            at += k
+        else:
+            assert operation == frames.RETURN
+            assert k in (frames.PASS, frames.DROP)
+            return bool(k == frames.PASS)
+
+
+def raw(mac: str) -> bytes:
+    return bytes.fromhex(mac.replace(":", ""))
+
+
+def ethernet(kind: int, body: bytes, source: str = mac_of(OWN)) -> bytes:
+    return raw(BROADCAST) + raw(source) + kind.to_bytes(2) + body
+
+
+def ipv4(source: str, to: str = OTHER) -> bytes:
+    ends = ip_address(source).packed + ip_address(to).packed
+    return ethernet(0x0800, b"\x45" + bytes(11) + ends + b"text")
+
+
+def ipv6(source: str, body: bytes = b"", *, to: str = OTHER6, kind: int = 17, hops: int = 64) -> bytes:
+    head = struct.pack("!IHBB", 6 << 28, len(body), kind, hops)
+    return ethernet(0x86DD, head + ip_address(source).packed + ip_address(to).packed + body)
+
+
+def discovery(kind: int, target: str, option: bytes = b"") -> bytes:
+    return struct.pack("!BBHI", kind, 0, 0, 0) + ip_address(target).packed + option
+
+
+def mac_option(kind: int, mac: str) -> bytes:
+    return bytes((kind, 1)) + raw(mac)
+
+
+def arp(ip: str, mac: str) -> bytes:
+    head = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 2)
+    return ethernet(0x0806, head + raw(mac) + ip_address(ip).packed + bytes(10))
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        ipv4(OWN),
+        ipv6(OWN6, b"text"),
+        ipv6(OWN6, b"text", hops=255),
+        ipv6(OWN6, b"text", kind=6, hops=255),
+        ipv6(OWN6, b"\x80" + bytes(30), kind=58, hops=255),
+        ipv6(OWN6, b"fragment", kind=44),
+        ipv6(OWN6, discovery(135, OTHER6, mac_option(1, mac_of(OWN))), kind=58, hops=255),
+        ipv6(OWN6, discovery(136, OWN6, mac_option(2, mac_of(OWN))), kind=58, hops=255),
+        ipv6(OWN6, discovery(136, OWN6), kind=58, hops=255),
+        arp(OWN, mac_of(OWN)),
+    ],
+)
+def test_what_is_true_passes(frame: bytes) -> None:
+    assert passes(frame)
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        ipv4(OTHER),
+        ipv4("0.0.0.0"),
+        ipv6(OTHER6),
+        ipv6("::"),
+        arp(OTHER, mac_of(OWN)),
+        arp(OWN, mac_of(OTHER)),
+        arp(OTHER, mac_of(OTHER)),
+        ipv6(OWN6, discovery(136, OTHER6, mac_option(2, mac_of(OWN))), kind=58, hops=255),
+        ipv6(OWN6, discovery(136, OWN6, mac_option(2, mac_of(OTHER))), kind=58, hops=255),
+        ipv6(OWN6, discovery(135, OTHER6, mac_option(1, mac_of(OTHER))), kind=58, hops=255),
+        ipv6(OWN6, discovery(135, OTHER6, bytes(8) + mac_option(1, mac_of(OTHER))), kind=58, hops=255),
+        *(
+            ipv6(source, discovery(135, OTHER6, mac_option(1, mac_of(OWN))), kind=58, hops=255)
+            for source in ("fd01::a00:103", "fd00::1:0:a00:103", "fd00::1:a00:103")
+        ),
+        *(ipv6(OWN6, discovery(kind, OWN6), kind=58, hops=255) for kind in (133, 134, 137)),
+        *(ipv6(OWN6, discovery(136, OTHER6), kind=kind, hops=255) for kind in (0, 43, 44, 60)),
+        ethernet(0x8100, b"\0\0\x08\x00" + ipv4(OTHER)[14:]),
+        ethernet(0x88A8, bytes(60)),
+        ethernet(0x0800, ipv4(OWN)[14:], source="52:54:" + mac_of(OWN)[6:]),
+    ],
+)
+def test_what_is_not_is_dropped(frame: bytes) -> None:
+    assert not passes(frame)
+
+
+@given(st.binary(min_size=14, max_size=120), st.sampled_from((0x0800, 0x0806, 0x86DD)))
+def test_no_address_passes_that_is_not_the_macs(noise: bytes, kind: int) -> None:
+    """Whatever else is in the frame."""
+    frame = ethernet(kind, noise)
+    at = {0x0800: 26, 0x0806: 28, 0x86DD: 34}[kind]
+    if passes(frame) and len(frame) >= at + 4:
+        assert frame[at : at + 4] == ip_address(OWN).packed
+
+
+@given(st.ip_addresses(), st.sampled_from((8, 13, 24, 29)), st.sampled_from((32, 48, 64, 77, 96)))
+def test_barred_subnets_are_out_of_reach(to: object, bits4: int, bits6: int) -> None:
+    barred = tuple(
+        str(ip_network(f"{address}/{bits}", strict=False))
+        for address, bits in (("10.9.8.7", bits4), ("fd00:5:6::1", bits6))
+    )
+    address = ip_address(str(to))
+    inside = any(address in ip_network(each) for each in barred)
+    frame = ipv4(OWN, str(to)) if address.version == 4 else ipv6(OWN6, to=str(to))
+    assert passes(frame, barred) is not inside
+    assert not passes(ipv4(OWN, "10.9.8.6"), barred)
+    assert not passes(ipv6(OWN6, to="fd00:5:6::9"), barred)

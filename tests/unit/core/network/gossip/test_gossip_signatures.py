@@ -1,0 +1,40 @@
+"""Which signatures are remembered."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+
+from swarmnet.core.network.endpoints import Endpoint, mac_of, public_key, sign
+from swarmnet.core.network.gossip.signatures import Verifier
+from swarmnet.core.secret import SecretBytes
+
+
+def test_when_a_key_goes_only_what_it_has_signed_is_verified_again() -> None:
+    """A node that knows 1,000 endpoints would be busy with the others for 100 ms."""
+    former, present = (SecretBytes(bytes([each]) * 32) for each in (1, 2))
+    verifier = Verifier()
+    verifier.set_key(public_key(former), public_key(present))
+    one, other = (
+        Endpoint("net", f"task-{ip}", ip_address(ip), mac_of(ip), "n1") for ip in ("10.0.1.3", "10.0.1.4")
+    )
+    assert verifier.believes(one, sign(former, one))
+    assert verifier.believes(other, sign(present, other))
+    assert verifier.set_key(public_key(present))
+    assert len(verifier._genuine) == 1
+    assert not verifier.believes(one, sign(former, one))
+    assert verifier.believes(other, sign(present, other))
+
+
+def test_signatures_of_tasks_that_came_and_went_are_forgotten() -> None:
+    key = SecretBytes(bytes(32))
+    verifier = Verifier()
+    verifier.set_key(public_key(key))
+    for number in range(1500):
+        endpoint = Endpoint("net", f"task-{number}", ip_address("10.0.1.3"), mac_of("10.0.1.3"), "n1")
+        assert verifier.believes(endpoint, sign(key, endpoint))
+    newest = next(reversed(verifier._genuine))
+    verifier.forget_oldest(in_use=1500)
+    assert len(verifier._genuine) == 1500
+    verifier.forget_oldest(in_use=10)
+    assert len(verifier._genuine) < 1100
+    assert newest in verifier._genuine

@@ -1,0 +1,56 @@
+"""A node that starts among many hears of them in turns: each new member takes signatures to verify."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from math import inf
+
+from tests.sim.cluster import MANAGERS_KEY, Cluster, pair_key, paired_epochs
+
+from swarmnet.core.network.gossip.limits import MAX_FALSE_RUMORS, SYNCED_AT_ONCE
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.signatures import statement
+from swarmnet.core.network.keys.vouchers import vouch
+from swarmnet.core.secret import SecretBytes
+
+MANY = 5 * SYNCED_AT_ONCE
+
+
+def member(number: int, managers_key: SecretBytes = MANAGERS_KEY) -> Rumor:
+    name = f"m{number:04}"
+    keys = pair_key(name).public, pair_key(name).signing_key
+    voucher = vouch(managers_key, name, *keys)
+    said = Rumor(name, f"10.9.{number >> 8}.{number & 255}:7946", 5, State.ALIVE, boot=1, voucher=voucher)
+    return said._replace(signature=pair_key(name).sign(statement(said, left=False)))
+
+
+def test_what_a_sync_brings_is_heard_a_few_at_a_time_and_whole() -> None:
+    cluster = Cluster(1, 2, gossip=paired_epochs(1))
+    assert cluster.converges(3.0)
+    node = cluster.nodes["n001"]
+    core, now = node.core, node.clock.read(cluster.now)
+    for rumor in map(member, range(MANY)):
+        cluster.nodes["n000"].core._swim.on_rumor(rumor, cluster.now)
+    before = len(core.members())
+    core._exchange.ask("gossip", "n000")
+    (request,) = core.take().syncs
+    said = core.sync_begun(request.ticket, bytes(16))
+    assert said is not None
+    core.sync_answered(request.ticket, cluster.nodes["n000"].core.receive_sync(said, bytes(16), 0.0), now)
+    known = [before, len(core.members())]
+    while core.next_deadline() == -inf:
+        core.tick(now)
+        known.append(len(core.members()))
+    assert known[-1] == before + MANY
+    assert max(b - a for a, b in pairwise(known)) <= SYNCED_AT_ONCE
+    assert core.counters().get("dropped_rumor", 0) == 0
+
+
+def test_nobody_is_a_liar_who_remembers_the_dead_of_before_the_managers_replaced_their_key() -> None:
+    cluster = Cluster(1, 2, gossip=paired_epochs(1))
+    assert cluster.converges(3.0)
+    hearsay, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
+    former = SecretBytes(b"former".ljust(32))
+    hearsay.hear([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
+    hearsay.hear([member(9999)], now, "n000")
+    assert "m9999" in cluster.alive("n001")

@@ -1,0 +1,30 @@
+from __future__ import annotations
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from swarmnet.core.network.keys.pair_key import PairKey, check_public
+from swarmnet.core.secret import SecretBytes
+
+
+def test_the_public_half_is_that_of_x25519() -> None:
+    private = bytes(range(32))
+    expected = X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
+    assert PairKey(SecretBytes(private)).public == expected
+    check_public(expected)
+
+
+@pytest.mark.parametrize("public", [b"", bytes(31), bytes(33), bytes(32), b"\x01" + bytes(31)])
+def test_what_shares_no_secret_is_refused(public: bytes) -> None:
+    """Of the last two everybody knows what comes out."""
+    with pytest.raises(ValueError, match=r".*"):
+        check_public(public)
+
+
+def test_two_nodes_share_what_a_third_does_not() -> None:
+    a, b, c = (PairKey(SecretBytes(bytes([seed]) * 32)) for seed in (1, 2, 3))
+    assert a.secret_with(b.public) == b.secret_with(a.public)
+    assert c.secret_with(a.public) not in (a.secret_with(b.public), b.secret_with(c.public))
+    assert a.secret_with(b.public) is a.secret_with(b.public)
+    with pytest.raises(ValueError, match=r".*"):
+        a.secret_with(bytes(32))

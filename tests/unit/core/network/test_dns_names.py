@@ -1,0 +1,88 @@
+"""What a name means in a task: of which service, on which network, and which of its tasks are asked."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address
+
+from swarmnet.core.ids import make_id, make_task_id
+from swarmnet.core.network.dns_names import Service, View, Zone, make_zone, rotation
+from swarmnet.core.network.endpoints import Endpoint, mac_of
+
+WEB, DB = make_id(b"w" * 16), make_id(b"d" * 16)
+VIRTUAL = ip_address("10.0.1.2")
+
+
+def endpoint(service: str, number: int, *, serving: bool = True) -> Endpoint:
+    ip = f"10.0.1.{number}"
+    task = make_task_id(bytes([number]) * 16, service)
+    return Endpoint("net", task, ip_address(ip), mac_of(ip), f"node{number}", serving=serving)
+
+
+def zone(*services: Service, endpoints: tuple[Endpoint, ...] = (), network: str = "front") -> Zone:
+    return make_zone(network, ["10.0.1.0/24"], services, endpoints, rotation(endpoints, ()))
+
+
+def found(view: View | Zone, name: str) -> list[str] | None:
+    addresses = view.find(name)
+    return None if addresses is None else [str(each) for each in addresses]
+
+
+ONE, TWO, IDLE, OTHER = endpoint(WEB, 3), endpoint(WEB, 4), endpoint(WEB, 5, serving=False), endpoint(DB, 6)
+
+
+def test_a_service_is_its_virtual_address_and_its_tasks_are_theirs() -> None:
+    here = zone(Service(WEB, "Web", virtual=(VIRTUAL,)), endpoints=(TWO, ONE, IDLE, OTHER))
+    assert found(here, "web") == found(here, "web.front") == ["10.0.1.2"]
+    assert found(here, "tasks.web") == found(here, "tasks.web.front") == ["10.0.1.3", "10.0.1.4"]
+    assert found(here, "db") is None, "no service of that name is on the network"
+    assert found(here, "web.back") is None
+
+
+def test_without_a_virtual_address_a_service_is_its_tasks() -> None:
+    here = zone(Service(WEB, "web"), Service(DB, "db"), endpoints=(ONE, TWO, IDLE))
+    assert found(here, "web") == ["10.0.1.3", "10.0.1.4"]
+    assert found(here, "db") == [], "it is known, and has no address now"
+
+
+def test_services_share_an_alias() -> None:
+    services = Service(WEB, "web", ("all", "web")), Service(DB, "db", ("all",), (VIRTUAL,))
+    here = zone(*services, endpoints=(ONE, OTHER))
+    assert found(here, "all") == ["10.0.1.3", "10.0.1.2"]
+    assert found(here, "tasks.all") == ["10.0.1.3", "10.0.1.6"]
+    assert found(here, "web") == ["10.0.1.3"]
+
+
+def test_tasks_of_silent_nodes_are_asked_only_if_there_are_no_others() -> None:
+    mark = WEB[-9:]
+    assert rotation([ONE], [TWO])[mark] == (ONE.ip,)
+    assert rotation([IDLE], [TWO])[mark] == (TWO.ip,)
+    assert rotation([IDLE], []) == {}
+
+
+def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> None:
+    mark, old = WEB[-9:], replace(IDLE, superseded=True)
+    assert rotation([old, OTHER], [])[mark] == (old.ip,)
+    assert rotation([old, ONE], [])[mark] == (ONE.ip,)
+    assert rotation([old], [TWO])[mark] == (TWO.ip,)
+    assert rotation([], [old]) == {}
+
+
+def test_a_task_sees_its_own_networks_the_first_one_first() -> None:
+    front, back = zone(Service(WEB, "web"), endpoints=(ONE,)), zone(Service(DB, "db"), network="back")
+    both = zone(Service(WEB, "web", virtual=(VIRTUAL,)), network="back")
+    view = View("Web.1", (ONE.ip,), (front, both))
+    assert found(view, "web") == ["10.0.1.3"]
+    assert found(view, "web.back") == ["10.0.1.2"]
+    assert found(view, "web.1") == ["10.0.1.3"], "its own hostname"
+    assert found(view, "db") is None
+    assert found(View("x", (), (front, back)), "db") == []
+
+
+def test_addresses_have_names_that_lead_back() -> None:
+    here = zone(Service(WEB, "web", virtual=(VIRTUAL,)), endpoints=(ONE, IDLE, OTHER))
+    view = View("web.1", (ONE.ip,), (here,))
+    assert view.name_of(VIRTUAL) == "web.front"
+    assert view.name_of(ONE.ip) == view.name_of(IDLE.ip) == "tasks.web.front"
+    assert view.name_of(OTHER.ip) == "", "on the network, and of no service there"
+    assert view.name_of(ip_address("192.0.2.1")) is None

@@ -1,0 +1,300 @@
+"""Our code against the vectors in docs/, made by openssl and bash without it, and these against a new run."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from swarmnet.api.v1 import raft_pb2 as raft
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.core import ids
+from swarmnet.core.identity import tokens
+from swarmnet.core.identity.unlock_key import parse_unlock_key, unlock_key_text
+from swarmnet.core.network import endpoints
+from swarmnet.core.network.gossip import seal
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.gossip.messages import split_signature, with_signature
+from swarmnet.core.network.gossip.seal import Sealer
+from swarmnet.core.network.gossip.signatures import Verifier, delta_statement, statement
+from swarmnet.core.network.gossip.wire_ids import scope_tag
+from swarmnet.core.network.keys import derivation, vouchers
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
+from swarmnet.core.network.keys.key_chain import KeyOffer
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.store import backup
+from swarmnet.manager.ca.files import Sealed
+from swarmnet.manager.ca.keyfile import KeyFile
+from swarmnet.manager.raft.storage import frames
+from swarmnet.manager.raft.storage.disk import RealDisk
+from swarmnet.manager.raft.storage.seal import DataKey, DataKeys, load_data_keys
+from swarmnet.manager.raft.storage.snapshot import SnapshotFile
+
+DOCS: Final = Path(__file__).parents[4] / "docs"
+VECTORS: Final[list[dict[str, Any]]] = json.loads((DOCS / "test-vectors.json").read_text())
+HELD: Final[set[str]] = set()
+
+
+def each(case: str) -> pytest.MarkDecorator:
+    """Every vector of the case, one test each."""
+    HELD.add(case)
+    return pytest.mark.parametrize("v", [v for v in VECTORS if v["case"] == case])
+
+
+def secret(v: dict[str, Any], name: str) -> SecretBytes:
+    return SecretBytes(bytes.fromhex(v[name]))
+
+
+def epoch_of(v: dict[str, Any]) -> derivation.EpochSecret:
+    return derivation.EpochSecret(v["scope"], v["epoch"], secret(v, "secret"))
+
+
+@pytest.mark.slow
+def test_openssl_and_bash_make_the_same_file_again() -> None:
+    made = subprocess.run(["bash", str(DOCS / "test-vectors.sh")], capture_output=True, check=True).stdout
+    assert made == (DOCS / "test-vectors.json").read_bytes()
+
+
+@each("id")
+def test_ids(v: dict[str, Any]) -> None:
+    assert ids.make_id(bytes.fromhex(v["random"])) == v["id"]
+
+
+@each("join token")
+def test_join_tokens(v: dict[str, Any]) -> None:
+    made = tokens.make_token(bytes.fromhex(v["root_der"]), bytes.fromhex(v["secret"]))
+    assert (made.digest, made.text()) == (v["digest"], v["token"])
+    assert tokens.parse_token(v["token"]) == made
+
+
+@each("esp key")
+def test_esp_keys(v: dict[str, Any]) -> None:
+    made = derivation.esp_key(epoch_of(v), v["source"], v["destination"]).reveal()
+    assert (made[:32].hex(), made[32:].hex()) == (v["key"], v["salt"])
+
+
+@each("esp key of a pair")
+def test_esp_keys_of_pairs(v: dict[str, Any]) -> None:
+    shared = PairKey(secret(v, "source_private")).secret_with(bytes.fromhex(v["destination_public"]))
+    made = derivation.esp_key(epoch_of(v), v["source"], v["destination"], shared).reveal()
+    assert shared == secret(v, "pair_secret")
+    assert (made[:32].hex(), made[32:].hex()) == (v["key"], v["salt"])
+
+
+@each("gossip key")
+def test_gossip_keys(v: dict[str, Any]) -> None:
+    assert derivation.gossip_key(epoch_of(v), v["sender"]).reveal().hex() == v["key"]
+
+
+@each("spi")
+def test_spis(v: dict[str, Any]) -> None:
+    assert derivation.spi(v["network_index"], v["node_index"], v["epoch"]) == int(v["spi"], 16)
+    assert derivation.split_spi(int(v["spi"], 16)) == (v["network_index"], v["node_index"], v["epoch"] % 16)
+
+
+@each("esp packet of Linux 6.1")
+def test_a_packet_of_a_real_kernel_opens_with_a_derived_key(v: dict[str, Any]) -> None:
+    by_name = next(each for each in VECTORS if each["case"] == "esp key" and each["key"] == v["key"])
+    key = derivation.esp_key(epoch_of(by_name), by_name["source"], by_name["destination"]).reveal()
+    packet = bytes.fromhex(v["packet"])
+    context = packet[:4] + bytes(4) + packet[4:8]
+    assert int.from_bytes(packet[:4], "big") == derivation.spi(1, 258, by_name["epoch"])
+    opened = AESGCM(key[:32]).decrypt(key[32:] + packet[8:16], packet[16:], context)
+    assert opened.hex() == v["plaintext"]
+
+
+@each("gossip datagram")
+def test_gossip_datagrams(v: dict[str, Any]) -> None:
+    held = epochs(v["scope"], [Epoch(epoch_of(v), Role.CURRENT)])
+    sender = Sealer(v["sender"], int(v["boot"], 16))
+    sender.set_epochs(held)
+    sender._counter = v["counter"] - 1
+    assert scope_tag(v["scope"]).hex() == v["scope_tag"]
+    boot = int(v["receiver_boot"], 16)
+    sealed = sender.seal(v["scope"], bytes.fromhex(v["body"]), seal.receiver(v["receiver"], boot))
+    assert sealed.hex() == v["message"]
+    receiver = Sealer(v["receiver"], boot)
+    receiver.set_epochs(held)
+    receiver.meet(v["sender"], int(v["boot"], 16))
+    opened = receiver.open(bytes.fromhex(v["message"]))
+    assert (opened.scope, opened.sender, opened.body.hex()) == (v["scope"], v["sender"], v["body"])
+
+
+@each("voucher")
+def test_vouchers(v: dict[str, Any]) -> None:
+    key = PairKey(secret(v, "private"))
+    assert key.signing_key.hex() == v["signing_key"]
+    made = vouchers.vouch(secret(v, "managers_private"), v["node"], key.public, key.signing_key)
+    assert made.hex() == v["voucher"]
+    verifier = Verifier()
+    verifier.set_key(endpoints.public_key(secret(v, "managers_private")))
+    assert verifier.vouched(v["node"], made)
+    assert not verifier.vouched("another", made)
+
+
+@each("gossip statement")
+def test_what_members_sign(v: dict[str, Any]) -> None:
+    boot, meta = int(v["boot"], 16), bytes.fromhex(v["meta"])
+    said = Rumor(v["node"], v["address"], int(v["incarnation"]), State.ALIVE, boot=boot, meta=meta)
+    signature = PairKey(secret(v, "private")).sign(statement(said, left=v["left"] == "1"))
+    assert signature.hex() == v["signature"]
+
+
+@each("gossip delta")
+def test_what_owners_sign_of_their_endpoints(v: dict[str, Any]) -> None:
+    content, delta = bytes.fromhex(v["content"]), bytes.fromhex(v["delta"])
+    signature = PairKey(secret(v, "private")).sign(delta_statement(v["network"], content))
+    assert with_signature(content, signature) == delta
+    assert split_signature(delta) == (content, signature)
+
+
+@each("gossip datagram of a pair")
+def test_gossip_datagrams_of_pairs(v: dict[str, Any]) -> None:
+    ends = {
+        name: PairKey(secret(v, f"{end}_private"))
+        for name, end in ((v["sender"], "source"), (v["receiver"], "destination"))
+    }
+    boots = {v["sender"]: int(v["boot"], 16), v["receiver"]: int(v["receiver_boot"], 16)}
+    sealers = {name: Sealer(name, boots[name], pair_key=key) for name, key in ends.items()}
+    for sealer in sealers.values():
+        for scope in {GOSSIP_SCOPE, v["scope"]}:
+            held = derivation.EpochSecret(scope, v["epoch"], secret(v, "secret"), derivation.Derivation.PAIRS)
+            sealer.set_epochs(epochs(scope, [Epoch(held, Role.CURRENT)]))
+        for name, key in ends.items():
+            sealer.meet(name, boots[name], key.public)
+    sender, receiver = sealers[v["sender"]], sealers[v["receiver"]]
+    sender._counter = v["counter"] - 1
+    to = seal.receiver(v["receiver"], boots[v["receiver"]])
+    assert sender.seal(v["scope"], bytes.fromhex(v["body"]), to).hex() == v["message"]
+    assert receiver.open(bytes.fromhex(v["message"])).body.hex() == v["body"]
+
+
+@each("key chain")
+def test_key_chains(v: dict[str, Any]) -> None:
+    worker, manager = (KeyOffer(bytes.fromhex(v[f"{side}_private"])) for side in ("worker", "manager"))
+    assert (worker.public.hex(), manager.public.hex()) == (v["worker_public"], v["manager_public"])
+    ours, theirs = manager.managers_end(worker.public), worker.workers_end(manager.public)
+    for number in range(1, v["n"]):
+        theirs.open(ours.seal(f"message {number}".encode()))
+    sealed = ours.seal(bytes.fromhex(v["plaintext"]))
+    assert sealed.hex() == v["sealed"]
+    assert theirs.open(sealed).hex() == v["plaintext"]
+
+
+@each("endpoint signature")
+def test_endpoint_signatures(v: dict[str, Any]) -> None:
+    endpoint = endpoints.Endpoint(v["network"], v["task"], ip_address(v["ip"]), v["mac"], v["node"])
+    assert endpoint.signed_bytes().hex() == v["message"]
+    assert endpoints.public_key(secret(v, "private")).hex() == v["public"]
+    assert endpoints.sign(secret(v, "private"), endpoint).hex() == v["signature"]
+    assert endpoints.verify(bytes.fromhex(v["public"]), endpoint, bytes.fromhex(v["signature"]))
+
+
+@each("endpoint batch")
+def test_endpoints_that_are_signed_together(v: dict[str, Any]) -> None:
+    batch = [
+        endpoints.Endpoint(v["network"], v["task"], ip_address(ip), endpoints.mac_of(ip), v["node"])
+        for ip in v["ips"].split()
+    ]
+    signatures = [bytes.fromhex(each) for each in v["signatures"].split()]
+    assert endpoints.sign_all(secret(v, "private"), batch) == signatures
+    for endpoint, signature in zip(batch, signatures, strict=True):
+        said = endpoints.claim(endpoint, signature)
+        assert said is not None
+        assert said.message.endswith(bytes.fromhex(v["root"]))
+        assert endpoints.verify(bytes.fromhex(v["public"]), endpoint, signature)
+
+
+@each("endpoint number")
+def test_the_number_in_an_endpoints_signature(v: dict[str, Any]) -> None:
+    ip = ip_address(v["ip"])
+    endpoint = endpoints.Endpoint(v["network"], v["task"], ip, endpoints.mac_of(v["ip"]), v["node"])
+    numbered = replace(endpoint, number=int(v["number"]))
+    assert endpoints.sign(secret(v, "private"), numbered).hex() == v["signature"]
+    assert endpoints.number_of(bytes.fromhex(v["signature"])) == int(v["number"])
+    assert endpoints.verify(bytes.fromhex(v["public"]), endpoint, bytes.fromhex(v["signature"]))
+
+
+def data_keys(v: dict[str, Any]) -> DataKeys:
+    """Those of a manager that has but this one."""
+    return DataKeys([DataKey(secret(v, "data_key"), 7)], lambda _: None)
+
+
+@each("key file")
+def test_the_file_of_a_key_encryption_key_and_what_unlocks_it(v: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "open").write_bytes(bytes.fromhex(v["open"]))
+    (tmp_path / "locked").write_bytes(bytes.fromhex(v["locked"]))
+    file, locked = KeyFile(tmp_path / "open"), KeyFile(tmp_path / "locked")
+    locked.unlock(parse_unlock_key(v["unlock_key_text"]))
+    assert list(file.keks()) == list(locked.keks()) == [secret(v, "kek")]
+    assert file.generation == locked.generation == int(v["generation"])
+    assert unlock_key_text(secret(v, "unlock_key")) == v["unlock_key_text"]
+    file.make(3, None)
+    assert len((tmp_path / "open").read_bytes().hex()) == len(v["open"])
+
+
+@each("private key file")
+def test_the_file_of_a_private_key(v: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "kek").write_bytes(
+        store.KeyEncryptionFile(
+            keys=store.KeyEncryptionKeys(keys=[bytes.fromhex(v["kek"])]).SerializeToString()
+        ).SerializeToString()
+    )
+    sealed = Sealed(KeyFile(tmp_path / "kek"))
+    assert list(sealed.open(bytes.fromhex(v["file"]))) == [secret(v, "pem")]
+
+
+@each("data key file")
+def test_the_file_of_a_data_key(v: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(bytes.fromhex(v["file"]))
+    data_keys = load_data_keys(RealDisk(), tmp_path / "key", secret(v, "kek"))
+    assert data_keys.old == ()
+    assert (data_keys.newest.secret, data_keys.newest.number) == (secret(v, "data_key"), int(v["number"]))
+    assert data_keys.newest.made_at == int(v["made_at"])
+
+
+@each("journal segment")
+def test_a_segment_of_a_journal(v: dict[str, Any], tmp_path: Path) -> None:
+    content = frames.read(tmp_path, bytes.fromhex(v["segment"]), data_keys(v))
+    assert content.header == frames.Header(bytes.fromhex(v["file_id"]), 1, 1, 7)
+    assert [body.hex() for body in content.bodies] == [v["body_0"], v["body_1"]]
+    assert raft.RaftJournalFrame.FromString(content.bodies[1]).records[0].entry.index == 2
+
+
+@each("snapshot file")
+def test_the_file_of_a_snapshot(v: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "snapshot").write_bytes(bytes.fromhex(v["file"]))
+    snapshot = SnapshotFile(RealDisk(), tmp_path / "snapshot", data_keys(v)).read()
+    assert snapshot == raft.RaftSnapshot.FromString(bytes.fromhex(v["snapshot"]))
+
+
+@each("recovery key")
+def test_recovery_keys(v: dict[str, Any]) -> None:
+    assert backup.make_recovery_key(bytes.fromhex(v["random"])).reveal().decode() == v["recovery_key"]
+
+
+@each("backup file")
+def test_the_file_of_a_backup(v: dict[str, Any]) -> None:
+    key = backup.derive_key(secret(v, "passphrase"), bytes.fromhex(v["salt"]))
+    assert key == secret(v, "key")
+    opened = backup.unseal(bytes.fromhex(v["file"]), key)
+    assert (opened.state.hex(), opened.header.key_check.hex()) == (v["state"], v["key_check"])
+    header = opened.header
+    assert b"".join(backup.seal(header, opened.state, key)).hex() == v["file"]
+
+
+def _own(vectors: list[dict[str, Any]]) -> Iterator[str]:
+    return (v["case"] for v in vectors if not v["case"].startswith(("RFC ", "McGrew ")))
+
+
+def test_every_vector_is_held_against_our_code() -> None:
+    assert set(_own(VECTORS)) == HELD

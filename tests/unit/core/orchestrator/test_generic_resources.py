@@ -1,0 +1,49 @@
+"""Generic resources: what a node has, what its tasks took, and what they are told."""
+
+from __future__ import annotations
+
+import pytest
+
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.orchestrator.generic_resources import (
+    amount,
+    choose,
+    left,
+    parse_owned,
+    parse_wanted,
+    variables,
+)
+
+
+def test_each_task_gets_its_own_until_none_is_left() -> None:
+    owned = parse_owned(["gpu=a", "gpu=b", "gpu=c", "ssd=3"])
+    taken = list(choose(left(owned, []), parse_wanted(["gpu=2", "ssd=2"])))
+    assert list(variables(taken)) == ["DOCKER_RESOURCE_GPU=a,b", "DOCKER_RESOURCE_SSD=2"]
+    free = left(owned, taken)
+    assert (list(free["gpu"].names), amount(free["gpu"]), amount(free["ssd"])) == (["c"], 1, 1)
+    assert amount(free.get("tpu")) == 0
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [(["gpu=a", "gpu=b"], ["gpu=3"]), (["gpu=2"], ["gpu=c", "gpu=d", "gpu=e"])]
+)
+def test_what_was_taken_stays_taken_when_a_node_tells_it_otherwise(
+    before: list[str], after: list[str]
+) -> None:
+    taken = list(choose(left(parse_owned(before), []), {"gpu": 2}))
+    assert amount(left(parse_owned(after), taken)["gpu"]) == 1
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [["gpu"], ["gpu="], ["=a"], ["gpu=a,b"], ["gpu=a", "gpu=a"], ["gpu=a", "gpu=1"], ["gpu=1", "gpu=a"]],
+)
+def test_what_a_node_cannot_have(texts: list[str]) -> None:
+    with pytest.raises(InvalidArgument):
+        parse_owned(texts)
+
+
+@pytest.mark.parametrize("text", ["gpu", "gpu=0", "gpu=a", "gpu=-1", f"gpu={1 << 32}", "gpu=" + "9" * 5000])
+def test_what_nobody_can_reserve(text: str) -> None:
+    with pytest.raises(InvalidArgument):
+        parse_wanted([text])

@@ -1,0 +1,116 @@
+"""Where tasks are, and which addresses they have: kept up with each change as if it were counted anew."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable
+
+import pytest
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.addresses import Taken, free_places
+from swarmnet.core.orchestrator.placement import Load, is_on_node
+from swarmnet.core.store.state import State
+
+NETWORKS = "net-a", "net-b"
+
+
+def any_task(id_: str, chance: random.Random) -> types.Task:
+    state = chance.choice(types.TaskState.values()[:8])
+    networks = chance.sample(NETWORKS, chance.randrange(3))
+    return types.Task(
+        meta=types.Meta(id=id_),
+        service_id=f"svc-{id_[-1]}",
+        node_id=chance.choice(["", "w1", "w2"]) if state < types.TASK_STATE_ASSIGNED else "w1",
+        state=state,
+        attachments=[
+            types.Attachment(network_id=network_id, address=f"10.0.1.{chance.randrange(2, 9)}/24")
+            for network_id in networks
+        ],
+        spec=types.ServiceSpec(
+            networks=networks,
+            reservations=types.Resources(nano_cpus=chance.randrange(3), memory_bytes=7),
+            endpoint=types.EndpointSpec(
+                ports=[
+                    types.PublishedPort(published=chance.randrange(80, 83), mode=types.PUBLISH_MODE_HOST)
+                    for _ in range(chance.randrange(2))
+                ]
+            ),
+        ),
+    )
+
+
+def load_of(tasks: Iterable[types.Task]) -> Load:
+    load = Load()
+    for task in tasks:
+        load.count(task, 1)
+    return load
+
+
+def described(load: Load) -> tuple[object, ...]:
+    return load.nano_cpus, load.memory_bytes, load.host_ports
+
+
+def free(taken: Taken) -> list[str]:
+    return [each for (each,) in taken.free_places([types.Subnet(cidr="10.0.1.0/28")])]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_what_is_kept_up_is_what_there_is(seed: int) -> None:
+    chance, state = random.Random(seed), State()
+    for _ in range(60):
+        id_ = f"t{chance.randrange(12)}"
+        known = state.get(types.Task, id_)
+        if known is not None and chance.random() < 0.3:
+            local.remove(state, types.Task, id_)
+            continue
+        made = any_task(id_, chance)
+        if known is not None:
+            made.meta.CopyFrom(known.meta)
+        local.put(state, made)
+        tasks = list(state.all(types.Task))
+        placement = state.placement
+        assert {each.meta.id for each in placement.unplaced()} == {t.meta.id for t in tasks if t.state < 2}
+        for service_id in (f"svc-{n}" for n in range(10)):
+            waiting = {t.meta.id for t in tasks if t.service_id == service_id and t.state < 2}
+            assert placement.unplaced_of(service_id).keys() == waiting
+        load = placement.load_of("w1") or Load()
+        there = load_of(t for t in tasks if is_on_node(t) and t.node_id == "w1")
+        assert described(load) == described(there)
+        networks = {each for t in tasks if is_on_node(t) for each in t.spec.networks}
+        assert placement.networks_on("w1") == networks
+        for network_id in NETWORKS:
+            _check_addresses(state, network_id, tasks)
+
+
+def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task]) -> None:
+    held: Counter[str] = Counter()
+    ended: Counter[str] = Counter()
+    for task in tasks:
+        for attachment in task.attachments:
+            if attachment.network_id == network_id:
+                (ended if task.state > types.TASK_STATE_RUNNING else held)[attachment.address[:-3]] += 1
+    subnets = [types.Subnet(cidr="10.0.1.0/28")]
+    expected = [each for (each,) in free_places(subnets, held, ended)]
+    assert free(state.addresses.on(network_id)) == expected
+    never = [f"10.0.1.{n}/28" for n in range(2, 15) if f"10.0.1.{n}" not in held | ended]
+    assert expected[: len(never)] == never
+    assert {each[:-3] for each in expected[len(never) :]} == ended.keys() - held.keys()
+
+
+@pytest.mark.parametrize(
+    ("cidr", "used", "first"),
+    [
+        ("10.0.0.0/16", 60_000, "10.0.234.98/16"),
+        ("10.0.0.0/8", 300, "10.0.1.46/8"),
+        ("fd00::/64", 300, "fd00::12e/64"),
+        ("10.0.3.128/25", 300, "10.0.3.130/25"),
+    ],
+)
+def test_a_free_address_is_found_wherever_the_subnet_begins(cidr: str, used: int, first: str) -> None:
+    taken, whole = Taken(), [types.Subnet(cidr="fd00::/64" if ":" in cidr else "10.0.0.0/8")]
+    for _, (address,) in zip(range(used), Taken().free_places(whole), strict=False):
+        taken.count(address.split("/")[0], 1)
+    assert next(taken.free_places([types.Subnet(cidr=cidr)])) == (first,)

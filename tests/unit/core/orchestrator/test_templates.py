@@ -1,0 +1,117 @@
+"""Placeholders of services: docker's documented ones mean what they mean there, all others are refused."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument
+from swarmnet.core.limits import MAX_FILLED_BYTES
+from swarmnet.core.orchestrator.templates import Subject, fill, fill_spec, of_files, subject_of
+
+NODE = types.Node(hostname="w1", capabilities=types.NodeCapabilities(architecture="x86_64"))
+
+
+def task(**fields: object) -> types.Task:
+    spec = types.ServiceSpec(name="web", labels={"zone": "a", "app": "x y"})
+    return types.Task(meta=types.Meta(id="t1"), service_id="s1", node_id="n1", spec=spec, **fields)  # type: ignore[arg-type]
+
+
+def subject() -> Subject:
+    return subject_of(task(slot=3), NODE)
+
+
+@pytest.mark.parametrize(
+    ("text", "filled"),
+    [
+        ("{{.Service.Name}}/{{.Service.ID}}", "web/s1"),
+        ("{{ .Service.Labels }}", "map[app:x y zone:a]"),
+        ('{{index .Service.Labels "app"}}|{{index .Service.Labels "none"}}|', "x y||"),
+        ("{{.Service.Labels.zone}}", "a"),
+        ("{{.Task.ID}} {{.Task.Name}} {{.Task.Slot}}", "t1 web.3.t1 3"),
+        ("{{.Node.ID}} {{.Node.Hostname}}", "n1 w1"),
+        ("{{.Node.Platform.OS}}/{{.Node.Platform.Architecture}}", "linux/x86_64"),
+        ("a {{- .Task.Slot -}} b", "a3b"),
+        ("a {{- .Task.Slot }} b", "a3 b"),
+        ("a {{ .Task.Slot -}} b", "a 3b"),
+        ('{{"{{"}}.Message}}', "{{.Message}}"),
+        ('{{`a"b`}}', 'a"b'),
+        ("no placeholder }}", "no placeholder }}"),
+    ],
+)
+def test_each_is_what_docker_documents(text: str, filled: str) -> None:
+    assert fill(text, subject()) == filled
+
+
+def test_the_slot_of_a_global_service_is_its_node() -> None:
+    assert fill("{{.Task.Slot}} {{.Task.Name}}", subject_of(task(), NODE)) == "n1 web.n1.t1"
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("{{.Message}}", "{{.Message}}"),
+        ("{{.Node.Labels.zone}}", "{{.Node.Labels.zone}}"),
+        ("{{if .Task.Slot}}x{{end}}", "{{if .Task.Slot}}"),
+        ("{{.Task.Slot | printf}}", "{{.Task.Slot | printf}}"),
+        ('{{secret "password"}}', '{{secret "password"}}'),  # of files alone
+        ("{{.Task.Slot", "{{.Task.Slot"),
+        ("{{}}", "{{}}"),
+        (r'{{"\x41"}}', r'{{"\x41"}}'),
+        ("{{.Service.Labels.none}}", "'none'"),
+    ],
+)
+def test_all_else_is_refused_by_name(text: str, named: str) -> None:
+    with pytest.raises(InvalidArgument) as refused:
+        fill(text, subject())
+    assert named in refused.value.message
+
+
+def test_a_text_of_openings_takes_no_longer_than_it_is_long() -> None:
+    begun = time.process_time()
+    for text in ("{{" * 200_000, '{{"' + "\\a" * 200_000, "{{" + '"a"' * 100_000, "{{`" + " " * 400_000):
+        with pytest.raises(InvalidArgument):
+            fill(text, subject())
+    assert time.process_time() - begun < 5
+
+
+def test_a_spec_has_them_in_its_environment_hostname_and_mounts() -> None:
+    spec = types.ServiceSpec(
+        hostname="{{.Service.Name}}-{{.Task.Slot}}",
+        env=["SLOT={{.Task.Slot}}", "FORMAT={{.Message}}"],
+        mounts=[types.Mount(source="data-{{.Task.Slot}}", target="/data/{{.Node.Hostname}}")],
+        command=["echo", "{{.Task.Slot}}"],
+    )
+    fill_spec(spec, subject())
+    assert (spec.hostname, list(spec.env)) == ("web-3", ["SLOT=3", "FORMAT={{.Message}}"])
+    assert (spec.mounts[0].source, spec.mounts[0].target) == ("data-3", "/data/w1")
+    assert list(spec.command) == ["echo", "{{.Task.Slot}}"]
+
+
+def test_files_ask_for_the_environment_and_for_other_files() -> None:
+    spec = types.ServiceSpec(env=["PORT=80"])
+    inside = of_files(subject(), spec, lambda kind, path: f"<{kind} {path}>".encode())
+    text = '{{env "PORT"}} {{env "NONE"}} {{secret "key"}} {{secret "/etc/key"}} {{config "site.conf"}}'
+    assert fill(text, inside) == "80  <secret /run/secrets/key> <secret /etc/key> <config /site.conf>"
+
+
+def test_options_and_labels_of_volumes_have_them_too() -> None:
+    options, labels = {"device": ":/data/{{.Task.Slot}}"}, {"of": "{{.Service.Name}}"}
+    spec = types.ServiceSpec(mounts=[types.Mount(volume_options=options, volume_labels=labels)])
+    fill_spec(spec, subject())
+    assert (dict(spec.mounts[0].volume_options), dict(spec.mounts[0].volume_labels)) == (
+        {"device": ":/data/3"},
+        {"of": "web"},
+    )
+
+
+def test_a_spec_gets_no_longer_than_its_limit_by_them() -> None:
+    """All entries together: each may be short."""
+    long = Subject({".Service.Labels": "x" * (MAX_FILLED_BYTES // 4)}, {})
+    spec = types.ServiceSpec(env=["{{.Service.Labels}}"] * 9)
+    fill_spec(spec, long)
+    assert [len(each) for each in spec.env] == [MAX_FILLED_BYTES // 4] * 4 + [len("{{.Service.Labels}}")] * 5
+    with pytest.raises(InvalidArgument, match="longer than"):
+        fill_spec(types.ServiceSpec(hostname="{{.Service.Labels}}" * 5), long)

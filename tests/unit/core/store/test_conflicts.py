@@ -1,0 +1,166 @@
+"""Decisions that rest on there being nothing: of two that are made at once, the second is made anew."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.identity.clients import add_client
+from swarmnet.core.store.state import TABLES, Applied, Rejected, State, Transaction
+from swarmnet.core.text.timestamps import stamp
+
+Decision = Callable[[Transaction], None]
+
+
+def create(name: str, *networks: str, port: int = 0) -> Decision:
+    """A service; its name and its port are free."""
+
+    def decide(transaction: Transaction) -> None:
+        assert transaction.users("name", name) == []
+        made = local.service(name, networks=networks)
+        if port:
+            assert transaction.users("port", f"0/{port}") == []
+            made.spec.endpoint.ports.add(published=port)
+        for network_id in networks:
+            assert transaction.get(types.Network, network_id) is not None
+        transaction.put(made)
+
+    return decide
+
+
+def remove_network(transaction: Transaction) -> None:
+    """Nobody uses it."""
+    assert transaction.users("network", "net-a") == []
+    network = transaction.get(types.Network, "net-a")
+    assert network is not None
+    transaction.remove(network)
+
+
+def give_task(transaction: Transaction) -> None:
+    transaction.put(
+        types.Task(
+            meta=types.Meta(id="task"),
+            node_id="node-w1",
+            state=types.TASK_STATE_ASSIGNED,
+            spec=types.ServiceSpec(networks=["net-a"]),
+        )
+    )
+
+
+def rekey(transaction: Transaction) -> None:
+    transaction.rest_on_keys("node-w1")
+    transaction.put(local.network("asked"))
+
+
+def take_name(name: str, id_: str) -> Decision:
+    """A node takes a name that no other one has."""
+
+    def decide(transaction: Transaction) -> None:
+        assert transaction.with_name(types.Node, name) == []
+        transaction.put(types.Node(meta=types.Meta(id=id_), hostname=name))
+
+    return decide
+
+
+def make_client(id_: str) -> Decision:
+    return lambda transaction: add_client(transaction, types.Client(id=id_, name="alice"), local.NOW)
+
+
+def together(state: State, *decisions: Decision) -> list[bool]:
+    """All are decided before the first is applied. Which took effect."""
+    decided = [Transaction(state) for _ in decisions]
+    for decide, transaction in zip(decisions, decided, strict=True):
+        decide(transaction)
+    outcomes = []
+    for transaction in decided:
+        command = transaction.command(stamp(local.NOW))
+        assert command is not None
+        outcomes.append(state.apply(state.index + 1, command.SerializeToString()))
+    return [isinstance(each, Applied) for each in outcomes]
+
+
+@pytest.fixture
+def state() -> State:
+    made = State()
+    local.put(made, local.network("a"), local.node("w1", 1))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("decisions", "outcomes"),
+    [
+        ((create("web"), create("web")), [True, False]),
+        ((create("web"), create("db")), [True, True]),
+        ((create("web", port=80), create("db", port=80)), [True, False]),
+        ((create("web", port=80), create("db", port=81)), [True, True]),
+        ((create("web", "net-a"), create("db", "net-a")), [True, True]),
+        ((create("web", "net-a"), remove_network), [True, False]),
+        ((remove_network, create("web", "net-a")), [True, False]),
+        ((give_task, rekey), [True, False]),
+        ((create("web"), rekey), [True, True]),
+        ((take_name("w7", "a"), take_name("w7", "b")), [True, False]),
+        ((take_name("w7", "a"), take_name("w8", "b")), [True, True]),
+        ((make_client("a"), make_client("b")), [True, False]),
+        ((make_client("a"), create("web")), [True, True]),
+    ],
+)
+def test_the_second_takes_effect_if_the_first_leaves_true_what_it_rests_on(
+    state: State, decisions: tuple[Decision, ...], outcomes: list[bool]
+) -> None:
+    assert together(state, *decisions) == outcomes
+
+
+def test_many_services_can_be_created_at_once(state: State) -> None:
+    """Some share a row; they are few."""
+    taken = together(state, *(create(f"s{number}", "net-a") for number in range(100)))
+    assert taken.count(True) > 90
+
+
+def test_a_command_rests_on_as_little_however_much_there_is(state: State) -> None:
+    local.put(state, *(local.service(f"s{number}") for number in range(100)))
+    transaction = Transaction(state)
+    create("web", "net-a", port=80)(transaction)
+    command = transaction.command(stamp(local.NOW))
+    assert command is not None
+    assert len(command.preconditions) == 4
+    assert all(each.id and each.kind in TABLES.values() for each in command.preconditions)
+
+
+def as_the_release_before(raw: bytes) -> store.Snapshot:
+    """What it keeps of a command: all are objects to it, with the version of their last change."""
+    command, kept = store.Command.FromString(raw), store.Snapshot()
+    for change in command.changes:
+        kept.objects.add().CopyFrom(change)
+        getattr(kept.objects[-1], change.WhichOneof("object") or "").meta.version = 7
+    return kept
+
+
+def test_the_release_before_keeps_the_same_and_gives_it_back(state: State) -> None:
+    transaction = Transaction(state)
+    create("web")(transaction)
+    command = transaction.command(stamp(local.NOW))
+    assert command is not None
+    taken_over = State()
+    taken_over.restore(as_the_release_before(command.SerializeToString()).SerializeToString())
+    late = Transaction(state)
+    late.users("name", "web")
+    late.put(local.network("late"))
+    decided = late.command(stamp(local.NOW))
+    assert decided is not None
+    assert isinstance(taken_over.apply(8, decided.SerializeToString()), Rejected)
+    assert list(taken_over.all(store.ScopeSecrets)) == []
+
+
+def test_a_snapshot_has_the_rows(state: State) -> None:
+    late = Transaction(state)
+    create("web")(late)
+    local.commit(state, create("web"))
+    copy = State()
+    copy.restore(state.freeze()())
+    command = late.command(stamp(local.NOW))
+    assert command is not None
+    assert isinstance(copy.apply(copy.index + 1, command.SerializeToString()), Rejected)

@@ -1,0 +1,62 @@
+"""Who looks for a host that answers waits for none that is silent, and leaves nobody out."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import aclosing
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.ports import free_port, silent_address
+
+from swarmnet.host import reachability
+from swarmnet.host.reachability import Port
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    with silent_address() as address:
+        yield address
+
+
+@pytest.fixture
+def open_() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+async def found(*addresses: str) -> list[tuple[str, Port]]:
+    async with asyncio.timeout(PATIENCE_S), aclosing(reachability.in_reach(addresses)) as round_:
+        return [each async for each in round_]
+
+
+async def test_a_round_has_everybody_once_and_the_silent_last(
+    silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "SILENT_S", 0.5)
+    refusing = f"127.0.0.1:{free_port()}"
+    assert await found(silent, refusing, open_, silent) == [
+        (refusing, Port.CLOSED),
+        (open_, Port.WORTH_TRYING),
+        (silent, Port.SILENT),
+    ]
+    assert await found() == []
+
+
+async def test_nobody_waits_for_a_silent_one(
+    silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * PATIENCE_S)
+    async with asyncio.timeout(PATIENCE_S), aclosing(reachability.in_reach([silent, open_])) as round_:
+        assert await anext(round_) == (open_, Port.WORTH_TRYING)
+
+
+async def test_while_they_answer_the_others_are_left_in_peace(open_: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        other.setblocking(False)
+        async with aclosing(reachability.in_reach([open_, f"127.0.0.1:{other.getsockname()[1]}"])) as round_:
+            assert await anext(round_) == (open_, Port.WORTH_TRYING)
+        with pytest.raises(BlockingIOError):
+            other.accept()

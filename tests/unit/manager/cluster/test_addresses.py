@@ -1,0 +1,79 @@
+"""Managers' addresses: by the state, and from an operator, who names only some."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.ports import free_port
+from tests.unit import local_raft as local
+from tests.unit.raft_cluster import cluster
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import InvalidArgument, Unavailable
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.cluster.addresses import MAX_ADDRESSES, follow_addresses, reconnect
+from swarmnet.manager.raft.member import Member
+from swarmnet.manager.store import Store
+
+
+class Told:
+    """What Raft is told."""
+
+    def __init__(self) -> None:
+        self.agreed: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
+        self.heard: list[Member] = []
+
+    def agree(self, addresses: Mapping[str, str]) -> None:
+        self.agreed.put_nowait(addresses)
+
+    def hear(self, members: Sequence[Member]) -> None:
+        self.heard.extend(members)
+
+
+async def test_raft_follows_the_state_when_a_manager_moves() -> None:
+    store, told = Store(lambda: local.NOW), Told()
+    store.attach(local.LocalRaft(store))
+
+    async def write(node_id: str, role: types.Role.ValueType, address: str) -> None:
+        def decide(transaction: Transaction) -> None:
+            known = transaction.get(types.Node, node_id)
+            node = transaction.edit(known or types.Node(meta=types.Meta(id=node_id), role=role))
+            node.address = address
+            transaction.put(node)
+
+        await store.transact(decide)
+
+    await write("m1", types.ROLE_MANAGER, "a:2377")
+    following = asyncio.create_task(follow_addresses(store, told))
+    async with asyncio.timeout(PATIENCE_S):
+        assert await told.agreed.get() == {"m1": "a:2377"}
+        await write("w1", types.ROLE_WORKER, "w:7946")
+        await write("m1", types.ROLE_MANAGER, "b:2377")
+        assert await told.agreed.get() == {"m1": "b:2377"}
+    following.cancel()
+
+
+async def test_one_manager_knows_where_all_are(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 3) as made:
+        asking, asked, _ = made.managers
+        own, dark = asking.member.address, f"127.0.0.1:{free_port()}"
+        told = Told()
+        answered = await reconnect(told, asking.credentials, own, [dark, asked.member.address])
+        assert answered == [asked.member.address]
+        assert {each.node_id: each for each in told.heard} == {
+            each.node_id: each.member for each in made.managers
+        }
+
+        told = Told()
+        with pytest.raises(Unavailable, match=dark):
+            await reconnect(told, asking.credentials, own, [dark])
+        with pytest.raises(InvalidArgument, match="this manager itself"):
+            await reconnect(told, asking.credentials, "192.0.2.1:2377", [own])
+        for nonsense in ([], [own], ["a:0"], [dark] * (MAX_ADDRESSES + 1)):
+            with pytest.raises(InvalidArgument):
+                await reconnect(told, asking.credentials, own, nonsense)
+        assert not told.heard

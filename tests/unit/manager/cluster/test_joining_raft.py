@@ -1,0 +1,45 @@
+"""A new manager asks those that there are for its place in Raft."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc.aio
+import pytest
+from tests.patience import PATIENCE_S
+from tests.ports import silent_address
+from tests.unit.stand_in_manager import WORKER, StandIn
+
+from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
+from swarmnet.host import reachability
+from swarmnet.host.node.enrol import Enrolment
+from swarmnet.manager.cluster import init_and_join
+from swarmnet.manager.raft.member import Member
+from swarmnet.manager.server.identity import CallerRole
+from swarmnet.manager.server.tls import nodes_server
+
+
+class Leader(raft_pb2_grpc.RaftServicer):
+    async def Join(self, request: raft_pb2.RaftJoinRequest, context: Any) -> raft_pb2.RaftJoinResponse:
+        return raft_pb2.RaftJoinResponse(members=[request.member])
+
+
+async def test_it_waits_for_no_manager_whose_host_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * PATIENCE_S)
+    asked, connect = [], init_and_join.node_channel
+
+    def noted(mine: Any, address: str) -> grpc.aio.Channel:
+        asked.append(address)
+        return connect(mine, address)
+
+    monkeypatch.setattr(init_and_join, "node_channel", noted)
+    swarm, server = StandIn(), grpc.aio.server()
+    raft_pb2_grpc.add_RaftServicer_to_server(Leader(), server)
+    leader = f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', nodes_server(lambda: swarm.mine))}"
+    await server.start()
+    me = Member(WORKER, "127.0.0.1:1", "127.0.0.1:2")
+    with silent_address() as silent:
+        enrolment = Enrolment(swarm.node(CallerRole.MANAGER), (me.address, silent, leader))
+        joined = await init_and_join.join_raft(enrolment, me)
+    await server.stop(None)
+    assert (joined.members, asked) == ((me,), [leader])

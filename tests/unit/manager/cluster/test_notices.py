@@ -1,0 +1,37 @@
+"""What managers notice of each other is told by the one that leads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from tests.patience import PATIENCE_S
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.store.events import DUPLICATE, OUTDATED
+from swarmnet.core.store.state import State
+from swarmnet.manager.cluster.notices import ManagerNotices
+
+
+async def test_the_leader_tells_it_once_with_the_managers_name() -> None:
+    state, told = State(), asyncio.Queue[list[types.Event]]()
+    local.fill(state, local.node("m2", 2))
+
+    async def take(events: Sequence[types.Event], request_id: str) -> None:
+        await told.put(list(events))
+
+    leads = False
+    notices = ManagerNotices(state, take, lambda: leads, window_s=0.01)
+    notices.note("node-m2", DUPLICATE, "unheard:2374")
+    leads = True
+    for _ in range(2):
+        notices.note("node-m2", DUPLICATE, "192.0.2.9:2374")
+    notices.note("gone", OUTDATED, "192.0.2.3:2374")
+    running = asyncio.create_task(notices.run())
+    double, outdated = await asyncio.wait_for(told.get(), PATIENCE_S)
+    running.cancel()
+    assert (double.type, double.action, double.count) == (types.EVENT_TYPE_NODE, "duplicate", 2)
+    assert (double.subjects[0].name, double.attributes["address"]) == ("m2", "192.0.2.9:2374")
+    assert "192.0.2.9:2374" in double.reason
+    assert (outdated.action, list(outdated.nodes)) == ("outdated", ["gone"])

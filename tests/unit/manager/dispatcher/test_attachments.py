@@ -1,0 +1,225 @@
+"""Attachments, the managers' part: who may attach, on which node, and how it ends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    ResourceExhausted,
+    SwarmnetError,
+    SwarmScoped,
+)
+from swarmnet.core.ids import NO_SERVICE, id_of_request, service_mark
+from swarmnet.core.store.state import Transaction
+from swarmnet.manager.dispatcher import attachments
+from swarmnet.manager.dispatcher.attachments import Attachments
+from swarmnet.manager.loops.loop import Loop
+from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
+from swarmnet.manager.store import Store
+
+_PLANS = (
+    (orchestrator.KINDS, orchestrator.Orchestrator().plan),
+    (allocator.KINDS, allocator.Allocator().plan),
+    (scheduler.KINDS, scheduler.Scheduler().plan),
+    (reaper.KINDS, reaper.Reaper().plan),
+)
+
+
+class Scene:
+    """Two workers, one of them paused; the network `open` is attachable, `net` is not."""
+
+    def __init__(self) -> None:
+        self.store = Store(lambda: local.NOW)
+        self.store.attach(local.LocalRaft(self.store))
+        open_ = local.network("open", "10.0.2.0/24", 2)
+        open_.attachable = True
+        paused = local.node("w2", 2, availability=types.AVAILABILITY_PAUSE)
+        local.fill(self.store.state, local.node("w1", 1), paused, local.network("net"), open_)
+        self.refused: list[str] = []
+        self.attachments = Attachments(self.store, self._note)
+        self.loops = [
+            asyncio.create_task(Loop(plan.__module__, self.store, kinds, plan).run())
+            for kinds, plan in _PLANS
+        ]
+
+    def _note(self, error: SwarmnetError, network: types.Network) -> None:
+        self.refused.append(network.name)
+
+    async def attach(self, network: str = "open", node: str = "node-w1", **spec: Any) -> types.Task | None:
+        request = dispatcher.AttachTaskRequest(
+            network=network,
+            image="host",
+            command=["date"],
+            request_id=node,
+            spec=types.ServiceSpec(**spec) if spec else None,
+        )
+        answer = await self.attachments.attach(node, request)
+        return self.store.state.get(types.Task, answer.task_id)
+
+    async def gone(self) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            with self.store.subscribe(types.Task) as changes:
+                while self.store.state.all(types.Task):
+                    await changes.next()
+
+
+@pytest.fixture
+async def scene() -> AsyncIterator[Scene]:
+    made = Scene()
+    yield made
+    for loop in made.loops:
+        loop.cancel()
+        with suppress(asyncio.CancelledError):
+            await loop
+
+
+async def test_it_is_a_task_of_the_node_that_asks(scene: Scene) -> None:
+    task = await scene.attach()
+    assert task is not None
+    assert (task.node_id, task.state, task.service_id) == ("node-w1", types.TASK_STATE_ASSIGNED, "")
+    (place,) = task.attachments
+    assert (place.network_id, place.address, bool(place.signature)) == ("net-open", "10.0.2.2/24", True)
+    assert list(scene.store.state.placement.nodes_on("net-open")) == ["node-w1"]
+
+
+async def test_it_has_what_it_asks_for_and_nothing_that_operators_give_to_services(scene: Scene) -> None:
+    mount = types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/cache")
+    task = await scene.attach(user="10001", mounts=[mount], env=["A=1"])
+    assert task is not None
+    assert (task.spec.user, list(task.spec.mounts), list(task.spec.env)) == ("10001", [mount], ["A=1"])
+    refused = (
+        ("secrets", {"secrets": [types.FileReference(name="key")]}),
+        ("networks", {"networks": ["net"]}),
+        ("no_such", {"cap_add": ["no_such"]}),
+        ("invalid mount target", {"mounts": [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="cache")]}),
+    )
+    for says, spec in refused:
+        with pytest.raises(InvalidArgument, match=says):
+            await scene.attach(node="node-w2", **spec)
+    assert len(scene.store.state.all(types.Task)) == 1
+
+
+async def test_a_retry_makes_no_second_one(scene: Scene) -> None:
+    first, second = await scene.attach(), await scene.attach()
+    assert first is not None
+    assert second is not None
+    assert first.meta.id == second.meta.id
+
+
+async def test_it_goes_with_its_end_and_the_nodes_key_with_it(scene: Scene) -> None:
+    task = await scene.attach()
+    assert task is not None
+
+    def end(transaction: Transaction) -> None:
+        changed = transaction.edit(task)
+        changed.state = types.TASK_STATE_COMPLETE
+        transaction.put(changed)
+
+    await scene.store.transact(end)
+    await scene.gone()
+    assert list(scene.store.state.placement.nodes_on("net-open")) == []
+
+
+async def test_other_networks_refuse_it_and_tell(scene: Scene) -> None:
+    with pytest.raises(SwarmScoped, match="can only be used by a swarm service"):
+        await scene.attach("net")
+    assert scene.refused == ["net"]
+    assert not scene.store.state.all(types.Task)
+
+
+async def test_a_node_that_cannot_have_it_is_told_why_and_nothing_stays(scene: Scene) -> None:
+    with pytest.raises(FailedPrecondition, match=r"this node cannot run it: no suitable node \(1 node"):
+        await scene.attach(node="node-w2")
+    await scene.gone()
+
+
+async def test_no_node_ends_anothers(scene: Scene) -> None:
+    task = await scene.attach()
+    assert task is not None
+    await scene.attachments.detach("node-w2", task.meta.id)
+    kept = scene.store.state.get(types.Task, task.meta.id)
+    assert kept is not None
+    assert kept.desired_state == types.TASK_STATE_RUNNING
+
+
+async def attach_many(scene: Scene, node_id: str, count: int, **fields: Any) -> list[str]:
+    """Ask for that many attachments concurrently; return the ids of those that were granted."""
+    request = dispatcher.AttachTaskRequest(
+        **{"network": "open", "image": "host", "command": ["date"]} | fields
+    )
+    asked = (scene.attachments.attach(node_id, request) for _ in range(count))
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    assert {type(each) for each in answers} <= {dispatcher.AttachTaskResponse, ResourceExhausted}
+    return [each.task_id for each in answers if isinstance(each, dispatcher.AttachTaskResponse)]
+
+
+async def test_one_worker_gets_at_most_half_of_a_networks_free_addresses(scene: Scene) -> None:
+    small = local.network("small", "10.0.3.0/28", 3)  # 13 addresses
+    small.attachable = True
+    local.put(scene.store.state, small, local.node("w3", 3))
+    assert len(await attach_many(scene, "node-w1", 20, network="small")) == 7
+    assert len(await attach_many(scene, "node-w3", 20, network="small")) == 3
+    assert len(await attach_many(scene, "node-w1", 1)) == 1
+
+
+async def test_a_workers_attachments_are_limited_in_number_and_size(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(attachments, "MAX_ATTACHMENTS", 5)
+    monkeypatch.setattr(attachments, "MAX_ATTACHMENT_BYTES", 25_000)
+    assert len(await attach_many(scene, "node-w1", 4, command=["echo", "x" * 10_000])) == 2
+    assert len(await attach_many(scene, "node-w1", 9)) == 3
+    with pytest.raises(InvalidArgument, match="request id is longer"):
+        await scene.attachments.attach("node-w1", dispatcher.AttachTaskRequest(request_id="x" * 129))
+
+
+def give_id_key(scene: Scene) -> None:
+    """Do what the leader does at cluster version 0.3."""
+    local.edit(
+        scene.store.state, store.ClusterSecrets, "cluster", lambda held: setattr(held, "id_key", bytes(32))
+    )
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene, keyed: bool) -> None:
+    if keyed:
+        give_id_key(scene)
+    first = await scene.attach()
+    assert await scene.attach() == first
+    with pytest.raises(InvalidArgument, match="already used"):
+        await scene.attach(env=["A=1"])
+    assert len(local.tasks(scene.store.state)) == 1
+
+
+async def test_a_worker_neither_gets_nor_uses_up_the_request_id_of_another_caller(scene: Scene) -> None:
+    await scene.attach()
+    assert not scene.store.state.applied("node-w1")
+    same = dispatcher.AttachTaskRequest(network="open", image="host", command=["date"], request_id="node-w1")
+    with pytest.raises(InvalidArgument, match="already used"):
+        await scene.attachments.attach("node-w2", same)
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene: Scene, keyed: bool) -> None:
+    """The service has the id that a worker's search for a request id would aim at."""
+    victim = local.service("victim", 0, ["net-open"])
+    victim.meta.id = "v" * 16 + service_mark(id_of_request("node-w1", b""))
+    local.put(scene.store.state, victim)
+    if keyed:
+        give_id_key(scene)
+    task = await scene.attach()
+    assert task is not None
+    expected = (NO_SERVICE, True) if keyed else (service_mark(victim.meta.id), False)
+    assert (service_mark(task.meta.id), bool(task.attachments[0].signature)) == expected

@@ -1,0 +1,58 @@
+"""Questions to many workers: each is asked, and few of them in one turn of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.manager.dispatcher.node_queries import Inquiries
+
+NODES = [f"node{number}" for number in range(200)]
+
+
+class Swarm:
+    """Workers that answer at once. `asked`: how many of them in each turn."""
+
+    def __init__(self) -> None:
+        self.inquiries = Inquiries({each: Worker(self, each) for each in NODES})
+        self.asked: Counter[int] = Counter()
+        self.turn = 0
+        self.begun = asyncio.Event()
+
+    async def count_turns_of(self, work: asyncio.Future) -> None:
+        while not work.done():
+            self.turn += 1
+            await asyncio.sleep(0)
+
+
+class Worker:
+    def __init__(self, swarm: Swarm, name: str) -> None:
+        self._swarm, self._name = swarm, name
+
+    def ask(self, question: dispatcher.Question) -> None:
+        self._swarm.begun.set()
+        self._swarm.asked[self._swarm.turn] += 1
+        self._swarm.inquiries.take(self._name, dispatcher.Answer(id=question.id, error=self._name))
+
+
+@pytest.mark.parametrize("calls", [[NODES], [[each] for each in NODES]], ids=["together", "one by one"])
+async def test_workers_are_asked_in_portions(calls: list[list[str]]) -> None:
+    swarm = Swarm()
+    asking = asyncio.gather(*(swarm.inquiries.ask(each, dispatcher.Question()) for each in calls))
+    await swarm.count_turns_of(asking)
+    assert [(node, answer.error) for each in asking.result() for node, answer in each.items()] == [
+        (each, each) for each in NODES
+    ]
+    assert max(swarm.asked.values()) <= 16
+
+
+async def test_a_call_that_is_given_up_keeps_nobody_waiting() -> None:
+    swarm = Swarm()
+    given_up = asyncio.create_task(swarm.inquiries.ask(NODES, dispatcher.Question()))
+    await swarm.begun.wait()
+    given_up.cancel()
+    assert len(await swarm.inquiries.ask(NODES, dispatcher.Question())) == len(NODES)
+    assert swarm.asked.total() < 2 * len(NODES)

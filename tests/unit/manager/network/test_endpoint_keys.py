@@ -1,0 +1,221 @@
+"""The key that signs endpoints is replaced: told first, then used, and what the former one signed is signed
+anew."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from typing import cast
+
+import pytest
+from tests.unit import local_raft as local
+from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
+from swarmnet.core.moment import Moment
+from swarmnet.core.network.endpoints import Endpoint, number_of, public_key, sign, verify
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.manager.cluster.recovery import become_only_manager
+from swarmnet.manager.dispatcher.assignment import _common
+from swarmnet.manager.loops.loop import AGAIN
+from swarmnet.manager.network import endpoint_keys
+from swarmnet.manager.network.endpoint_keys import BELIEVED_S, TOLD_S, EndpointKeys, replace_endpoint_key
+from swarmnet.manager.orchestrator import allocator, scheduler
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
+from swarmnet.manager.store import Store
+
+OLD = SecretBytes(bytes(range(32)))
+MANAGER = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hostname="m2", index=9)
+
+
+def swarm(count: int = 3) -> State:
+    """Tasks of a service on a network, on a node."""
+    state = State()
+    objects = local.node("w1", 1), local.network("net"), local.service("web", count, ["net-net"])
+    local.fill(state, MANAGER, *objects)
+    local.edit(state, types.Cluster, "cluster", lambda c: setattr(c, "endpoint_public_key", public_key(OLD)))
+    local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
+    return state
+
+
+def believed(state: State) -> list[bytes]:
+    """The keys that workers are told, the one that signs first."""
+    common = _common(state.cluster())
+    return [common.endpoint_public_key, *common.more_endpoint_public_keys]
+
+
+def signers(state: State) -> set[bytes]:
+    """Of the keys that are believed, those that signed the endpoints there are."""
+    signers = set()
+    for task in local.tasks(state):
+        (attachment,) = task.attachments
+        ip = ip_address(attachment.address.split("/")[0])
+        endpoint = Endpoint(attachment.network_id, task.meta.id, ip, attachment.mac, task.node_id)
+        signers.add(
+            next((key for key in believed(state) if verify(key, endpoint, attachment.signature)), b"")
+        )
+    return signers
+
+
+def numbers(state: State) -> list[int]:
+    return [number_of(each.signature) for task in local.tasks(state) for each in task.attachments]
+
+
+def private(state: State) -> store.ClusterSecrets:
+    secrets = state.get(store.ClusterSecrets, "cluster")
+    assert secrets is not None
+    return secrets
+
+
+def test_workers_hear_of_the_next_key_before_it_signs_and_of_the_former_one_until_nothing_is_its() -> None:
+    state, keys, now = swarm(), EndpointKeys(), local.NOW
+    local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
+    assert local.settle(state, keys.plan, now=now) == now + TOLD_S
+    old, new = believed(state)
+    assert (old, signers(state)) == (public_key(OLD), {old})
+    now += TOLD_S
+    assert local.settle(state, keys.plan, now=now) == now + BELIEVED_S
+    assert (believed(state), signers(state)) == ([new, old], {new})
+    assert OLD.reveal() not in private(state).SerializeToString()
+    now += BELIEVED_S
+    assert local.settle(state, keys.plan, now=now) is None
+    assert believed(state) == [new]
+
+
+@pytest.mark.parametrize("set_by_s", [-3600.0, 3600.0])
+def test_a_clock_that_is_set_makes_no_step_shorter_or_longer(set_by_s: float) -> None:
+    state, keys = swarm(), EndpointKeys()
+    local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW))
+    for passed_s, is_replaced in ((0.0, False), (TOLD_S - 1, False), (TOLD_S, True)):
+        now = Moment(local.NOW + passed_s + (set_by_s if passed_s else 0), passed_s)
+        local.settle(state, keys.plan, now=now)
+        assert (believed(state)[0] != public_key(OLD)) is is_replaced
+
+
+def test_a_key_that_was_to_be_the_next_one_is_replaced_with_the_rest() -> None:
+    """Whoever went meanwhile knew it, too."""
+    state, now = swarm(), local.NOW
+    for later in (0.0, 5.0):
+        local.commit(state, lambda t, later=later: replace_endpoint_key(t, now + later))  # type: ignore[misc]
+    assert len(believed(state)) == 2
+    assert local.settle(state, EndpointKeys().plan, now=now + TOLD_S) == now + 5 + TOLD_S
+
+
+def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
+    state, keys = swarm(1), EndpointKeys()
+    (genuine,) = local.tasks(state)
+    imitation = types.Task()
+    imitation.CopyFrom(genuine)  # stands for one that an older manager signed
+    imitation.meta.CopyFrom(types.Meta(id="w" * 16 + "imitation"))
+    imitation.service_id = ""
+    victim = local.service("victim", 0)
+    victim.meta.id = "s" * 16 + "imitation"
+    local.put(state, imitation, victim)
+    local.set_version(state, V0_2)
+    assert local.settle(state, keys.plan) is None
+    assert not private(state).id_key
+
+    local.set_version(state, V0_3)
+    due: float | None = local.NOW
+    while due is not None:
+        due = local.settle(state, keys.plan, now=due)
+    id_key = private(state).id_key
+    assert len(id_key) == 32
+    assert public_key(OLD) not in believed(state)
+    assert {task.meta.id for task in local.tasks(state) if task.attachments[0].signature} == {genuine.meta.id}
+    assert local.settle(state, EndpointKeys().plan) is None
+    assert private(state).id_key == id_key
+
+
+def test_numbers_grow_with_each_assignment_of_an_address() -> None:
+    state = swarm(1)
+    plans = Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan
+    seen = []
+    for _ in range(3):
+        (task,) = local.tasks(state)
+        seen.append((task.attachments[0].address, *numbers(state)))
+        local.remove(state, types.Task, task.meta.id)
+        local.settle(state, *plans)
+    assert len({address for address, _ in seen}) == 1
+    assert sorted({number for _, number in seen}) == [number for _, number in seen]
+    assert seen[0][1] > 0
+
+
+def test_what_the_release_before_has_signed_is_signed_anew_with_a_number() -> None:
+    state = swarm(230)
+    for task in local.tasks(state):
+        (attachment,) = task.attachments
+        endpoint = Endpoint(
+            attachment.network_id,
+            task.meta.id,
+            ip_address(attachment.address.split("/")[0]),
+            attachment.mac,
+            "x",
+        )
+        legacy = types.Attachment(signature=sign(OLD, endpoint))
+        local.edit(state, types.Task, task.meta.id, lambda t, new=legacy: _replace(t, new))  # type: ignore[misc]
+    assert set(numbers(state)) == {0}
+    local.settle(state, EndpointKeys().plan)
+    assert min(numbers(state)) > 0
+    assert signers(state) == {public_key(OLD)}
+
+
+def _replace(task: types.Task, by: types.Attachment) -> None:
+    task.attachments[0].signature, task.attachments[0].signed_by = by.signature, 0
+
+
+async def test_it_is_replaced_when_a_manager_is_removed() -> None:
+    made = Store(lambda: local.NOW)
+    made.state = swarm()
+    made.attach(local.LocalRaft(made))
+    api = make_api(made, MadeUpManagers())
+    for ref, count in (("node-w1", 1), ("node-m2", 2)):
+        await api.RemoveNode(control.RemoveNodeRequest(ref=ref, force=True), NO_CONTEXT)
+        assert len(believed(made.state)) == count
+
+
+def test_it_is_replaced_when_a_manager_becomes_the_only_one_and_numbers_go_on_above() -> None:
+    state = swarm()
+    before = max(numbers(state))
+    become_only_manager(state, MANAGER, local.NOW, state.index + 2)
+    local.settle(state, EndpointKeys().plan, now=local.NOW + TOLD_S)
+    assert signers(state) == {believed(state)[0]} != {public_key(OLD)}
+    assert min(numbers(state)) > before + (1 << 39)
+
+
+def test_endpoints_whose_signing_was_not_committed_are_signed_the_next_time() -> None:
+    """A conflict with any change of these tasks is enough."""
+    state, keys, now = swarm(), EndpointKeys(), local.NOW
+    local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
+    now += TOLD_S
+    for _ in range(5):
+        transaction = Transaction(state)
+        keys.plan(transaction, now)  # and is thrown away
+        local.commit(state, lambda transaction: keys.plan(transaction, now))
+    local.settle(state, keys.plan, now=now + BELIEVED_S)
+    (new,) = believed(state)
+    assert signers(state) == {new}
+
+
+class _NoWholeTable:
+    """A transaction that reads no table as a whole but the cluster's."""
+
+    def __init__(self, state: State) -> None:
+        self._transaction = Transaction(state)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._transaction, name)
+
+    def scan(self, kind: type[types.Cluster]) -> list[types.Cluster]:
+        assert kind is types.Cluster
+        return self._transaction.scan(kind)
+
+
+def test_a_new_leader_looks_at_the_signatures_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(endpoint_keys, "_TASKS_AT_ONCE", 10)
+    state, plan = swarm(25), EndpointKeys().plan
+    dues = [plan(cast("Transaction", _NoWholeTable(state)), local.NOW) for _ in range(3)]
+    assert dues == [AGAIN, AGAIN, None]

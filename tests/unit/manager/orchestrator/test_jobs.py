@@ -1,0 +1,182 @@
+"""Jobs: as many tasks complete as were asked for, each once, and a change runs all of it anew."""
+
+from __future__ import annotations
+
+import pytest
+from tests.unit import local_raft as local
+from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, create_service, make_api, make_swarm, named
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.store.state import State
+from swarmnet.core.text.timestamps import duration
+from swarmnet.manager.control.servicer import Control
+from swarmnet.manager.orchestrator import allocator, reaper, scheduler
+from swarmnet.manager.orchestrator.orchestrator import Orchestrator
+from swarmnet.manager.store import Store
+
+ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
+COMPLETE, FAILED = types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED
+
+
+def swarm(mode: str, **fields: object) -> State:
+    """Three workers, and a job; all loops have come to rest."""
+    job = local.service("job", 0)
+    job.spec.MergeFrom(types.ServiceSpec(mode=types.ServiceMode.Value(f"SERVICE_MODE_{mode}_JOB"), **fields))  # type: ignore[arg-type]
+    job.spec.restart.condition = types.RESTART_CONDITION_ON_FAILURE
+    state = State()
+    local.fill(state, *(local.node(f"w{n}", n) for n in (1, 2, 3)), job)
+    local.settle(state, *ALL)
+    return state
+
+
+def running(state: State) -> dict[int | str, types.Task]:
+    """By slot or node, those that are on a node and are to run."""
+    tasks = (task for task in local.tasks(state) if task.desired_state == types.TASK_STATE_RUNNING)
+    return {
+        task.slot or task.node_id: task for task in tasks if task.state < COMPLETE and task.spec.name != "web"
+    }
+
+
+def end(
+    state: State, place: int | str, how: types.TaskState.ValueType = COMPLETE, now: float = local.NOW
+) -> None:
+    local.report(state, running(state)[place].meta.id, how)
+    local.settle(state, *ALL, now=now)
+
+
+def test_a_replicated_job_has_so_many_at_a_time_until_all_have_completed() -> None:
+    state = swarm("REPLICATED", replicas=3, max_concurrent=2)
+    assert sorted(running(state)) == [1, 2]
+    end(state, 2)
+    assert sorted(running(state)) == [1, 3]
+    end(state, 3)
+    end(state, 1)
+    assert running(state) == {}
+    local.edit(state, types.Node, "node-w1", lambda node: setattr(node, "state", types.NODE_STATE_DOWN))
+    local.settle(state, *ALL)
+    assert running(state) == {}  # what was done on a node that is lost is done
+
+
+def test_a_task_that_fails_keeps_its_seat_until_it_is_given_up() -> None:
+    policy = types.RestartPolicy(max_attempts=1, delay=duration(0))
+    state = swarm("REPLICATED", replicas=2, max_concurrent=1, restart=policy)
+    end(state, 1, FAILED)
+    assert sorted(running(state)) == [1]
+    end(state, 1, FAILED)
+    assert sorted(running(state)) == [2]
+    end(state, 2)
+    assert running(state) == {}
+
+
+def test_a_global_job_completes_once_on_each_node_also_on_those_that_come_later() -> None:
+    state = swarm("GLOBAL", constraints=["node.hostname!=w3"])
+    assert sorted(map(str, running(state))) == ["node-w1", "node-w2"]
+    end(state, "node-w1")
+    for availability in (types.AVAILABILITY_DRAIN, types.AVAILABILITY_ACTIVE):
+        local.edit(
+            state, types.Node, "node-w1", lambda node, a=availability: setattr(node, "availability", a)
+        )  # type: ignore[misc]
+        local.settle(state, *ALL)
+    assert sorted(map(str, running(state))) == ["node-w2"]
+    local.put(state, local.node("w4", 4))
+    local.settle(state, *ALL)
+    assert sorted(map(str, running(state))) == ["node-w2", "node-w4"]
+
+
+@pytest.fixture
+def store() -> Store:
+    return make_swarm()
+
+
+@pytest.fixture
+def api(store: Store) -> Control:
+    return make_api(store, MadeUpManagers())
+
+
+JOB = types.SERVICE_MODE_REPLICATED_JOB
+
+
+async def counts(api: Control) -> tuple[int, int, int]:
+    view = await api.GetService(control.GetRequest(ref="new"), NO_CONTEXT)
+    return view.running, view.desired, view.completed
+
+
+async def test_an_update_runs_it_anew(api: Control, store: Store) -> None:
+    await create_service(mode=JOB, replicas=3, max_concurrent=1)(api)
+    local.settle(store.state, *ALL)
+    end(store.state, 1)
+    assert await counts(api) == (0, 1, 1)
+    service = (await api.GetService(control.GetRequest(ref="new"), NO_CONTEXT)).service
+    assert service.run_at.seconds
+    await api.UpdateService(control.UpdateServiceRequest(ref="new", spec=service.spec), NO_CONTEXT)
+    assert await counts(api) == (0, 1, 1)  # nothing was asked for
+    service.spec.force_update += 1
+    await api.UpdateService(control.UpdateServiceRequest(ref="new", spec=service.spec), NO_CONTEXT)
+    local.settle(store.state, *ALL)
+    assert (await counts(api), sorted(running(store.state))) == ((0, 1, 0), [1])
+    await named("ScaleService", "new", replicas=1)(api)
+    local.settle(store.state, *ALL)
+    end(store.state, 1)
+    assert (await counts(api), running(store.state)) == ((0, 0, 1), {})
+    with pytest.raises(FailedPrecondition, match="new is a job"):
+        await named("RollbackService", "new")(api)
+
+
+@pytest.mark.parametrize(
+    ("mode", "fields"), [(JOB, {"replicas": 1}), (types.SERVICE_MODE_GLOBAL_JOB, {"replicas": 0})]
+)
+async def test_what_completes_while_it_is_to_stop_is_done(
+    api: Control, store: Store, mode: types.ServiceMode.ValueType, fields: dict[str, int]
+) -> None:
+    """Its node is drained, and does not hear of it in time. Whoever waits for its end does not begin."""
+    await create_service(mode=mode, **fields)(api)
+    local.settle(store.state, *ALL)
+    task = next(iter(running(store.state).values()))
+    before = len(running(store.state))
+    for availability in (types.AVAILABILITY_DRAIN, types.AVAILABILITY_ACTIVE):
+        local.edit(
+            store.state,
+            types.Node,
+            task.node_id,
+            lambda node, a=availability: setattr(node, "availability", a),  # type: ignore[misc]
+        )
+        local.settle(store.state, *ALL)
+    assert len(running(store.state)) == before  # the next one waits, too
+    local.report(store.state, task.meta.id, COMPLETE)
+    local.settle(store.state, *ALL)
+    assert len(running(store.state)) == before - 1
+    assert await counts(api) == (0, before - 1, 1)
+
+
+async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
+    api: Control, store: Store
+) -> None:
+    local.edit(store.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
+    await create_service(name="plain")(api)
+    with pytest.raises(FailedPrecondition, match=r"manager m2 .* does not support jobs"):
+        await create_service(mode=JOB)(api)
+    for key in ("engine.labels.disk", "node.platform.os"):
+        with pytest.raises(FailedPrecondition, match=f"does not support constraints by {key}"):
+            await create_service(constraints=["node.role==worker", f"{key}==x"])(api)
+    await create_service(constraints=["node.labels.disk==x"])(api)
+    said = types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")
+    await api.CreateNetwork(
+        control.CreateNetworkRequest(name="usual", subnets=[said.cidr, "fd00:9::/64"], details=[said]),
+        NO_CONTEXT,
+    )
+    said = types.Subnet(cidr="10.8.0.0/24", aux_addresses={"printer": "10.8.0.9"})
+    with pytest.raises(FailedPrecondition, match="does not support reserved addresses"):
+        await api.CreateNetwork(
+            control.CreateNetworkRequest(name="new", subnets=[said.cidr], details=[said]), NO_CONTEXT
+        )
+
+
+async def test_what_a_job_has_no_use_for_is_refused(api: Control) -> None:
+    with pytest.raises(InvalidArgument, match="a job has no update policy"):
+        await create_service(mode=JOB, update=types.UpdatePolicy(parallelism=2))(api)
+    with pytest.raises(InvalidArgument, match="max-concurrent can only be used with replicated-job"):
+        await create_service(max_concurrent=2)(api)
+    with pytest.raises(InvalidArgument, match="replicas can only be used"):
+        await create_service(mode=types.SERVICE_MODE_GLOBAL_JOB, replicas=2)(api)

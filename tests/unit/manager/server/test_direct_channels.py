@@ -1,0 +1,51 @@
+"""Variables for a web proxy, as many hosts have them, change nothing about the ways within a swarm."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit.manager_listeners import AS_MANAGER, ROOT, MadeUpSwarm, open_doors
+
+from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
+from swarmnet.host.node.channel import bootstrap_channel, node_channel
+
+SOURCES = Path(__file__).parents[4]
+MAKES_A_CHANNEL = re.compile(r"grpc(\.aio)?\.(in)?secure_channel\(")
+CONNECTS_DIRECTLY = re.compile(r'"grpc\.enable_http_proxy", 0|\bDIRECT\b')
+
+
+@pytest.fixture
+def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+    """Where the variables lead: it takes connections, and answers none."""
+    for name in ("no_proxy", "no_grpc_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        for name in ("grpc_proxy", "https_proxy", "http_proxy"):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{listening.getsockname()[1]}")
+        listening.setblocking(False)
+        yield listening
+
+
+async def test_managers_reach_each_other_past_a_proxy(proxy: socket.socket, tmp_path: Path) -> None:
+    async with open_doors(MadeUpSwarm(), tmp_path) as doors:
+        async with node_channel(AS_MANAGER, doors.nodes) as channel:
+            control = control_pb2_grpc.ControlStub(channel)
+            await control.GetCluster(control_pb2.GetClusterRequest(), timeout=PATIENCE_S)
+        async with bootstrap_channel(ROOT.root_pem, doors.bootstrap) as channel:
+            bootstrap = ca_pb2_grpc.BootstrapStub(channel)
+            await bootstrap.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=PATIENCE_S)
+    with pytest.raises(BlockingIOError):
+        proxy.accept()
+
+
+def test_every_channel_of_the_product_connects_directly() -> None:
+    folders = ("core", "host", "client", "manager", "worker", "cli")
+    texts = {path: path.read_text() for folder in folders for path in (SOURCES / folder).rglob("*.py")}
+    making = {path: text for path, text in texts.items() if MAKES_A_CHANNEL.search(text)}
+    assert making
+    assert [path for path, text in making.items() if not CONNECTS_DIRECTLY.search(text)] == []

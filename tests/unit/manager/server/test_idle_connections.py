@@ -1,0 +1,98 @@
+"""Strangers who connect to a manager's ports and say nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+from itertools import islice
+from pathlib import Path
+
+import grpc.aio
+import pytest
+from tests.patience import PATIENCE_S
+from tests.strangers import idle
+from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_doors
+
+from swarmnet.api.v1 import control_pb2, control_pb2_grpc
+from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.server.connection_limits import Crowds, _neighbourhood
+from swarmnet.manager.server.tls import SERVER_OPTIONS
+
+DESCRIPTORS = 164  # of which the manager keeps 100
+"""That a manager thinks to have: 48 are for port 2377, and 8 for port 2378."""
+
+
+async def get_cluster(channel: grpc.aio.Channel) -> None:
+    control = control_pb2_grpc.ControlStub(channel)
+    await control.GetCluster(control_pb2.GetClusterRequest(), timeout=PATIENCE_S)
+
+
+@pytest.mark.parametrize("port", ["nodes", "bootstrap"])
+@pytest.mark.slow
+async def test_operators_are_served_and_silence_ends(port: str, tmp_path: Path) -> None:
+    async with open_doors(MadeUpSwarm(), tmp_path) as doors, idle(getattr(doors, port), 300) as closed:
+        async with node_channel(AS_CLIENT, doors.nodes) as channel:
+            await get_cluster(channel)
+        async with asyncio.timeout(PATIENCE_S):
+            await asyncio.gather(*closed)
+
+
+@pytest.mark.parametrize(("port", "share"), [("nodes", 48), ("bootstrap", 8)])
+async def test_a_port_takes_its_share_of_descriptors(
+    port: str, share: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (DESCRIPTORS, DESCRIPTORS))
+    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * PATIENCE_S)))
+    monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
+    async with open_doors(MadeUpSwarm(), tmp_path) as doors, idle(getattr(doors, port), 2 * share) as closed:
+        for ending in islice(asyncio.as_completed(closed, timeout=PATIENCE_S), share):
+            await ending
+        async with grpc.aio.insecure_channel(doors.socket) as channel:
+            await get_cluster(channel)
+        assert sum(each.done() for each in closed) == share
+
+
+@pytest.mark.parametrize("port", ["nodes", "bootstrap"])
+@pytest.mark.slow
+async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
+    port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * PATIENCE_S)))
+    monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
+    swarm, most = MadeUpSwarm(), 50
+    async with open_doors(swarm, tmp_path) as doors, node_channel(AS_CLIENT, doors.nodes) as channel:
+        await get_cluster(channel)
+        address = getattr(doors, port)
+        crowds = Crowds(frozenset({int(address.rpartition(":")[2])}), most)
+        for peer in swarm.met:
+            crowds.meet(peer)
+        async with idle(address, 2 * most) as crowd, idle(address, most, "127.0.0.2") as others:
+            await crowds.look()
+            assert not any(each.done() for each in crowd)
+            async with idle(address, 1) as late:
+                async with asyncio.timeout(PATIENCE_S):
+                    # gRPC takes its time to accept the late one, and to close the others.
+                    while sum(each.done() for each in crowd) <= most:
+                        await crowds.look()
+                        await asyncio.sleep(0.01)
+                await crowds.look()
+                await get_cluster(channel)
+                assert len(set(swarm.met)) == 1, "the operator's connection was among them"
+                assert sum(each.done() for each in crowd) == most + 1
+                assert not any(each.done() for each in (*others, *late))
+
+
+async def test_without_a_free_descriptor_it_looks_another_time() -> None:
+    _, hard = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
+    try:
+        await Crowds(frozenset({1}), 0).look()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_addresses_of_one_ipv6_network_are_one_neighbourhood() -> None:
+    """A host there may have any of them."""
+    assert _neighbourhood("2001:db8::1") == _neighbourhood("2001:db8::ffff:0:2")
+    assert _neighbourhood("2001:db8::1") != _neighbourhood("2001:db8:0:1::1")
+    assert _neighbourhood("192.0.2.1") != _neighbourhood("192.0.2.2")

@@ -1,0 +1,100 @@
+"""What a client follows at a manager when it is removed, by the doors that it came in through."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit.local_raft import LocalRaft
+from tests.unit.manager_listeners import (
+    AS_CLIENT,
+    AS_MANAGER,
+    CLIENT,
+    Answers,
+    MadeUpSwarm,
+    open_doors,
+    said,
+)
+
+from swarmnet.api.v1 import control_pb2, control_pb2_grpc
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import Unauthenticated
+from swarmnet.core.identity.clients import remove_client
+from swarmnet.host.node.channel import node_channel
+from swarmnet.manager.store import Store
+
+FULL = 64
+"""Messages of a megabyte: more than what gRPC takes from a manager before its client reads."""
+
+
+class Telling(Answers):
+    """Has much to say, and then waits for more to happen."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.told = asyncio.Semaphore(0)
+        self.ended = asyncio.Event()
+
+    async def Watch(self, request: Any, context: Any) -> AsyncGenerator[control_pb2.WatchEvent, None]:
+        await context.send_initial_metadata(())
+        try:
+            for _ in range(FULL if request.after else 1):
+                self.told.release()
+                yield control_pb2.WatchEvent(config=types.Config(data=bytes(1 << 20 if request.after else 1)))
+            await asyncio.Event().wait()
+        finally:
+            self.ended.set()
+
+
+@asynccontextmanager
+async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterator[tuple[Telling, Any, Store]]:
+    """A client's Watch, `through` the manager that leads or one that hands it on."""
+    store = Store()
+    store.attach(LocalRaft(store))
+    answers = Telling()
+    leader, follower = MadeUpSwarm(answers), MadeUpSwarm(leading=False)
+    looking = asyncio.create_task(leader.streams.run(store))
+    for name in ("a", "b"):
+        (folder / name).mkdir()
+    async with (
+        open_doors(leader, folder / "a") as at_leader,
+        open_doors(follower, folder / "b") as at_follower,
+        node_channel(AS_MANAGER, at_leader.nodes) as follower.channel,
+        node_channel(AS_CLIENT, (at_leader if through == "leader" else at_follower).nodes) as channel,
+        asyncio.timeout(PATIENCE_S),
+    ):
+        call = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest(after=int(slowly)))
+        await call.read()
+        leader.unknown.add(CLIENT)
+        yield answers, call, store
+    looking.cancel()
+
+
+async def remove(store: Store) -> None:
+    await store.transact(lambda transaction: remove_client(transaction, types.Client(id=CLIENT)))
+
+
+async def read_all(call: Any) -> None:
+    while await call.read() is not grpc.aio.EOF:
+        pass
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+@pytest.mark.parametrize("slowly", [False, True])
+async def test_it_ends_at_once_and_says_why(through: str, slowly: bool, tmp_path: Path) -> None:
+    async with following(tmp_path, through=through, slowly=slowly) as (answers, call, store):
+        if slowly:
+            for _ in range(2):  # the second one is taken by nobody
+                await answers.told.acquire()
+        await remove(store)
+        await answers.ended.wait()  # though the client reads nothing
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await read_all(call)
+    assert isinstance(said(caught.value), Unauthenticated), caught.value
+    assert answers.told._value < FULL - 2

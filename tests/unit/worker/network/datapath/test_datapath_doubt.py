@@ -1,0 +1,42 @@
+"""A host that was put back to an earlier moment, as the data path hears of it."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from tests.unit.datapath_cases import desired, network
+
+from swarmnet.core.network.datapath.layout import Layout, layout
+from swarmnet.worker.network.datapath.datapath import Datapath
+from swarmnet.worker.network.ipsec.ipsec import Ipsec
+from swarmnet.worker.network.ipsec.ledger import Ledger
+from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
+
+
+async def test_the_kernel_is_listed_anew_once_and_not_whenever_the_managers_say_it_again(
+    tmp_path: Path,
+) -> None:
+    datapath = Datapath(tmp_path / "run", tmp_path / "state")
+    datapath._ledger = Ledger(tmp_path / "ledger.json")
+    datapath._ipsec = Ipsec(None, datapath._ledger)
+    datapath._actual = Layout()
+    assert await datapath.doubt(7)
+    assert datapath._actual is None
+    datapath._actual = known = Layout()
+    assert not await datapath.doubt(7)
+    assert datapath._actual is known
+
+
+def test_a_key_that_would_not_go_is_in_doubt_still(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ledger, netlink = Ledger(tmp_path / "ledger.json"), Mock(Netlink)
+    ipsec, sas = Ipsec(netlink, ledger), layout(desired(network()), 1500).sas.values()
+    monkeypatch.setattr(ipsec, "sas", lambda: [(sa, None) for sa in sas])
+    netlink.batch.return_value = [None, NetlinkError(errno.EPERM, "not permitted")]
+    with pytest.raises(NetlinkError):
+        ipsec.doubt(7)
+    assert ledger.number == 0
+    netlink.batch.return_value = [None, NetlinkError(errno.ESRCH, "no such process")]
+    assert ipsec.doubt(7)

@@ -1,0 +1,40 @@
+"""Messages that we pack by hand, read by pyroute2: somebody else's idea of the same kernel headers."""
+
+from __future__ import annotations
+
+import struct
+import subprocess
+import sys
+from typing import Any
+
+from pyroute2.netlink.rtnl.ndmsg import ndmsg
+
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink.netlink import Message
+
+MAC = "02:42:0a:00:01:02"
+
+
+def read(message: Message, kind: Any) -> Any:
+    header = struct.pack("=IHHII", 16 + len(message.body), message.type, message.flags, 1, 0)
+    decoded = kind(header + message.body)
+    decoded.decode()
+    return decoded
+
+
+def test_where_other_hosts_tasks_are() -> None:
+    entry = read(entries.new_remote_mac(4, MAC, "10.133.0.2"), ndmsg)
+    assert (entry["ifindex"], entry.get_attr("NDA_LLADDR"), entry.get_attr("NDA_DST")) == (
+        4,
+        MAC,
+        "10.133.0.2",
+    )
+    neighbour = read(entries.new_arp(4, "10.0.1.2", MAC), ndmsg)
+    assert (neighbour.get_attr("NDA_DST"), neighbour.get_attr("NDA_LLADDR")) == ("10.0.1.2", MAC)
+
+
+def test_a_worker_loads_only_the_messages_of_pyroute2_that_it_sends() -> None:
+    """The whole package takes a tenth of a second and 8 MiB, and brings a database."""
+    program = "import sys, swarmnet.worker.network.netlink.rtnetlink; print('sqlite3' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert done.stdout == b"False\n"

@@ -1,0 +1,41 @@
+"""Which ports others lead elsewhere, by the rules of their programs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from swarmnet.cli.lab import profiles
+from swarmnet.worker.network.nat.port_owners import led_ports
+
+RULES = Path(profiles.__file__).with_name("rules")
+
+
+@pytest.mark.parametrize(
+    ("program", "expected"),
+    [("docker", [("tcp", 8090)]), ("kubernetes", [("tcp", 30080)]), ("tailscale", []), ("ufw", [])],
+)
+def test_ports_of_other_programs(program: str, expected: list[tuple[str, int]]) -> None:
+    lines = (RULES / f"{program}.iptables").read_text().partition("*nat")[2].splitlines()
+    rules = [each.removeprefix("-A ") for each in lines if each.startswith("-A ")]
+    assert [(protocol, ports[0]) for protocol, ports in led_ports(rules)] == expected
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        (
+            'CNI-HOSTPORT -p tcp -m comment --comment "a \\"b\\"" -m multiport --dports 80,443 -j B',
+            [80, 443],
+        ),
+        ("PREROUTING -p udp -m multiport --dports 53,60:61 -j REDIRECT --to-ports 9", [53, 60, 61]),
+        ("PREROUTING -d 10.96.0.1/32 -p tcp -m tcp --dport 80 -j B", []),
+        ("PREROUTING -p tcp -m tcp --dport 80 -j RETURN", []),
+        ("POSTROUTING -p tcp -m tcp --dport 80 -j MASQUERADE", []),
+        ("PREROUTING -m addrtype --dst-type LOCAL -j DOCKER", []),
+        ('PREROUTING -p tcp -m tcp --dport 80 -m comment --comment "two', []),
+    ],
+)
+def test_rules_that_lead_ports_elsewhere(rule: str, expected: list[int]) -> None:
+    assert [number for _, ports in led_ports([rule]) for number in ports] == expected

@@ -1,0 +1,92 @@
+"""A worker's boot key in its run directory."""
+
+from __future__ import annotations
+
+import errno
+from pathlib import Path
+from uuid import UUID
+
+import pytest
+
+from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.network.keys import pair_key_file
+from swarmnet.worker.network.keys.pair_key_file import PairKeyFile
+
+
+def key_file(root: Path) -> PairKeyFile:
+    return PairKeyFile(root / "run", root / "state")
+
+
+def test_the_key_is_kept_and_nobody_else_reads_it(tmp_path: Path) -> None:
+    made = key_file(tmp_path).load()
+    assert key_file(tmp_path).load().public == made.public
+    (file,) = (path for path in tmp_path.rglob("*") if path.is_file())
+    assert file.parent == tmp_path / "run"
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert file.parent.stat().st_mode & 0o777 == 0o700
+
+
+def test_each_boot_of_the_host_has_another_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    boot = tmp_path / "boot_id"
+    monkeypatch.setattr(pair_key_file, "BOOT_ID", boot)
+    keys = []
+    for boot_id in (
+        UUID(int=1),
+        UUID(int=1),
+        UUID(int=2),
+        UUID(int=1),
+    ):  # the last one: the disk was put back
+        boot.write_text(f"{boot_id}\n")
+        keys.append(key_file(tmp_path).load().public)
+    assert keys[0] == keys[1]
+    assert len(set(keys)) == 3
+
+
+@pytest.mark.parametrize("boot_id", [b"", UUID(int=1).bytes], ids=["without boot id", "0.2.0"])
+def test_an_upgrade_moves_the_key_off_the_disk_and_keeps_it_until_the_next_boot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, boot_id: bytes
+) -> None:
+    boot = tmp_path / "boot_id"
+    boot.write_text(f"{UUID(int=1)}\n")
+    monkeypatch.setattr(pair_key_file, "BOOT_ID", boot)
+    private, legacy = bytes(range(PAIR_KEY_BYTES)), tmp_path / "state/certificates/pair.key"
+    legacy.parent.mkdir(parents=True)
+    legacy.write_bytes(private + boot_id)
+    made = PairKey(SecretBytes(private))
+    assert key_file(tmp_path).load().public == made.public
+    assert not legacy.exists()
+    assert key_file(tmp_path).load().public == made.public
+    boot.write_text(f"{UUID(int=2)}\n")
+    assert key_file(tmp_path).load().public != made.public
+
+
+def test_a_host_that_boots_with_a_full_disk_has_a_key_all_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(path: Path, data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(pair_key_file, "replace_file", full)
+    assert len({key_file(tmp_path).load().public for _ in range(2)}) == 2
+
+
+@pytest.mark.parametrize("damaged", [b"", b"short", bytes(33), None])
+def test_one_that_is_lost_or_damaged_is_made_anew(tmp_path: Path, damaged: bytes | None) -> None:
+    made = key_file(tmp_path).load()
+    path = tmp_path / "run/pair.key"
+    if damaged is None:
+        path.unlink()
+    else:
+        path.write_bytes(damaged)
+    again = key_file(tmp_path).load()
+    assert again.public != made.public
+    assert key_file(tmp_path).load().public == again.public
+
+
+def test_who_leaves_the_swarm_leaves_no_key(tmp_path: Path) -> None:
+    file = key_file(tmp_path)
+    file.erase()
+    file.load()
+    file.erase()
+    assert not any(path.is_file() for path in tmp_path.rglob("*"))

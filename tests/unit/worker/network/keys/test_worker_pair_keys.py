@@ -1,0 +1,82 @@
+"""What a worker makes of the managers' words on pair keys."""
+
+from __future__ import annotations
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.layout import layout
+from swarmnet.core.network.datapath.xfrm import fingerprint
+from swarmnet.core.network.keys.derivation import esp_key
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.assignment import desired, keys_of
+
+KEYS = {name: PairKey(SecretBytes(name.encode().ljust(32))) for name in ("w1", "w2", "w3")}
+
+
+def assignment(derivation: int, *unpaired: str) -> dispatcher.Assignment:
+    """For w1, whose peers are w2, w3 and w4; the last has no pair key."""
+    key = dispatcher.EpochKey(
+        number=1, role=types.EPOCH_ROLE_CURRENT, secret=bytes(32), derivation=derivation, unpaired=unpaired
+    )
+    peers = [
+        dispatcher.NetworkPeer(
+            node_id=name,
+            node_index=n,
+            data_path_address=f"192.0.2.{n}",
+            pair_key=KEYS[name].public if name in KEYS else b"",
+        )
+        for n, name in ((2, "w2"), (3, "w3"), (4, "w4"))
+    ]
+    network = types.Network(
+        meta=types.Meta(id="net"),
+        index=1,
+        vni=4097,
+        port=20001,
+        encrypted=True,
+        subnets=[{"cidr": "10.0.1.0/24"}],
+    )
+    return dispatcher.Assignment(
+        node_id="w1",
+        node_index=1,
+        networks=[dispatcher.AssignedNetwork(network=network, peers=peers)],
+        keys=[dispatcher.ScopeKeys(scope="net", epochs=[key])],
+    )
+
+
+def with_pair_secret(told: dispatcher.Assignment) -> set[str]:
+    """Peers whose SAs, both ways, have the pair secret in their keys; the others' have not."""
+    keys, senseless = keys_of(told)
+    assert senseless == {}
+    wish = desired(
+        told, keys, ("192.0.2.1", False), (), lambda _: (), targets={"net": {}}, pair_key=KEYS["w1"]
+    )
+    made, peers = {sa.fingerprint for sa in layout(wish, 1500).sas.values()}, set()
+    secret = keys["net"].live[0].secret
+    for peer in ("w2", "w3", "w4"):
+        shared = KEYS["w1"].secret_with(KEYS[peer].public) if peer in KEYS else None
+        both = {
+            paired: {
+                fingerprint(esp_key(secret, *ends, shared if paired else None).reveal())
+                for ends in (("w1", peer), (peer, "w1"))
+            }
+            for paired in (True, False)
+        }
+        paired = shared is not None and both[True] <= made
+        assert paired or both[False] <= made
+        peers |= {peer} if paired else set()
+    assert len(made) == 6
+    return peers
+
+
+def test_the_epoch_and_both_nodes_have_to_be_ready() -> None:
+    assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS)) == {"w2", "w3"}
+    assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w3")) == {"w2"}
+    assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w1")) == set()
+    assert with_pair_secret(assignment(types.KEY_DERIVATION_EPOCH)) == set()
+
+
+def test_a_derivation_of_a_later_release_is_no_key_at_all() -> None:
+    keys, senseless = keys_of(assignment(2))
+    assert keys == {}
+    assert "make no sense" in senseless["net"]

@@ -1,0 +1,91 @@
+"""Endpoints of other nodes outlive the silence of those nodes, and nothing else."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address
+from pathlib import Path
+
+import pytest
+
+from swarmnet.core.network.endpoints import Endpoint, mac_of
+from swarmnet.worker.network.remote_endpoints import DOUBT_S, LINGER_S, RemoteEndpoints, load, save
+
+NET, HERE, THERE = "n" * 25, "a" * 25, "b" * 25
+BOTH = frozenset({HERE, THERE})
+
+
+def endpoint(ip: str, node: str = HERE, task: str = "t1") -> Endpoint:
+    return Endpoint(NET, task, ip_address(ip), mac_of(ip), node)
+
+
+ONE, TWO = endpoint("10.0.1.3"), endpoint("10.0.1.4", THERE, "t2")
+
+
+def test_what_is_heard_is_believed() -> None:
+    remote_endpoints = RemoteEndpoints()
+    assert remote_endpoints.update(NET, (ONE, TWO), BOTH, BOTH, 1) == (ONE, TWO)
+    assert remote_endpoints.next_end(20) is None
+
+
+def test_a_silent_nodes_endpoints_are_believed_while_it_is_a_peer() -> None:
+    remote_endpoints = RemoteEndpoints([ONE, TWO])
+    for now in (1, 100, 10_000):
+        assert set(remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), now)) == {ONE, TWO}
+    assert remote_endpoints.update(NET, (TWO,), frozenset({THERE}), frozenset({THERE}), 10_001) == (TWO,)
+
+
+def test_a_node_that_speaks_is_believed_after_a_while_that_it_has_them_no_more() -> None:
+    remote_endpoints = RemoteEndpoints([ONE])
+    assert remote_endpoints.update(NET, (), BOTH, BOTH, 10) == (ONE,)
+    assert remote_endpoints.next_end(10) == 10 + DOUBT_S
+    assert remote_endpoints.next_end(20) == 10 + LINGER_S
+    assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S - 0.1) == (ONE,)
+    assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == ()
+
+
+def test_silence_in_between_starts_the_while_anew() -> None:
+    remote_endpoints = RemoteEndpoints([ONE])
+    remote_endpoints.update(NET, (), BOTH, BOTH, 10)
+    remote_endpoints.update(NET, (), BOTH, frozenset(), 12)
+    assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == (ONE,)
+    assert remote_endpoints.update(NET, (ONE,), BOTH, BOTH, 14) == (ONE,)
+    assert remote_endpoints.next_end(20) is None
+
+
+def test_a_silent_nodes_address_is_not_taken_by_who_had_it_before(tmp_path: Path) -> None:
+    holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, task_id="t9", number=4)
+    save(tmp_path / "endpoints", [holder])
+    remote_endpoints = load(tmp_path / "endpoints")
+    assert remote_endpoints.update(NET, (former,), BOTH, frozenset({THERE}), 1) == (holder,)
+    later = replace(former, number=6)
+    assert remote_endpoints.update(NET, (later,), BOTH, frozenset({THERE}), 2) == (later,)
+
+
+@pytest.mark.parametrize("claim", [endpoint("10.0.1.3", THERE, "t9"), replace(ONE, node_id=THERE)])
+def test_who_has_the_address_now_takes_it_at_once(claim: Endpoint) -> None:
+    assert RemoteEndpoints([ONE]).update(NET, (claim,), BOTH, frozenset({THERE}), 1) == (claim,)
+
+
+def test_new_connections_go_there_only_while_it_is_in_doubt() -> None:
+    remote_endpoints = RemoteEndpoints([ONE, TWO])
+    remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), 10)
+    assert remote_endpoints.doubtful(NET, 10_000) == (ONE,), "its node is silent"
+    remote_endpoints.update(NET, (TWO,), BOTH, BOTH, 20)
+    assert remote_endpoints.doubtful(NET, 20) == (ONE,), "its node may not have told yet"
+    assert remote_endpoints.doubtful(NET, 20 + DOUBT_S) == ()
+
+
+def test_a_network_that_is_left_is_forgotten() -> None:
+    remote_endpoints = RemoteEndpoints([ONE])
+    remote_endpoints.keep_only([])
+    assert remote_endpoints.update(NET, (), BOTH, frozenset(), 1) == ()
+
+
+def test_they_survive_the_process_and_a_damaged_file_is_as_none(tmp_path: Path) -> None:
+    path = tmp_path / "endpoints.json"
+    assert load(path).everything() == ()
+    save(path, [ONE, TWO])
+    assert load(path).everything() == (ONE, TWO)
+    path.write_text("[[1,")
+    assert load(path).everything() == ()

@@ -1,0 +1,203 @@
+"""A worker and its engine, which may be another release from one moment to the next."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit import raft_cluster
+from tests.unit.engine_stand_in import StandIn
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.execution_pb2 import ExecSpec
+from swarmnet.core.errors import DeadlineExceeded
+from swarmnet.worker.orchestrator import long_waits
+from swarmnet.worker.orchestrator.docker import containers, engine_attachments, holder
+from swarmnet.worker.orchestrator.docker.client import Engine
+from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
+from swarmnet.worker.orchestrator.docker.creation import Maker
+from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
+
+
+@pytest.fixture
+async def engine(tmp_path: Path) -> StandIn:
+    return StandIn(tmp_path / "docker.sock")
+
+
+@pytest.mark.parametrize("versions", [(44, 52), (1, 40)])
+async def test_an_engine_of_another_release_is_asked_for_its_version_anew(
+    engine: StandIn, versions: tuple[int, int]
+) -> None:
+    client = Engine(engine.url)
+    async with engine.serving():
+        await client.containers.list()
+        engine.versions = versions
+        await client.containers.list()
+    assert client.api_version == f"v1.{versions[1]}"
+    await client.close()
+
+
+async def test_a_container_that_died_while_its_engine_was_upgraded_is_not_taken_for_a_living_one(
+    engine: StandIn, tmp_path: Path
+) -> None:
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    changed = asyncio.Event()
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+
+    async def until(state: types.TaskState.ValueType) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while client.statuses()["t"].state != state:
+                await changed.wait()
+                changed.clear()
+
+    async with engine.serving():
+        await client.adopt()
+        await until(types.TASK_STATE_RUNNING)
+    engine.versions = 44, 52
+    engine.container = {"State": {"Running": False, "Pid": 0, "ExitCode": 137}, "Config": {}}
+    async with engine.serving():
+        await until(types.TASK_STATE_FAILED)
+    await client.close()
+
+
+async def test_a_container_whose_state_its_engine_cannot_read_is_lost(
+    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.001)
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    changed = asyncio.Event()
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+    async with engine.serving(), asyncio.timeout(PATIENCE_S):
+        engine.unreadable = True
+        await client.adopt()
+        while client.statuses()["t"].state != types.TASK_STATE_FAILED:
+            await changed.wait()
+            changed.clear()
+        said = client.statuses()["t"].message
+        assert said.startswith("its state cannot be read: the container engine refused: ")
+        assert "config.v2.json: input/output error" in said
+    await client.close()
+
+
+@pytest.mark.slow
+async def test_a_task_that_comes_while_its_engine_is_upgraded_waits_for_it(
+    engine: StandIn, tmp_path: Path
+) -> None:
+    changed = asyncio.Event()
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+
+    async def until(state: types.TaskState.ValueType, message: str) -> None:
+        while (client.statuses()["t"].state, client.statuses()["t"].message) != (state, message):
+            await changed.wait()
+            changed.clear()
+
+    async with asyncio.timeout(PATIENCE_S):
+        async with engine.serving():
+            await client.adopt()
+        client.start(TaskSpec("t", "web.1", "web.1", "web", holder.IMAGE, (), (), 1, Path("/proc/1/ns/net")))
+        await until(types.TASK_STATE_PREPARING, "waiting for the container engine")
+        async with engine.serving():
+            await until(types.TASK_STATE_RUNNING, "")
+    await client.close()
+
+
+async def test_a_task_says_that_it_waits_for_its_engine(
+    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(long_waits, "LONG_S", 0.01)
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    health = engine.container["State"]["Health"] = {"Status": "starting"}
+    changed = asyncio.Event()
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+
+    async def until(task_id: str, message: str) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while client.statuses()[task_id].message != message:
+                await changed.wait()
+                changed.clear()
+
+    async with engine.serving():
+        await client.adopt()
+        client.start(TaskSpec("new", "web.1", "web.1", "web", "nginx", (), (), 1, tmp_path))
+        await until("new", "getting image nginx")
+        client.stop("t")
+        await until("t", "waiting for the container engine to stop it")
+        health["Status"] = "healthy"
+        await raft_cluster.until(lambda: client.statuses()["t"].state == types.TASK_STATE_RUNNING)
+        assert client.statuses()["t"].message == "waiting for the container engine to stop it"
+        engine.container["State"]["Running"] = False
+        await until("t", "")
+        assert client.statuses()["t"].state == types.TASK_STATE_SHUTDOWN
+    await client.close()
+
+
+@pytest.mark.slow
+async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_a_command(
+    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(containers, "EXECUTION_TIMEOUT_S", 0.1)
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
+    async with engine.serving():
+        await client.adopt()
+        async with asyncio.timeout(PATIENCE_S):
+            with pytest.raises(DeadlineExceeded, match="did not start it"):
+                await client.begin_exec("t", ExecSpec(command=["sh"]))
+    await client.close()
+
+
+@pytest.mark.slow
+async def test_an_engine_that_hangs_keeps_nobody_from_what_else_the_host_has(
+    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
+    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
+    async with engine.serving(), asyncio.timeout(PATIENCE_S):
+        await client.adopt()
+        monkeypatch.setattr(containers, "_ANSWER_S", 0.1)
+        engine.hangs = True
+        assert (await client.first_process("t"), await client.volumes()) == (0, [])
+    await client.close()
+
+
+async def test_tasks_that_are_waited_for_do_not_keep_others_from_the_engine(engine: StandIn) -> None:
+    client = Engine(engine.url)
+    async with engine.serving():
+        waits = [asyncio.create_task(client.containers.container(f"{n}").wait()) for n in range(150)]
+        async with asyncio.timeout(PATIENCE_S):
+            while engine.waiting < len(waits):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            await client.containers.list()
+        engine.container["State"]["Running"] = False
+        await asyncio.gather(*waits)
+    await client.close()
+
+
+async def test_tasks_of_one_image_pull_it_once(engine: StandIn, tmp_path: Path) -> None:
+    client = Engine(engine.url)
+    maker = Maker(client, Files(tmp_path / "files"))
+    spec = TaskSpec("t", "web.1", "web.1", "web", "nginx", (), (), 1, tmp_path)
+    async with engine.serving():
+        await asyncio.gather(*(maker.provide(spec) for _ in range(10)))
+    assert engine.pulls == ["load", "nginx"]
+    await client.close()
+
+
+async def test_a_place_is_given_up_also_when_the_engine_never_says_that_it_was_left(
+    engine: StandIn, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(engine_attachments, "_WAIT_S", 0.05)
+    monkeypatch.setattr(engine_attachments, "_LOOK_S", 0.01)
+    engine.containers = [{"Id": "c"}]
+    client = Engine(engine.url)
+    async with engine.serving():
+        left = asyncio.create_task(engine_attachments.until_left(client, "t"))
+        async with asyncio.timeout(PATIENCE_S):
+            while not engine.waiting:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            engine.containers.clear()
+            await left
+    await client.close()

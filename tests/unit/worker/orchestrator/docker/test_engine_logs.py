@@ -1,0 +1,205 @@
+"""Logs that an engine keeps: of any content and size, read no further than somebody wants to know."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from itertools import count
+from pathlib import Path
+
+import pytest
+from aiohttp import ClientError
+from tests.patience import PATIENCE_S
+from tests.unit.engine_stand_in import StandIn, frame
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator.docker import frames, logs
+from swarmnet.worker.orchestrator.docker.client import Engine
+from swarmnet.worker.orchestrator.docker.logs import Limits, Logs
+
+START = 1_700_000_000 * 10**9
+MOST = 64 * 1024
+
+
+@pytest.fixture
+async def engine(tmp_path: Path) -> AsyncIterator[StandIn]:
+    engine = StandIn(tmp_path / "docker.sock")
+    async with engine.serving():
+        yield engine
+
+
+class Reader:
+    """Reads on as managers do."""
+
+    def __init__(self, logs: Logs, tail: int = -1, task: str = "t") -> None:
+        self._logs = logs
+        self.next = dispatcher.LogPosition(task_id=task, tail=tail)
+        self.more = True
+
+    async def ask(
+        self, *, ended: bool = False, most: int = MOST, wait_s: float = PATIENCE_S
+    ) -> list[types.LogLine]:
+        until = asyncio.get_running_loop().time() + wait_s
+        answer = await self._logs.read("c", self.next, 0, ended=ended, limits=Limits(most, until))
+        (self.next,), self.more = answer.next, answer.more
+        return list(answer.lines)
+
+    async def all(self, *, ended: bool = False) -> list[types.LogLine]:
+        """What there is until now."""
+        lines = await self.ask(ended=ended)
+        while self.more:
+            lines += await self.ask(ended=ended)
+        return lines
+
+
+@pytest.fixture
+async def client(engine: StandIn) -> AsyncIterator[Logs]:
+    client = Engine(engine.url)
+    reading = Logs(client)
+    yield reading
+    reading.close()
+    await client.close()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"",
+        b"10%\r20%",
+        b"page\fpage",
+        "line\u2028or\u0085not".encode(),
+        b"\xff\xfe\x00",
+        b" two  spaces ",
+        b"x" * 16000,
+    ],
+)
+async def test_a_line_is_what_was_written(engine: StandIn, client: Logs, text: bytes) -> None:
+    engine.write(START, text + b"\n")
+    engine.write(START + 1, b"next\n", error=True)
+    lines = await Reader(client).all()
+    assert [(each.data, each.error, each.continued) for each in lines] == [
+        (text, False, False),
+        (b"next", True, False),
+    ]
+    assert [each.at.ToNanoseconds() for each in lines] == [START, START + 1]
+
+
+async def test_a_long_line_comes_in_parts_without_their_times(engine: StandIn, client: Logs) -> None:
+    for _ in range(2):
+        engine.write(START, b"x" * 16384)
+    engine.write(START, b"end\n")
+    lines = await Reader(client).all()
+    assert [(len(each.data), each.continued) for each in lines] == [(16384, True), (16384, True), (3, False)]
+
+
+async def test_a_long_line_is_not_cut_by_the_end_of_an_answer(engine: StandIn, client: Logs) -> None:
+    engine.write(START, b"short\n")
+    for _ in range(3):
+        engine.write(START + 1, b"x" * 16384)
+    engine.write(START + 1, b"end\n")
+    reader = Reader(client)
+    assert [each.data for each in await reader.ask(most=20_000)] == [b"short"]
+    assert reader.next.position == START + 1
+    assert sum(len(each.data) for each in await reader.all()) == 3 * 16384 + 3
+
+
+def test_what_goes_to_a_terminal_comes_without_frames() -> None:
+    at = b"2026-01-31T12:00:00.5Z"
+    lines, rest = frames.read_lines("t", b"%b one\r\n%b two\r\n%b th" % (at, at, at), ended=False)
+    assert ([each.data for each in lines], rest) == ([b"one", b"two"], at + b" th")
+    lines, rest = frames.read_lines("t", rest, ended=True)
+    assert ([each.data for each in lines], rest) == ([b"th"], b"")
+
+
+async def test_an_endless_log_is_read_only_as_far_as_it_is_asked_for(engine: StandIn, client: Logs) -> None:
+    engine.endless = ((START + n, frame(START + n, b"x" * 100 + b"\n")) for n in count())
+    reader, got = Reader(client), 0
+    for _ in range(20):
+        lines = await reader.ask()
+        assert reader.more
+        got += sum(len(each.data) + 40 for each in lines)
+    assert engine.histories == 1, "the engine searched the position once"
+    assert got >= 19 * MOST
+    assert engine.sent_bytes - got < 2 << 20, "what is in the buffers of both sides"
+    assert engine.open == 1
+    client.close()
+    async with asyncio.timeout(PATIENCE_S):
+        while engine.open:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_lines_are_read_beside_the_event_loop(
+    engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads, read = set(), frames.read_lines
+
+    def noted(*arguments: object, **named: object) -> object:
+        threads.add(threading.get_ident())
+        return read(*arguments, **named)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(logs, "read_lines", noted)
+    engine.write(START, b"x\n")
+    assert len(await Reader(client).all()) == 1
+    assert threads
+    assert threading.get_ident() not in threads
+
+
+async def test_who_follows_asks_the_engine_to_search_once(engine: StandIn, client: Logs) -> None:
+    for number in range(100):
+        engine.write(START + number, b"%d\n" % number)
+    readers = Reader(client), Reader(client)
+    seen: list[list[bytes]] = [[], []]
+    for number in range(100, 110):
+        for reader, mine in zip(readers, seen, strict=True):
+            mine += [each.data for each in await reader.all()]
+        engine.write(START + number, b"%d\n" % number)
+    engine.container["State"]["Running"] = False
+    engine.written.set()
+    for reader, mine in zip(readers, seen, strict=True):
+        mine += [each.data for each in await reader.all(ended=True)]
+        assert await reader.all(ended=True) == []
+    assert seen == [[b"%d" % number for number in range(110)]] * 2
+    assert engine.histories == 2
+
+
+async def test_the_last_lines_alone(engine: StandIn, client: Logs) -> None:
+    for number in range(100):
+        engine.write(START + number, b"%d\n" % number, error=number % 2 == 0)
+    reader = Reader(client, tail=3)
+    assert [each.data for each in await reader.all()] == [b"97", b"98", b"99"]
+    engine.write(START + 100, b"new\n")
+    assert [each.data for each in await reader.all()] == [b"new"]
+
+
+async def test_an_answer_that_is_forgotten_is_closed(
+    engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logs, "_IDLE_S", 0.01)
+    engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())
+    reader = Reader(client)
+    first = await reader.ask()
+    async with asyncio.timeout(PATIENCE_S):
+        while engine.open:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())
+    assert (await reader.ask())[0].at.ToNanoseconds() == first[-1].at.ToNanoseconds() + 1
+
+
+async def test_only_some_logs_are_read_at_a_time(engine: StandIn, client: Logs) -> None:
+    engine.write(START, b"x\n")
+    others = [Reader(client, task=f"{number}") for number in range(logs._HISTORIES)]
+    for other in others:
+        await other.ask(most=1)
+    reader = Reader(client)
+    assert await reader.ask(wait_s=0.05) == []
+    assert reader.more, "it is asked for again"
+    assert [len(await each.all()) for each in (*others, reader)] == [1] * (len(others) + 1)
+
+
+async def test_what_is_no_log_is_refused(engine: StandIn, client: Logs) -> None:
+    engine.endless = ((START, b"\x01\x00\x00\x00\xff\xff\xff\xff" + b"x" * MOST) for _ in count())
+    reader = Reader(client)
+    with pytest.raises(ClientError, match="no log"):
+        await reader.all()

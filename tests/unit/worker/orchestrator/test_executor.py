@@ -1,0 +1,614 @@
+"""The process executor on this host's kernel, with real namespaces: root only."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.patience import PATIENCE_S
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InUse
+from swarmnet.core.text.timestamps import duration
+from swarmnet.host import libc
+from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
+from swarmnet.worker.orchestrator.process import execution, shims, taskdir
+from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
+from swarmnet.worker.orchestrator.process.usage import read_usage
+from swarmnet.worker.orchestrator.sandbox import cgroups
+from swarmnet.worker.orchestrator.shim import tasklog
+
+_CLONE_NEWNET = 0x40000000
+_MS_BIND = 0x1000
+_libc = ctypes.CDLL(None, use_errno=True)
+TASK = f"task{os.getpid():021}"
+"""Control groups are the host's, where other tests may run."""
+
+
+@pytest.fixture(scope="module")
+def namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """An empty network namespace, bound to a file, as the data path leaves one for each task."""
+    path = tmp_path_factory.mktemp("netns") / "t-task"
+    path.touch()
+    child = os.fork()
+    if child == 0:
+        bound = _libc.unshare(_CLONE_NEWNET) or _libc.mount(
+            b"/proc/self/ns/net", os.fsencode(path), b"", _MS_BIND, b""
+        )
+        os._exit(1 if bound else 0)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    yield path
+    assert _libc.umount2(os.fsencode(path), 2) == 0
+
+
+class Bench:
+    """An executor, and ways to wait for what it does."""
+
+    def __init__(self, state_dir: Path, namespace: Path) -> None:
+        self.state_dir = state_dir
+        self.namespace = namespace
+        self.changes = asyncio.Event()
+        self.executor = self.make()
+
+    def make(self) -> Executor:
+        images = ImageStore(self.state_dir / "store", self.state_dir / "images")
+        return Executor(self.state_dir, images, (self.state_dir,), self.changes.set)
+
+    def start(
+        self,
+        *command: str,
+        image: str = "host",
+        grace_s: float = 5,
+        env: tuple[str, ...] = (),
+        blobs: Mapping[str, bytes] | None = None,
+        **asked: Any,
+    ) -> None:
+        spec = TaskSpec(TASK, "web.1", "web.1", "web", image, command, env, grace_s, self.namespace)
+        hostname = asked.get("hostname", spec.hostname)
+        asking = types.ServiceSpec(**asked)
+        self.executor.start(replace(spec, hostname=hostname, asked=asking, blobs=blobs or {}))
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(PATIENCE_S):
+            while not condition():
+                await self.changes.wait()
+                self.changes.clear()
+
+    async def reached(self, state: types.TaskState.ValueType) -> TaskStatus:
+        await self.until(lambda: self.status().state == state or has_ended(self.status()))
+        assert self.status().state == state, (self.status(), self.log())
+        return self.status()
+
+    def status(self) -> TaskStatus:
+        return self.executor.statuses()[TASK]
+
+    def log(self) -> str:
+        """Its output so far, but for a line that has no end yet."""
+        folder = str(taskdir.directory(self.state_dir, TASK).path)
+        return "".join(f"{line.data.decode()}\n" for line in tasklog.read(folder, 0)[0])
+
+
+@pytest.fixture
+async def bench(tmp_path: Path, namespace: Path) -> AsyncIterator[Bench]:
+    bench = Bench(tmp_path, namespace)
+    yield bench
+    await bench.executor.forget_all()
+    await bench.executor.close()
+
+
+async def test_a_command_that_ends_is_complete_and_its_output_is_kept(bench: Bench) -> None:
+    bench.start("sh", "-c", "echo out; echo err >&2")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "out\nerr\n"
+
+
+async def test_a_command_that_fails_tells_its_exit_status(bench: Bench) -> None:
+    bench.start("sh", "-c", "exit 7")
+    status = await bench.reached(types.TASK_STATE_FAILED)
+    assert (status.exit_code, status.message) == (7, "the command ended with 7")
+
+
+async def test_a_command_that_a_signal_kills_has_128_and_its_number(bench: Bench) -> None:
+    bench.start("sh", "-c", "kill -9 $$")
+    assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 128 + signal.SIGKILL
+
+
+async def test_a_task_has_namespaces_and_variables_of_its_own(bench: Bench) -> None:
+    script = "hostname; cat /proc/net/dev | wc -l; echo $$; echo $SWARMNET_SERVICE $X; env | wc -l"
+    bench.start("sh", "-c", script, env=("X=y=z",))
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    lines = [line.strip() for line in bench.log().splitlines()]
+    assert lines[0] == "web.1"
+    assert lines[1] == "3"  # two header lines, and lo
+    assert lines[2] == "2"  # the command is the init's first child
+    assert lines[3] == "web y=z"
+
+
+async def test_a_task_has_neither_net_admin_nor_sys_admin(bench: Bench) -> None:
+    bench.start("grep", "CapEff", "/proc/self/status", user="root")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert int(bench.log().split()[1], 16) & (1 << 12 | 1 << 21) == 0
+
+
+async def test_stop_lets_the_task_end_by_itself(bench: Bench) -> None:
+    bench.start("sh", "-c", "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    bench.executor.stop(TASK)
+    status = await bench.reached(types.TASK_STATE_SHUTDOWN)
+    assert (status.exit_code, bench.log()) == (3, "up\nbye\n")
+
+
+async def test_a_task_that_ignores_the_signal_is_killed_after_its_grace_period(bench: Bench) -> None:
+    bench.start("sh", "-c", "trap '' TERM; echo up; while :; do sleep 0.05; done", grace_s=0.1)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    bench.executor.stop(TASK)
+    assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGKILL
+
+
+async def test_a_task_may_take_months_to_end(bench: Bench) -> None:
+    script = "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done"
+    bench.start("sh", "-c", script, grace_s=60 * 24 * 3600)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    bench.executor.stop(TASK)
+    status = await bench.reached(types.TASK_STATE_SHUTDOWN)
+    assert (status.exit_code, bench.log()) == (3, "up\nbye\n")
+
+
+async def test_a_command_without_handlers_is_stopped_too(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    bench.executor.stop(TASK)
+    assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGTERM
+
+
+async def test_a_stop_before_the_task_runs_still_stops_it(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    bench.executor.stop(TASK)
+    await bench.until(lambda: has_ended(bench.status()))
+    assert bench.status().state == types.TASK_STATE_SHUTDOWN
+
+
+@pytest.mark.parametrize(
+    ("image", "command", "message"),
+    [
+        ("host", ("/no/such",), "cannot start: /no/such: No such file or directory"),
+        ("host", ("nosuch",), "cannot start: nosuch: No such file or directory"),
+        ("host", ("/etc",), "cannot start: /etc: Permission denied"),
+        ("host", (), "image host has no command of its own"),
+    ],
+)
+async def test_what_cannot_start_is_rejected_with_the_reason(
+    bench: Bench, image: str, command: tuple[str, ...], message: str
+) -> None:
+    bench.start(*command, image=image)
+    assert (await bench.reached(types.TASK_STATE_REJECTED)).message == message
+
+
+async def test_an_image_that_is_not_there_is_rejected_with_a_way_to_get_it(bench: Bench) -> None:
+    bench.start(image="nginx")
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message.startswith("no such image on this node: nginx. ")
+    assert "`docker save nginx | swarmnet image load`" in message
+
+
+async def test_a_missing_namespace_starts_nothing(bench: Bench) -> None:
+    bench.namespace = bench.state_dir / "gone"
+    bench.start("echo", "unprotected")
+    status = await bench.reached(types.TASK_STATE_REJECTED)
+    assert "No such file" in status.message
+    assert bench.log() == ""
+
+
+async def test_another_worker_adopts_a_running_task_and_stops_it(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await bench.executor.close()
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+    await bench.reached(types.TASK_STATE_RUNNING)
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+
+
+async def test_the_end_of_a_task_between_two_workers_is_not_lost(bench: Bench) -> None:
+    bench.start("sh", "-c", "read x <&0; sleep 0.1; exit 9")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    pidfd = libc.pidfd_open(taskdir.directory(bench.state_dir, TASK).status().pid)
+    await bench.executor.close()
+    await shims.readable(pidfd)
+    os.close(pidfd)
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+    assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 9
+
+
+async def test_death_of_the_shim_is_death_of_the_task(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    directory = taskdir.directory(bench.state_dir, TASK)
+    os.kill(directory.status().pid, signal.SIGKILL)
+    await bench.reached(types.TASK_STATE_FAILED)
+    await _until_dead(directory)
+
+
+async def test_a_pid_that_somebody_else_has_by_now_is_left_alone(bench: Bench) -> None:
+    directory = taskdir.directory(bench.state_dir, TASK)
+    directory.path.mkdir(parents=True)
+    (directory.path / "status").write_bytes(b"pid=%d\0state=running\0" % os.getpid())
+    os.close(directory.lock())
+    await bench.executor.adopt()
+    status = await bench.reached(types.TASK_STATE_FAILED)
+    assert "while nobody watched" in status.message
+
+
+async def test_forgetting_stops_the_task_and_removes_its_files(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    assert taskdir.directories(bench.state_dir) == []
+
+
+@pytest.fixture
+def mini(bench: Bench) -> Path:
+    """An image of a few programs of this host, copied with the libraries that they need."""
+    root = bench.state_dir / "store/mini/rootfs"
+    programs = [found for name in ("sh", "ls", "touch") if (found := shutil.which(name))]
+    listed = subprocess.run(["ldd", *programs], check=True, capture_output=True, text=True).stdout
+    libraries = {word for word in listed.split() if word.startswith("/") and not word.endswith(":")}
+    for source in (*programs, *libraries):
+        (root / source[1:]).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, root / source[1:])
+    return root
+
+
+async def test_an_image_is_read_only_and_sees_nothing_of_the_host(bench: Bench, mini: Path) -> None:
+    script = "touch /x || touch /usr/x || touch /proc/sys/x || echo read-only; touch /tmp/x && echo tmp; "
+    script += f"echo 1 >/dev/null; ls -A {bench.state_dir}; echo $PATH"
+    bench.start("sh", "-c", script, image="mini")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert {"read-only", "tmp"} <= set(bench.log().splitlines())
+    assert f"cannot access '{bench.state_dir}'" in bench.log()
+    assert DEFAULT_PATH.removeprefix("PATH=") in bench.log()
+
+
+@pytest.mark.parametrize(
+    ("user", "env", "home"),
+    [("", (), "/root"), ("7", (), "/"), ("web", (), "/srv"), ("", ("HOME=/x",), "/x")],
+)
+async def test_a_program_finds_what_its_user_has_at_home(
+    bench: Bench, mini: Path, user: str, env: tuple[str, ...], home: str
+) -> None:
+    (mini / "etc").mkdir(exist_ok=True)
+    (mini / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\nweb:x:5:5::/srv:\n")
+    bench.start("sh", "-c", "echo $HOME", image="mini", user=user, env=env)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == f"{home}\n"
+
+
+@pytest.mark.parametrize("to", ["/var/tmp", "/not/there"])
+async def test_an_image_may_have_a_link_for_tmp(bench: Bench, mini: Path, to: str) -> None:
+    (mini / "var/tmp").mkdir(parents=True)
+    (mini / "tmp").symlink_to(to)
+    bench.start("sh", "-c", f"touch /tmp/kept; ls {to}", image="mini")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "kept\n"
+
+
+async def _written(bench: Bench, text: str) -> None:
+    async with asyncio.timeout(PATIENCE_S):
+        while bench.log() != text:  # noqa: ASYNC110 - a file says nothing
+            await asyncio.sleep(0.01)
+
+
+async def _until_dead(directory: taskdir.TaskDirectory) -> None:
+    async with asyncio.timeout(PATIENCE_S):
+        while directory.is_alive():  # noqa: ASYNC110 - nor does a lock
+            await asyncio.sleep(0.01)
+
+
+PASSWORD = b"correct horse" * 10_000
+FILES: dict[str, Any] = {
+    "secrets": [types.FileReference(id="s", name="password", target="/run/secrets/password", mode=0o400)],
+    "configs": [types.FileReference(id="c", name="site", target="/run/configs/site", uid="7", gid="8")],
+}
+BLOBS = {"s": PASSWORD, "c": b"config"}
+
+
+@pytest.mark.parametrize("image", ["host", "mini"])
+async def test_secrets_and_configs_are_files_in_memory_and_nowhere_else(
+    bench: Bench, mini: Path, image: str
+) -> None:
+    script = "ls -ln /run/secrets /run/configs; IFS= read -r x </run/secrets/password; echo ${#x}"
+    script += "; touch /run/secrets/x || echo kept"
+    bench.start("sh", "-c", script, image=image, blobs=BLOBS, user="0", **FILES)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    said = bench.log()
+    assert f"-r-------- 1 0 0 {len(PASSWORD)} " in said
+    assert "-r--r--r-- 1 7 8" in said
+    assert f"\n{len(PASSWORD)}\n" in said
+    assert "\nkept\n" in said
+    left = [
+        each for each in bench.state_dir.rglob("*") if each.is_file() and PASSWORD[:26] in each.read_bytes()
+    ]
+    assert left == []
+
+
+async def test_a_file_among_those_of_an_image(bench: Bench, mini: Path) -> None:
+    config = types.FileReference(id="c", name="site", target="/usr/site.conf")
+    bench.start("sh", "-c", "read x </usr/site.conf; echo $x", image="mini", blobs=BLOBS, configs=[config])
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "config\n"
+    config.target = "/nope.conf"
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    bench.start("true", blobs=BLOBS, configs=[config])
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message.endswith(
+        "cannot mount at /nope.conf: the host has none, and gets none; use a target below /run"
+    )
+
+
+async def test_what_is_in_the_way_of_a_mount_is_named(bench: Bench, mini: Path) -> None:
+    (mini / "data").touch()
+    bench.start("true", image="mini", mounts=[types.Mount(source="data", target="/data/below")])
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message == "cannot start: /data/below: Not a directory"
+
+
+@pytest.mark.parametrize("folder", ["/run", "/var/run"])
+async def test_a_file_right_below_run(bench: Bench, folder: str) -> None:
+    """As stacks mount docker's socket, too."""
+    config = types.FileReference(id="c", name="site", target=f"{folder}/swarmnet-test.conf")
+    bench.start("cat", config.target, blobs=BLOBS, configs=[config])
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "config\n"
+    assert Path(config.target).name not in os.listdir("/run"), "the host has none"
+
+
+async def test_files_of_one_folder_hide_none_of_each_other(bench: Bench) -> None:
+    """/var/run is /run, and a folder of files may have another one in it."""
+    targets = ("/run/secrets/a", "/var/run/secrets/b", "/run/secrets/more/c")
+    configs = [types.FileReference(id="c", name="site", target=each) for each in targets]
+    bench.start("cat", *targets, blobs=BLOBS, configs=configs)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "config" * 3 + "\n"
+
+
+@pytest.mark.parametrize("target", ["/run/app", "/run/app/data"])
+async def test_a_file_hides_no_mount_beside_it(bench: Bench, target: str) -> None:
+    config = types.FileReference(id="c", name="site", target="/var/run/app/site.conf")
+    script = f"echo x >{target}/kept; cat /run/app/site.conf"
+    mounts = [types.Mount(source="data", target=target)]
+    bench.start("sh", "-c", script, blobs=BLOBS, configs=[config], mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "config\n"
+    assert (bench.state_dir / "volumes/data/kept").exists()
+
+
+async def test_mounts(bench: Bench, mini: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    given = tmp_path_factory.mktemp("given")
+    (given / "here").touch()
+    mounts = [
+        types.Mount(type=types.MOUNT_TYPE_BIND, source=str(given), target="/given", read_only=True),
+        types.Mount(source="data", target="/data/deep"),
+        types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/scratch", tmpfs_size_bytes=1 << 20),
+        types.Mount(type=types.MOUNT_TYPE_BIND, source="/", target="/host"),
+    ]
+    script = "ls /given; touch /given/x || echo read-only; touch /data/deep/kept /scratch/x && echo written"
+    script += f"; ls -A /host{bench.state_dir}; echo end"
+    bench.start("sh", "-c", script, image="mini", mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert [x for x in bench.log().splitlines() if "touch" not in x] == [
+        "here",
+        "read-only",
+        "written",
+        "end",
+    ]
+    assert (bench.state_dir / "volumes/data/kept").exists()
+
+
+async def test_a_named_volume_stays_until_it_is_removed_and_nobody_has_it(bench: Bench) -> None:
+    mounts = [types.Mount(source="data", target="/run/data"), types.Mount(target="/run/own")]
+    bench.start("sh", "-c", "mkdir -p /run/data/x; sleep 100", mounts=mounts, image="host")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await bench.executor.close()
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+    with pytest.raises(InUse, match="volume data is in use"):
+        await bench.executor.remove_volume("data")
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    assert [each.name for each in await bench.executor.volumes()] == ["data"]
+    assert await bench.executor.remove_volume("data")
+    assert not await bench.executor.remove_volume("data")
+    assert not await bench.executor.remove_volume("../volumes/data")
+    assert list((bench.state_dir / "volumes").iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("source", "more"), [("/nope", ""), ("/nope/docker.sock", "; `swarmnet docker-api` serves the swarm's")]
+)
+async def test_a_mount_of_nothing_is_refused(bench: Bench, source: str, more: str) -> None:
+    mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/mnt")
+    bench.start("true", mounts=[mount])
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message == f'invalid mount config for type "bind": bind source path does not exist: {source}{more}'
+
+
+def _threads_max() -> int:
+    return int(Path("/proc/sys/kernel/threads-max").read_text())
+
+
+async def test_no_task_takes_all_processes_of_its_host(bench: Bench) -> None:
+    bench.start("sleep", "60")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    (group,) = cgroups._groups(TASK, cgroups.ROOT)
+    most = int((group / "pids.max").read_text())
+    assert 0 < most <= _threads_max() // 4
+    assert int((group / "pids.current").read_text()) > 1
+
+
+async def test_limits_hold(bench: Bench) -> None:
+    eat = "import os; os.fork(); x = bytearray(200 << 20)"
+    limits = types.Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=20)
+    bench.start("python3", "-c", eat, limits=limits)
+    message = (await bench.reached(types.TASK_STATE_FAILED)).message
+    assert message == "it was killed: out of the memory that its limit allows"
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    assert list(cgroups._groups(TASK, cgroups.ROOT)) == []
+
+
+async def test_who_a_task_is_and_how_it_is_stopped(bench: Bench) -> None:
+    script = "hostname; id -u; id -G; pwd; trap 'echo bye; exit 0' INT; echo up; while :; do sleep 0.05; done"
+    who: dict[str, Any] = {"hostname": "here", "user": "nobody:audio", "groups": ["users", "7"]}
+    bench.start("sh", "-c", script, workdir="/usr", stop_signal="int", **who)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "here\n65534\n29 7 100\n/usr\nup\n")
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+    assert bench.log().endswith("bye\n")
+
+
+async def test_what_a_task_may_do(bench: Bench) -> None:
+    script = "grep CapBnd /proc/self/status; ulimit -n; ulimit -Hn; cat /proc/sys/net/core/somaxconn"
+    bench.start(
+        *("-c", script),
+        entrypoint=["sh"],
+        cap_add=["IPC_LOCK"],
+        cap_drop=["ALL"],
+        ulimits=[types.Ulimit(name="nofile", soft=100, hard=200)],
+        sysctls=["net.core.somaxconn=77"],
+    )
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().split() == ["CapBnd:", f"{1 << 14:016x}", "100", "200", "77"]
+
+
+async def test_a_limit_that_the_worker_may_not_give(bench: Bench) -> None:
+    bench.start("true", ulimits=[types.Ulimit(name="nofile", soft=100, hard=1 << 40)])
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message.startswith(f"cannot start: true: max open files {1 << 40}: more than this node's worker")
+    assert message.endswith("ask for less, or raise that limit")
+
+
+async def test_a_command_inside_of_a_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    bench.start("sleep", "60", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
+    await bench.reached(types.TASK_STATE_RUNNING)
+    look = "hostname; id -u; echo $A; readlink /proc/1/exe || echo hidden; grep CapBnd /proc/self/status"
+    done = await bench.executor.execute(TASK, ["sh", "-c", f"{look}; echo bad >&2; exit 3"])
+    assert done.out.split() == [b"here", b"65534", b"b", b"hidden", b"CapBnd:", b"0" * 16]
+    assert (done.err, done.exit_code, done.truncated) == (b"bad\n", 3, False)
+    missing = await bench.executor.execute(TASK, ["nope"])
+    assert (missing.err, missing.exit_code) == (b"nope: No such file or directory\n", 127)
+    assert (await bench.executor.execute(TASK, ["head", "-c", "2M", "/dev/zero"])).truncated
+    monkeypatch.setattr(execution, "EXECUTION_TIMEOUT_S", 0.5)
+    with pytest.raises(DeadlineExceeded, match=r"did not end within 0\.5 s"):
+        await bench.executor.execute(TASK, ["sleep", "77.7"])
+    left = await asyncio.create_subprocess_exec("pgrep", "-f", "^sleep 77.7")
+    assert await left.wait() == 1
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+    with pytest.raises(FailedPrecondition, match="does not run"):
+        await bench.executor.execute(TASK, ["true"])
+
+
+async def test_what_a_task_uses(bench: Bench) -> None:
+    bench.start("python3", "-c", "x = bytearray(50 << 20); import signal; print(flush=True); signal.pause()")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "\n")
+    (usage,) = read_usage({TASK: await bench.executor.first_process(TASK)})
+    assert 50 << 20 <= usage.memory_bytes < 80 << 20
+    assert usage.threads == 2  # its own, and the init's
+    assert usage.cpu.ToMicroseconds() > 0
+
+
+def health(command: str, **more: float) -> types.HealthCheck:
+    times = {name: duration(value) for name, value in more.items()}
+    return types.HealthCheck(test=["CMD-SHELL", command], retries=2, **times)
+
+
+class Flag:
+    """A file that is there or not, for `check` in tasks with `mounts`."""
+
+    check = "test -e /run/flags/flag"
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / "flag"
+        self.mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(folder), target="/run/flags")]
+
+    def put(self) -> None:
+        self._path.touch()
+
+    def take(self) -> None:
+        self._path.unlink()
+
+
+@pytest.fixture
+def flag(tmp_path_factory: pytest.TempPathFactory) -> Flag:
+    folder = tmp_path_factory.mktemp("flags")
+    folder.chmod(0o755)
+    return Flag(folder)
+
+
+async def test_a_task_runs_once_it_is_healthy_and_is_stopped_when_it_no_longer_is(
+    bench: Bench, flag: Flag
+) -> None:
+    check = health(f"echo it is ill; {flag.check}", interval=0.3)
+    bench.start("sleep", "100", health=check, mounts=flag.mounts)
+    await bench.until(lambda: bool(bench.status().state))
+    assert bench.status().state == types.TASK_STATE_PREPARING
+    flag.put()
+    await bench.reached(types.TASK_STATE_RUNNING)
+    flag.take()
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
+
+
+async def test_a_task_in_an_image_is_checked_among_its_files(bench: Bench, mini: Path) -> None:
+    check = types.HealthCheck(test=["CMD", "sh", "-c", "test ! -e /etc/passwd"], retries=2)
+    bench.start("sh", "-c", "while :; do :; done", image="mini", health=check)
+    await bench.reached(types.TASK_STATE_RUNNING)
+
+
+async def test_a_check_that_hangs_is_a_failed_one(bench: Bench) -> None:
+    bench.start("sleep", "100", health=health("sleep 50", interval=0.1, timeout=0.1))
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
+
+
+async def test_what_a_check_writes_takes_no_memory(bench: Bench) -> None:
+    check = health("echo it is ill; head -c 300000000 /dev/zero | tr '\\0' ' '; exit 1", interval=0.1)
+    check.retries = 1
+    bench.start("sleep", "100", health=check, limits=types.Resources(memory_bytes=64 << 20))
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
+
+
+async def test_a_check_that_writes_without_end_is_given_up_in_time(bench: Bench) -> None:
+    bench.start("sleep", "100", health=health("yes", interval=0.1, timeout=0.1))
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
+
+
+async def test_another_worker_waits_for_the_health_of_what_it_adopts(bench: Bench, flag: Flag) -> None:
+    check = health(flag.check, start_interval=0.1)
+    bench.start("sleep", "100", health=check, mounts=flag.mounts)
+    async with asyncio.timeout(PATIENCE_S):
+        while taskdir.directory(bench.state_dir, TASK).status().state != "starting":  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    await bench.executor.close()
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+    await bench.reached(types.TASK_STATE_PREPARING)
+    flag.put()
+    await bench.reached(types.TASK_STATE_RUNNING)

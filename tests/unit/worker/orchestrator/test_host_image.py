@@ -1,0 +1,184 @@
+"""Tasks of image `host` have the programs of their host, and nothing else of it."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator.sandbox import rootfs
+
+__all__ = ["bench", "mini", "namespace"]
+
+_PLACES = ("/", "/etc", "/usr/bin", "/var/tmp", "/root", "/sys", "/proc/sys/kernel", "/proc/irq")
+_TRY = f"""
+import os
+for place in {_PLACES}:
+    try:
+        open(f'{{place}}/swarmnet-test', 'w')
+        print(place)
+    except OSError:
+        pass
+for path in ('/proc/sys/kernel/core_pattern', '/proc/sysrq-trigger', '/etc/passwd'):
+    try:
+        os.close(os.open(path, os.O_WRONLY))
+        print(path)
+    except OSError:
+        pass
+"""
+
+
+@pytest.mark.parametrize("user", ["", "root"])
+async def test_a_task_writes_nothing_of_its_host(bench: Bench, user: str) -> None:
+    bench.start("python3", "-c", _TRY, user=user)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == ""
+
+
+async def test_a_task_is_nobody_and_has_run_and_tmp_for_itself(
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    shown = tmp_path_factory.mktemp("of the host")
+    script = "id -u; id -g; id -G; cat /etc/shadow 2>/dev/null || echo unreadable; ls -A /run /tmp"
+    script += f"; touch /run/a /tmp/a; ls -d '{shown}' 2>/dev/null; echo seen >/dev/stdout"
+    bench.start("sh", "-c", script)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    nobody = ["65534"] * 3
+    assert bench.log().split() == [*nobody, "unreadable", "/run:", "/tmp:", "seen"]
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """Of the host, where a task sees it."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as path:
+        os.chown(path, 65534, 65534)
+        yield Path(path)
+
+
+async def test_a_task_writes_where_its_service_says(bench: Bench, folder: Path) -> None:
+    mounts = [
+        types.Mount(type=types.MOUNT_TYPE_BIND, source=str(folder), target=str(folder)),
+        types.Mount(source="data", target="/srv"),
+        types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/mnt"),
+    ]
+    bench.start("touch", f"{folder}/kept", "/srv/kept", "/mnt/kept", mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert (folder / "kept").exists()
+    assert (bench.state_dir / "volumes/data/kept").exists()
+
+
+@pytest.fixture
+def of_a_process(folder: Path) -> Iterator[Path]:
+    """The host's files as a process of nobody sees them, where the host has a folder for chroot."""
+    (folder / "proc").mkdir()
+    subprocess.run(["mount", "-t", "proc", "proc", folder / "proc"], check=True)
+    with subprocess.Popen(["sleep", "infinity"], user=65534, group=65534, extra_groups=[]) as process:
+        yield folder / "proc" / str(process.pid) / "root"
+        process.kill()
+    subprocess.run(["umount", folder / "proc"], check=True)
+
+
+async def test_nor_by_way_of_a_process_that_has_its_user(
+    bench: Bench, folder: Path, of_a_process: Path
+) -> None:
+    bench.start("touch", f"{of_a_process}{folder}/kept")
+    await bench.reached(types.TASK_STATE_FAILED)
+    assert os.listdir(folder) == ["proc"]
+
+
+async def test_an_empty_volume_is_for_whoever_has_it_next(bench: Bench) -> None:
+    """Its worker may have been killed when it had just made the folder."""
+    (bench.state_dir / "volumes/data").mkdir(parents=True)
+    bench.start("touch", "/srv/kept", mounts=[types.Mount(source="data", target="/srv")])
+    await bench.reached(types.TASK_STATE_COMPLETE)
+
+
+async def test_a_command_inside_of_a_task_writes_nothing_of_its_host_either(bench: Bench) -> None:
+    bench.start("sleep", "100", user="root")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    done = await bench.executor.execute(TASK, ["python3", "-c", _TRY])
+    assert (done.out, done.err, done.exit_code) == (b"", b"", 0)
+
+
+async def test_root_writes_to_a_resolv_conf_in_memory(bench: Bench, mini: Path) -> None:
+    script = "echo >>/etc/resolv.conf; while read _ place kind _; do test $place != /etc/resolv.conf ||"
+    bench.start("sh", "-c", f"{script} echo $kind; done </proc/mounts", image="mini")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "tmpfs\n"
+
+
+_KEEP: Final = """
+import os, sys
+from swarmnet.worker.orchestrator.sandbox import counted_calls, rootfs
+from swarmnet.worker.orchestrator.shim import supervision
+rootfs.part()
+os.system("mount --bind etc /etc")
+answers = counted_calls.Answers(".", os.getppid(), supervision.signals())
+rootfs.stay_on_host([], [], "own")
+answers.keep_names()
+print(flush=True)
+answers.serve(None)
+"""
+_REMOVE: Final = "rm etc/resolv.conf; ln -s ../run/elsewhere/resolv.conf etc"
+
+
+@pytest.mark.parametrize("replace", ["mv new etc/resolv.conf", _REMOVE])
+def test_names_stay_the_tasks_when_its_host_replaces_resolv_conf(tmp_path: Path, replace: str) -> None:
+    (tmp_path / "etc").mkdir()
+    for name in ("own", "new", "etc/resolv.conf"):
+        (tmp_path / name).write_text(name)
+    command = ["unshare", "--mount", "--net", sys.executable, "-c", _KEEP]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE) as init:
+        assert init.stdout is not None
+        assert init.stdout.readline()
+        seen = Path(f"/proc/{init.pid}/root/etc/resolv.conf")
+        try:
+            assert seen.read_text() == "own"
+            subprocess.run(["sh", "-c", replace], cwd=tmp_path, check=True)
+            end = time.monotonic() + PATIENCE_S
+            while not (seen.is_file() and seen.read_text() == "own"):
+                assert time.monotonic() < end
+                time.sleep(0.001)
+        finally:
+            init.kill()
+
+
+async def test_a_task_sees_nothing_of_what_its_host_does(bench: Bench) -> None:
+    bench.start("grep", "-c", ".", "/proc/interrupts", "/proc/timer_list", user="root")
+    await bench.reached(types.TASK_STATE_FAILED)
+    assert not re.search(r":[1-9]", bench.log())
+
+
+def test_a_processors_heat_is_hidden(tmp_path: Path) -> None:
+    (tmp_path / "cpu11/thermal_throttle").mkdir(parents=True)
+    (tmp_path / "online").touch()
+    found = [each for each in rootfs._heat(str(tmp_path)) if Path(each).exists()]
+    assert found == [str(tmp_path / "cpu11/thermal_throttle")]
+
+
+def test_a_kernel_that_cannot_make_mounts_read_only_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rootfs, "_SYS_MOUNT_SETATTR", 9999)
+    with pytest.raises(OSError, match=r"cannot guard its files.* Linux 5\.12"):
+        rootfs.close_devices()
+
+
+async def test_a_mount_at_a_link_is_where_that_leads(bench: Bench) -> None:
+    """And under what is mounted there, as by a stack whose program writes to /var/run."""
+    mounts = [
+        types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run/inside"),
+        types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/var/run"),
+    ]
+    bench.start("sh", "-c", "touch /var/run/written; ls /run", mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().split() == ["inside", "written"]

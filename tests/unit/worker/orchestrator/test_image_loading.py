@@ -1,0 +1,250 @@
+"""`swarmnet image load` at the node: what users save is an image there, and nothing else becomes one."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import hashlib
+import io
+import json
+import secrets
+import subprocess
+import tarfile
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed
+
+from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion, ImagesQuestion
+from swarmnet.core.errors import InUse, NotFound
+from swarmnet.worker.orchestrator.images.image_service import ImageService
+from swarmnet.worker.orchestrator.images.images import HOST, ImageStore
+from swarmnet.worker.orchestrator.images.oci import this_architecture
+
+pytestmark = pytest.mark.slow
+FILES = [folder("bin"), file("bin/run", b"#!/bin/sh", 0o755)]
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """In memory: to load an image ends with a sync of its file system, which others may write to."""
+    with TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+async def store(tmp_path: Path) -> ImageStore:
+    return ImageStore(tmp_path / "store", tmp_path / "unpacked")
+
+
+@pytest.fixture
+async def service(store: ImageStore) -> AsyncIterator[ImageService]:
+    async def changed() -> None:
+        return
+
+    made = ImageService(store, changed)
+    yield made
+    await made.close()
+
+
+async def load(
+    service: ImageService, archive: bytes, *, step: int = 1 << 20, name: str = "", origin: str = ""
+) -> ImageLoad:
+    """As the command line does it."""
+    load_id, load = secrets.token_hex(8), ImageLoad()
+    while not load.done and not load.error:
+        data = archive[load.received : load.received + step]
+        portion = ImagePortion(load_id=load_id, offset=load.received, data=data, last=not data)
+        portion.name, portion.origin = name, origin
+        load = (await service.manage(ImagesQuestion(portion=portion))).load
+    return load
+
+
+def docker_archive(*tags: str, layer: Layer = FILES, architecture: str = "") -> bytes:
+    """As docker wrote it before version 25, with a layer that is there twice by a link."""
+    config = json.dumps(
+        {"architecture": architecture or this_architecture(), "config": {"Cmd": ["/bin/run"]}}
+    )
+    manifest = [
+        {"Config": "c.json", "RepoTags": list(tags) or None, "Layers": ["a/layer.tar", "b/layer.tar"]}
+    ]
+    return packed(
+        [
+            folder("a"),
+            file("a/layer.tar", packed(layer)),
+            link("b/layer.tar", "../a/layer.tar"),
+            file("c.json", config.encode()),
+            file("manifest.json", json.dumps(manifest).encode()),
+        ]
+    )
+
+
+def oci_archive(tmp_path: Path, **annotations: str) -> bytes:
+    """A tar of what skopeo copies to `oci:nginx`."""
+    layout = Layout(tmp_path / "nginx")
+    layout.finish(layout.layer(FILES), config={"Cmd": ["/bin/run"]})
+    index = json.loads((layout.path / "index.json").read_bytes())
+    index["manifests"][0]["annotations"] = annotations
+    (layout.path / "index.json").write_text(json.dumps(index))
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        archive.add(layout.path, "nginx")
+    return buffer.getvalue()
+
+
+def zstd(raw: bytes) -> bytes:
+    return subprocess.run(["zstd", "-qc"], input=raw, capture_output=True, check=True).stdout
+
+
+@pytest.mark.parametrize("around", [bytes, gzip.compress, zstd])
+async def test_what_docker_saves_runs_under_its_name(
+    service: ImageService, store: ImageStore, around: Callable[[bytes], bytes]
+) -> None:
+    archive = around(docker_archive("nginx:latest", "registry.example:5000/web/nginx:1"))
+    loaded = await load(service, archive, step=700)
+    assert (loaded.error, list(loaded.names)) == ("", ["nginx:latest", "registry.example:5000/web/nginx:1"])
+    assert store.names() == (HOST, "nginx", "nginx:latest", "registry.example:5000/web/nginx:1")
+    for name in store.names()[1:]:
+        image = await store.prepare(name, "task")
+        assert (image.command, (image.root / "bin/run").read_bytes()) == (("/bin/run",), b"#!/bin/sh")
+
+
+@pytest.mark.parametrize(
+    ("annotations", "origin", "name", "found"),
+    [
+        ({}, "nginx", "", "nginx"),
+        ({"org.opencontainers.image.ref.name": "1.27"}, "nginx", "", "nginx:1.27"),
+        ({"org.opencontainers.image.ref.name": "web:2"}, "nginx", "", "web:2"),
+        ({"io.containerd.image.name": "docker.io/library/nginx:latest"}, "", "", "nginx:latest"),
+        ({}, "nginx", "mine", "mine"),
+    ],
+)
+async def test_what_skopeo_copies_is_named_after_what_is_known(
+    service: ImageService,
+    store: ImageStore,
+    tmp_path: Path,
+    annotations: dict[str, str],
+    origin: str,
+    name: str,
+    found: str,
+) -> None:
+    loaded = await load(service, oci_archive(tmp_path, **annotations), name=name, origin=origin)
+    assert (loaded.error, list(loaded.names)) == ("", [found])
+    assert ((await store.prepare(found, "task")).root / "bin/run").exists()
+
+
+@pytest.mark.parametrize(
+    ("archive", "error"),
+    [
+        (b"", "it is no archive of images"),
+        (b"no tar at all" * 100, "it is no archive of images"),
+        (gzip.compress(docker_archive("a"), mtime=0)[:-300], "it is no archive of images, or not whole"),
+        (zstd(docker_archive("a"))[:-300], "zstd is damaged or not whole"),
+        (docker_archive("a")[:-12000], "it is no archive of images, or not whole"),
+        (packed(FILES), "neither a manifest.json nor an index.json"),
+        (docker_archive(), "give one with --name"),
+        (docker_archive("host"), "cannot be the name of an image: give it another one with --name"),
+        (docker_archive("../../up"), "cannot be the name of an image"),
+        (docker_archive("a", architecture="pdp11"), "it is for linux/pdp11, and this host is linux/"),
+        (packed([file("manifest.json", b"[{}]")]), "it is damaged: KeyError"),
+        (packed([file("manifest.json", b"{")]), "Expecting property name"),
+        (packed([file("manifest.json", b"[]")]), "it has no image"),
+    ],
+)
+async def test_anything_else_is_refused_and_leaves_nothing(
+    service: ImageService, store: ImageStore, archive: bytes, error: str
+) -> None:
+    loaded = await load(service, archive)
+    assert error in loaded.error
+    assert store.names() == (HOST,)
+    assert list(store.folder.iterdir()) == []
+
+
+async def test_a_portion_that_is_sent_twice_counts_once(service: ImageService, store: ImageStore) -> None:
+    archive = docker_archive("web")
+    first = ImagesQuestion(portion=ImagePortion(load_id="x", data=archive[:5000]))
+    for _ in range(2):
+        assert (await service.manage(first)).load.received == 5000
+    overlapping = ImagePortion(load_id="x", offset=3000, data=archive[3000:])
+    assert (await service.manage(ImagesQuestion(portion=overlapping))).load.received == len(archive)
+    last = ImagePortion(load_id="x", offset=len(archive), last=True)
+    for _ in range(2):
+        while not (told := (await service.manage(ImagesQuestion(portion=last))).load).done:
+            assert not told.error  # a slow node says after some seconds that it is still at it
+    assert store.names() == (HOST, "web")
+
+
+async def test_a_load_that_a_worker_does_not_know_begins_anew(service: ImageService) -> None:
+    portion = ImagePortion(load_id="y", offset=10, data=b"x")
+    assert "was interrupted" in (await service.manage(ImagesQuestion(portion=portion))).load.error
+
+
+async def test_only_so_many_are_loaded_at_once(service: ImageService) -> None:
+    for number in range(4):
+        portion = ImagePortion(load_id=str(number), data=b"x")
+        assert not (await service.manage(ImagesQuestion(portion=portion))).load.error
+    portion = ImagePortion(load_id="one more", data=b"x")
+    assert (
+        "other images are being loaded" in (await service.manage(ImagesQuestion(portion=portion))).load.error
+    )
+
+
+async def test_a_closed_service_leaves_no_half_image(service: ImageService, store: ImageStore) -> None:
+    await service.manage(ImagesQuestion(portion=ImagePortion(load_id="z", data=docker_archive("a")[:4000])))
+    assert len(list(store.folder.iterdir())) == 1
+    await service.close()
+    assert list(store.folder.iterdir()) == []
+
+
+async def test_an_image_goes_while_another_load_ends(service: ImageService, store: ImageStore) -> None:
+    """Its folder is listed, and gone when somebody looks how old it is: as a link that leads nowhere."""
+    await load(service, docker_archive("web"))
+    (store.folder / ".loading-1").symlink_to("nowhere")
+    assert not (await service.manage(ImagesQuestion(remove="web"))).images
+
+
+async def test_an_image_that_goes_while_all_are_listed_is_none(
+    service: ImageService, store: ImageStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await load(service, docker_archive("web"))
+    there = store._folders() | {"gone": store.folder / "gone"}
+    monkeypatch.setattr(store, "_folders", lambda: there)
+    assert [each.name for each in store.stored()] == ["web"]
+
+
+async def test_an_image_tells_what_it_is_and_goes_when_nobody_uses_it(
+    service: ImageService, store: ImageStore, tmp_path: Path
+) -> None:
+    await load(service, docker_archive("web:2"))
+    image = (await service.manage(ImagesQuestion())).images[0]
+    config = next(
+        each for each in (store.folder / "web:2/blobs/sha256").iterdir() if b"Cmd" in each.read_bytes()
+    )
+    assert (image.name, image.id) == ("web:2", f"sha256:{hashlib.sha256(config.read_bytes()).hexdigest()}")
+    assert image.size_bytes > len(packed(FILES))
+    root = (await store.prepare("web:2", "task")).root
+    for held in (store, ImageStore(store.folder, tmp_path / "unpacked")):
+        held.hold("task", root)
+        with pytest.raises(InUse, match="image web:2 is in use"):
+            held.remove("web:2")
+    store.release("task")
+    assert not (await service.manage(ImagesQuestion(remove="web:2"))).images
+    assert list(store.folder.iterdir()) == list((tmp_path / "unpacked").iterdir()) == []
+    with pytest.raises(NotFound, match="no such image: web:2"):
+        await service.manage(ImagesQuestion(remove="web:2"))
+
+
+async def test_a_new_image_takes_the_place_of_the_one_with_its_name(
+    service: ImageService, store: ImageStore
+) -> None:
+    await load(service, docker_archive("web"))
+    old = (await store.prepare("web", "old")).root
+    await load(service, docker_archive("web", layer=[file("new")]))
+    assert ((await store.prepare("web", "new")).root / "new").exists()
+    await service.sweep()
+    assert (old / "bin/run").exists()  # its task runs on
+    store.release("old")
+    await asyncio.gather(service.sweep())
+    assert not old.exists()

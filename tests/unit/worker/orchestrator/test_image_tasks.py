@@ -1,0 +1,111 @@
+"""Tasks of images in a worker's own store: what the image says of them, and images that come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit.image_layouts import Layer, Layout, file, folder
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator import executors
+from swarmnet.worker.orchestrator.executors import Executors
+from swarmnet.worker.orchestrator.images.images import HOST, ImageStore
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.process.launch_fields import Volumes, fields_of
+
+__all__ = ["bench", "mini", "namespace"]
+
+_NET_BIND_SERVICE = 1 << 10
+_MAY_BIND = b"\x01\x00\x00\x02" + _NET_BIND_SERVICE.to_bytes(4, "little") + bytes(12)
+
+
+def _layer(root: Path) -> Layer:
+    """All files below a folder; a shell may use ports below 1024."""
+    entries = []
+    for path in sorted(root.rglob("*")):
+        name = str(path.relative_to(root))
+        entries.append(folder(name) if path.is_dir() else file(name, path.read_bytes(), path.stat().st_mode))
+        if path.name == "sh":
+            entries[-1][0].pax_headers = {"SCHILY.xattr.security.capability": _MAY_BIND.decode()}
+    return entries
+
+
+async def test_an_image_says_who_its_tasks_are_what_they_may_and_how_they_stop(
+    bench: Bench, mini: Path
+) -> None:
+    layout = Layout(bench.state_dir / "store/web")
+    names = [file("etc/passwd", b"web:x:1000:50::/:\n"), file("etc/group", b"audio:x:7:web\n")]
+    script = "while read -r name value; do case $name in Uid:|Groups:|CapEff:) echo $value;; esac; done"
+    script += " </proc/self/status; trap 'echo bye; exit 0' USR1; echo up; while :; do :; done"
+    config = {"User": "web", "StopSignal": "SIGUSR1", "Cmd": ["sh", "-c", script]}
+    layout.finish(layout.layer(_layer(mini)), layout.layer(names), config=config)
+    bench.start(image="web", cap_add=["SETUID"])
+    await bench.reached(types.TASK_STATE_RUNNING)
+    async with asyncio.timeout(PATIENCE_S):
+        while not bench.log().endswith("up\n"):  # noqa: ASYNC110 - a file says nothing
+            await asyncio.sleep(0.01)
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+    assert bench.log().splitlines() == ["1000 1000 1000 1000", "7", f"{_NET_BIND_SERVICE:016x}", "up", "bye"]
+
+
+async def test_a_task_is_checked_as_its_image_says_and_its_service_changes(bench: Bench, mini: Path) -> None:
+    """Docker has it so: what the service does not name is the image's."""
+    layout = Layout(bench.state_dir / "store/web")
+    check = {"Test": ["CMD", "sh", "-c", "echo ill; exit 1"], "Interval": 10**8, "Retries": 1}
+    config = {"Cmd": ["sh", "-c", "while :; do :; done"], "Healthcheck": check}
+    layout.finish(layout.layer(_layer(mini)), config=config)
+    bench.start(image="web")
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: ill"
+
+    own = ImageStore(bench.state_dir / "store", bench.state_dir / "images")
+    image = await own.prepare("web", "another")
+    asked = types.HealthCheck(retries=7)
+    asked.timeout.FromMilliseconds(2500)
+    fields = fields_of(types.ServiceSpec(health=asked), (), Volumes(mini, mini), health=image.health)
+    assert [value for name, value in fields if name == "check"] == ["sh", "-c", "echo ill; exit 1"]
+    assert [value for name, value in fields if name == "check_times_s"] == ["0.1", "2.5", "0.0", "5.0"]
+    assert ("check_retries", "7") in fields
+    off = types.ServiceSpec(health=types.HealthCheck(test=["NONE"]))
+    assert not [
+        name for name, _ in fields_of(off, (), Volumes(mini, mini), health=image.health) if "check" in name
+    ]
+
+
+async def test_the_first_tasks_of_a_new_image_all_run(bench: Bench, mini: Path) -> None:
+    layout = Layout(bench.state_dir / "store/web")
+    layout.finish(layout.layer(_layer(mini)), config={"Cmd": ["sh", "-c", "kill -STOP $$"]})
+    ids = [f"task{number}" for number in range(6)]
+    for task_id in ids:
+        spec = TaskSpec(task_id, task_id, task_id, "web", "web", (), (), 0, bench.namespace)
+        bench.executor.start(spec)
+    running = dict.fromkeys(ids, types.TASK_STATE_RUNNING)
+    states = bench.executor.statuses
+    await bench.until(lambda: all(each.state > types.TASK_STATE_PREPARING for each in states().values()))
+    assert {each: status.state for each, status in states().items()} == running
+    assert len(os.listdir(bench.state_dir / "images")) == 1
+
+
+async def test_images_are_seen_while_the_worker_runs(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executors, "_LOOK_S", 0.01)
+    monkeypatch.setattr(executors, "_SWEEP_S", 0.01)
+    store, unpacked = bench.state_dir / "store", bench.state_dir / "images"
+    both = Executors(bench.executor, ImageStore(store, unpacked), bench.changes.set)
+    await both.adopt()
+    assert both.images == (HOST,)
+    layout = Layout(store / ".web")
+    layout.finish(layout.layer([file("a")]))
+    layout.path.rename(store / "web")
+    await bench.until(lambda: both.images == (HOST, "web"))
+    (unpacked / "left").mkdir(parents=True)
+    async with asyncio.timeout(PATIENCE_S):
+        while os.listdir(unpacked):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    (store / "web").rename(store / ".web")
+    await bench.until(lambda: both.images == (HOST,))
+    await both.close()

@@ -1,0 +1,143 @@
+"""Text from an image or an operator stays text: none becomes another field of what starts a task."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.manager.control.specs.service_spec import checked
+from swarmnet.worker.orchestrator.process import taskdir
+from swarmnet.worker.orchestrator.shim import bencode, shim
+from swarmnet.worker.orchestrator.shim.taskfiles import encode_mount
+
+__all__ = ["bench", "mini", "namespace"]
+
+_MORE = "A=1\0capabilities=21\0mount=bind\x01/etc\x01/mine\x01\x01"
+
+
+@pytest.mark.parametrize(
+    ("config", "what"),
+    [
+        ({"Env": [_MORE]}, "environment"),
+        ({"Env": ["=x"]}, "environment"),
+        ({"Cmd": ["sh", _MORE]}, "command"),
+        ({"Cmd": ["sh", 7]}, "command"),
+        ({"Entrypoint": [_MORE]}, "command"),
+        ({"WorkingDir": f"/{_MORE}"}, "working directory"),
+        ({"WorkingDir": "/\ud800"}, "working directory"),
+    ],
+)
+async def test_an_image_with_more_than_text_starts_nothing(
+    bench: Bench, mini: Path, config: dict[str, Any], what: str
+) -> None:
+    (mini.parent / "config.json").write_text(json.dumps({"config": {"Cmd": ["sh"], **config}}))
+    bench.start(image="mini")
+    assert f"the task's {what} " in (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert not taskdir.directory(bench.state_dir, TASK).path.exists()
+
+
+async def test_a_variable_of_an_image_without_a_value_is_empty(bench: Bench, mini: Path) -> None:
+    (mini.parent / "config.json").write_text(json.dumps({"config": {"Env": ["EMPTY"]}}))
+    bench.start("sh", "-c", "echo ${EMPTY-unset}.", image="mini")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == ".\n"
+
+
+async def test_a_command_inside_of_a_task_is_text_as_well(bench: Bench) -> None:
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    with pytest.raises(FailedPrecondition, match="the task's command cannot be"):
+        await bench.executor.execute(TASK, ["echo", "a\0b"])
+
+
+_ASKED: list[tuple[str, Callable[[types.ServiceSpec, str], object]]] = [
+    ("command", lambda spec, text: spec.command.append(text)),
+    ("entrypoint", lambda spec, text: spec.entrypoint.append(text)),
+    ("env", lambda spec, text: spec.env.append(f"A={text}")),
+    ("workdir", lambda spec, text: setattr(spec, "workdir", f"/{text}")),
+    ("user", lambda spec, text: setattr(spec, "user", text)),
+    ("image", lambda spec, text: setattr(spec, "image", text)),
+    ("hostname", lambda spec, text: setattr(spec, "hostname", text)),
+    ("health.test", lambda spec, text: spec.health.test.extend(["CMD", text])),
+    ("labels", lambda spec, text: spec.labels.update({"a": text})),
+    ("mounts.source", lambda spec, text: spec.mounts.add(type=1, source=f"/{text}", target="/b")),
+    ("mounts.target", lambda spec, text: spec.mounts.add(target=f"/{text}")),
+    ("secrets.target", lambda spec, text: spec.secrets.add(name="a", target=text)),
+]
+
+
+@pytest.mark.parametrize(("name", "put"), _ASKED, ids=[name for name, _ in _ASKED])
+def test_managers_refuse_a_nul_character_by_the_name_of_its_field(
+    name: str, put: Callable[[types.ServiceSpec, str], object]
+) -> None:
+    spec = types.ServiceSpec(name="web", image="host", replicas=1)
+    checked(spec)
+    put(spec, "secret\0word")
+    with pytest.raises(InvalidArgument) as refusal:
+        checked(spec)
+    assert refusal.value.message == f"{name} has a NUL character"
+
+
+def _value(dice: random.Random, depth: int = 3) -> object:
+    text = "".join(dice.choice("\0\x01=:,deil0123456789é\udcff") for _ in range(dice.randrange(12)))
+    kinds = [text, dice.randrange(-(10**9), 10**9)]
+    if depth:
+        inner = [_value(dice, depth - 1) for _ in range(dice.randrange(4))]
+        kinds += [inner, {f"{text}{n}": each for n, each in enumerate(inner)}]
+    return dice.choice(kinds)
+
+
+def test_whatever_is_written_is_read_as_it_was_and_a_part_of_it_never() -> None:
+    dice = random.Random(7)
+    for _ in range(500):
+        value = _value(dice)
+        raw = bencode.encode(value)
+        assert bencode.decode(raw) == value
+        with pytest.raises(ValueError):
+            bencode.decode(raw[: dice.randrange(len(raw))])
+
+
+def test_a_value_is_never_another_field() -> None:
+    fields = [
+        ("variable", "A=1\0capabilities=21"),
+        ("mount", encode_mount("bind", "/a\x01", "/b", read_only=True)),
+    ]
+    decoded = shim.decode(shim.encode(fields))
+    assert decoded == {name: [value] for name, value in fields}
+
+
+async def test_a_task_of_an_earlier_release_is_adopted_with_all_that_it_has(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its files are written as that release did, by its worker and its shim."""
+
+    def encode(fields: list[tuple[str, str]]) -> bytes:
+        return b"".join(f"{name}={value}\0".encode() for name, value in fields)
+
+    monkeypatch.setattr(shim, "encode", encode)
+    mounts = [types.Mount(type=types.MOUNT_TYPE_VOLUME, source="data", target="/run/data")]
+    bench.start("sh", "-c", "echo $A; exec sleep 100", env=("A=b=c",), mounts=mounts)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    monkeypatch.undo()
+    directory = taskdir.directory(bench.state_dir, TASK)
+    status = directory.status()
+    (directory.path / "status").write_bytes(
+        encode([("pid", str(status.pid)), ("state", "running"), ("init", str(status.init))])
+    )
+    await bench.executor.close()
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+    await bench.reached(types.TASK_STATE_RUNNING)
+    result = await bench.executor.execute(TASK, ["sh", "-c", "echo $A"])
+    assert result.out == b"b=c\n"
+    assert not bench.executor.is_alive("another")
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)

@@ -1,0 +1,109 @@
+"""Tasks that run while their worker's state directory is copied, moved or put back: none is forgotten."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator.executors import owner_of
+from swarmnet.worker.orchestrator.process import shim_processes, taskdir
+from swarmnet.worker.orchestrator.process.executor import has_ended
+
+__all__ = ["bench", "namespace"]
+
+
+async def _running(bench: Bench) -> int:
+    """The shim of a task whose worker has gone."""
+    bench.start("sleep", "100")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await bench.executor.close()
+    return taskdir.directory(bench.state_dir, TASK).status().pid
+
+
+async def _next_worker(bench: Bench) -> None:
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+
+
+async def _until_over(bench: Bench, pid: int) -> None:
+    await bench.until(lambda: has_ended(bench.status()))
+    assert not taskdir.directory(bench.state_dir, TASK).is_alive()
+    assert shim_processes.directory_of(pid) is None
+
+
+def _copy(folder: Path, to: Path) -> None:
+    """As an operator does: `shutil` has no copies of sockets."""
+    subprocess.run(["cp", "-a", folder, to], check=True)
+
+
+def _copy_in_place(folder: Path) -> None:
+    """As onto a larger disk that is mounted there then."""
+    _copy(folder, folder.with_name("larger"))
+    shutil.rmtree(folder)
+    folder.with_name("larger").rename(folder)
+
+
+@pytest.mark.parametrize(("entering", "home"), [((), Path("/tasks/t1")), (("unshare", "--net"), None)])
+def test_shims_of_other_hosts_of_this_kernel_are_none_of_ours(
+    entering: tuple[str, ...], home: Path | None
+) -> None:
+    program = "import sys; print(flush=True); sys.stdin.read()"
+    command = [*entering, sys.executable, "-c", program, "shim.run()", "/tasks/t1"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shim:
+        assert shim.stdout is not None
+        shim.stdout.readline()
+        assert shim_processes.directory_of(shim.pid) == home
+        assert shim_processes.by_directory().get(Path("/tasks/t1")) == (shim.pid if home else None)
+
+
+async def test_a_task_goes_on_when_its_workers_directory_is_copied(bench: Bench) -> None:
+    pid = await _running(bench)
+    _copy_in_place(bench.state_dir / "tasks")
+    await _next_worker(bench)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+    await _until_over(bench, pid)
+
+
+async def test_a_task_goes_on_when_its_workers_directory_is_elsewhere(bench: Bench, tmp_path: Path) -> None:
+    pid = await _running(bench)
+    bench.state_dir = tmp_path / "elsewhere"
+    bench.state_dir.mkdir()
+    _copy(tmp_path / "tasks", bench.state_dir / "tasks")
+    await _next_worker(bench)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    bench.executor.stop(TASK)
+    await bench.reached(types.TASK_STATE_SHUTDOWN)
+    await _until_over(bench, pid)
+
+
+async def test_a_task_that_an_older_copy_does_not_know_is_ended(bench: Bench) -> None:
+    pid = await _running(bench)
+    shutil.rmtree(bench.state_dir / "tasks")
+    await _next_worker(bench)
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message
+    await _until_over(bench, pid)
+
+
+async def test_a_copy_with_a_torn_status_does_not_leave_the_task_running(bench: Bench) -> None:
+    pid = await _running(bench)
+    _copy_in_place(bench.state_dir / "tasks")
+    (taskdir.directory(bench.state_dir, TASK).path / "status").write_bytes(b"")
+    await _next_worker(bench)
+    await bench.reached(types.TASK_STATE_FAILED)
+    await _until_over(bench, pid)
+
+
+def test_an_engine_knows_its_workers_containers_after_a_move(tmp_path: Path) -> None:
+    before, after = tmp_path / "before", tmp_path / "after"
+    before.mkdir()
+    assert owner_of(before) == before
+    before.rename(after)
+    assert owner_of(after) == before

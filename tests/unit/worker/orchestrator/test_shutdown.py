@@ -1,0 +1,60 @@
+"""`swarmnet-worker --stop-tasks`, with real tasks. tests/vm checks a real shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import pytest
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.orchestrator import long_waits
+from swarmnet.worker.orchestrator.process import shutdown, taskdir
+
+__all__ = ["bench", "namespace"]
+
+SLOW_TO_STOP = "trap 'echo TERM' TERM; trap 'sleep 0.2; echo clean; exit' USR1; echo up; sleep 999 & wait"
+
+
+async def reboot(bench: Bench) -> None:
+    bench.executor = bench.make()
+    await bench.executor.adopt()
+
+
+async def test_tasks_get_their_stop_signal_without_a_worker(bench: Bench) -> None:
+    bench.start("sh", "-c", SLOW_TO_STOP, stop_signal="SIGUSR1")
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    await bench.executor.close()
+    worker = [sys.executable, "-m", "swarmnet.worker.main", "--state-dir", str(bench.state_dir)]
+    command = await asyncio.create_subprocess_exec(*worker, "--stop-tasks")
+    assert await command.wait() == 0
+    assert bench.log() == "up\nclean\n"
+    await reboot(bench)
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "stopped because its host shut down"
+
+
+async def test_a_task_that_ignores_its_stop_signal_is_killed_after_the_grace_period(bench: Bench) -> None:
+    bench.start("sh", "-c", "trap '' TERM; echo up; sleep 999", grace_s=0.2)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    await _written(bench, "up\n")
+    await shutdown.stop_tasks(bench.state_dir)
+    last = taskdir.directory(bench.state_dir, TASK).status()
+    assert (last.state, last.code) == ("ended", 137)
+
+
+async def test_a_running_worker_starts_no_task_until_it_is_restarted(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(long_waits, "LONG_S", 0.05)
+    await shutdown.stop_tasks(bench.state_dir)
+    bench.start("true")
+    await bench.until(
+        lambda: "shut down" in bench.status().message or bench.status().state > types.TASK_STATE_PREPARING
+    )
+    assert bench.status().state == types.TASK_STATE_PREPARING
+    await bench.executor.close()
+    await reboot(bench)
+    bench.start("true")
+    await bench.reached(types.TASK_STATE_COMPLETE)

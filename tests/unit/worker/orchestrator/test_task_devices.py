@@ -1,0 +1,179 @@
+"""A task has the devices that every program may have, and no others of its host: whatever its files are."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+from tests.unit.worker.orchestrator.test_executor import Bench, bench, mini, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import NotSupportedHere
+from swarmnet.core.orchestrator.privileges import capabilities_of
+from swarmnet.worker.orchestrator.sandbox import cgroups, rootfs
+
+__all__ = ["bench", "mini", "namespace"]
+
+_HARMLESS = {"null", "zero", "full", "random", "urandom", "tty", "pts"}
+_MKNOD = 27
+
+
+def test_no_task_makes_devices_unless_its_service_says_so() -> None:
+    assert _MKNOD not in capabilities_of([], [])
+    assert _MKNOD in capabilities_of(["MKNOD"], [])
+
+
+@pytest.mark.parametrize("image", ["host", "mini"])
+async def test_only_the_usual_devices_can_be_opened(bench: Bench, mini: Path, image: str) -> None:
+    script = "while read -r _ _ _ _ at options _; do echo $at $options; done </proc/self/mountinfo; ls /dev"
+    bench.start("sh", "-c", script, image=image)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    lines = [line.split() for line in bench.log().splitlines()]
+    mounts = [line for line in lines if len(line) == 2]
+    open_to_devices = {at for at, options in mounts if "nodev" not in options.split(",")}
+    assert open_to_devices == {f"/dev/{name}" for name in _HARMLESS}
+    links = {"stdin", "stdout", "stderr", "fd", "ptmx", "shm"}
+    assert {line[0] for line in lines if len(line) == 1} == _HARMLESS | links
+
+
+async def test_a_device_among_bound_files_and_one_that_is_made_are_closed(
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    folder = tmp_path_factory.mktemp("bound")
+    os.mknod(folder / "device", 0o666 | stat.S_IFCHR, os.makedev(1, 5))
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(folder), target="/run")]
+    script = "mknod /run/made c 1 5 && echo made; for each in /run/made /run/device; do"
+    script += " head -c1 $each 2>&1 | grep -o 'Permission denied'; done; head -c1 /dev/zero | wc -c"
+    bench.start("sh", "-c", script, mounts=mounts, cap_add=["MKNOD"], user="root")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().splitlines() == ["made", "Permission denied", "Permission denied", "1"]
+
+
+async def test_a_task_on_the_hosts_files_makes_terminals_of_its_own(bench: Bench) -> None:
+    bench.start("python3", "-c", "import os; print(os.ttyname(os.openpty()[1]))")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "/dev/pts/0\n"
+
+
+async def test_no_task_takes_all_terminals_of_its_host(bench: Bench) -> None:
+    """The host keeps a quarter for itself alone; one task has a quarter of the rest."""
+    script = "grep -o 'max=[0-9]*' /proc/self/mounts"
+    bench.start("sh", "-c", script)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == f"max={rootfs.TERMINALS}\n"
+    assert _shared_terminals() // 4 >= rootfs.TERMINALS
+
+
+def _shared_terminals() -> int:
+    total, kept = (int(Path("/proc/sys/kernel/pty", name).read_text()) for name in ("max", "reserve"))
+    return total - kept
+
+
+def test_the_rule_for_devices_is_made_once_and_mended(tmp_path: Path) -> None:
+    assert cgroups.keep_from_devices([], tmp_path) == []
+    group = tmp_path / "devices/swarmnet"
+    group.mkdir(parents=True)
+    (group / "devices.list").write_text("a *:* rwm\n")
+    assert cgroups.keep_from_devices([], tmp_path) == [group]
+    assert (group / "devices.deny").read_text() == "a"
+    assert (group / "devices.allow").read_text() == "c 5:2 rwm"
+    (group / "devices.deny").unlink()
+    (group / "devices.list").write_text("".join(f"{each}\n" for each in cgroups._RULES))
+    assert cgroups.keep_from_devices([], tmp_path) == [group]
+    assert not (group / "devices.deny").exists()
+
+
+@pytest.fixture
+def second_version(tmp_path: Path) -> Iterator[Path]:
+    """Control groups as hosts have them that have no others."""
+    root = tmp_path / "cgroup2"
+    root.mkdir()
+    subprocess.run(["mount", "-t", "cgroup2", "none", root], check=True)
+    try:
+        yield root
+    finally:
+        for group in ("swarmnet/unlimited", "swarmnet"):
+            with suppress(OSError):  # somebody else has it
+                (root / group).rmdir()
+        subprocess.run(["umount", root], check=True)
+
+
+def test_version_2_has_the_rule_as_a_program(second_version: Path, tmp_path: Path) -> None:
+    """The device is one of a number that no driver has: whoever may open it hears that."""
+    os.mknod(tmp_path / "none", 0o666 | stat.S_IFCHR, os.makedev(1, 6))
+    script = f"head -c1 /dev/zero | wc -c; head -c1 {tmp_path}/none 2>&1 | grep -o '[^:]*$'"
+
+    def said(*joined: Path) -> list[str]:
+        joining = "".join(f"echo 0 >{each}/cgroup.procs; " for each in joined)
+        return subprocess.check_output(["sh", "-c", joining + script], text=True).split("\n")[:2]
+
+    assert said() == ["1", " No such device or address"]
+    for _ in range(2):  # it is put there with each task
+        groups = cgroups.keep_from_devices([], second_version)
+    assert [each.name for each in groups] == ["unlimited"]
+    assert said(*groups) == ["1", " Operation not permitted"]
+    assert cgroups.keep_from_devices([second_version / "swarmnet/task"], second_version) == []
+
+
+_ASKED = types.Resources(nano_cpus=10**9, memory_bytes=64 << 20, pids=7)
+
+
+def host_with(root: Path, first: str, second: str, at: str = "unified") -> Path:
+    """Control groups as hosts mount them: controllers of version 1, and those of version 2."""
+    for group in first.split():
+        (root / group).mkdir()
+    (root / at).mkdir(exist_ok=True)
+    (root / at / "cgroup.controllers").write_text(second)
+    return root
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "at", "memory"),
+    [
+        ("", "cpu memory pids", "", "swarmnet/t/memory.max"),
+        ("memory", "cpu memory pids", "", "swarmnet/t/memory.max"),  # a group that somebody calls so
+        ("cpu memory pids devices", "", "unified", "memory/swarmnet/t/memory.limit_in_bytes"),
+        ("memory devices", "cpu pids", "unified", "memory/swarmnet/t/memory.limit_in_bytes"),
+        ("devices cpu", "memory pids", "unified", "unified/swarmnet/t/memory.max"),
+    ],
+)
+def test_each_limit_is_set_where_the_host_has_its_controller(
+    tmp_path: Path, first: str, second: str, at: str, memory: str
+) -> None:
+    groups = cgroups.limit("t", _ASKED, host_with(tmp_path, first, second, at))
+    assert (tmp_path / memory).read_text() == str(64 << 20)
+    (pids,) = (each for each in groups if (each / "pids.max").exists())
+    assert (pids / "pids.max").read_text() == "7"
+    assert len(groups) == len({*groups})
+    assert {each.name for each in groups} == {"t"}
+    assert set(cgroups._groups("t", tmp_path)) == set(groups)
+
+
+def test_a_controller_that_the_host_lacks_is_told(tmp_path: Path) -> None:
+    with pytest.raises(NotSupportedHere, match="cannot limit memory"):
+        cgroups.limit("t", types.Resources(memory_bytes=64 << 20), host_with(tmp_path, "cpu", "pids"))
+
+
+def test_a_host_without_control_groups_has_no_controller(tmp_path: Path) -> None:
+    with pytest.raises(NotSupportedHere, match=f"cannot limit pids: {tmp_path} has no such controller"):
+        cgroups.limit("t", types.Resources(pids=7), tmp_path)
+
+
+def test_a_task_without_a_limit_takes_a_quarter_of_the_hosts_processes(tmp_path: Path) -> None:
+    for name, text in (("pid_max", "32768\n"), ("threads-max", "20000\n")):
+        (tmp_path / name).write_text(text)
+    cgroups._warn.cache_clear()
+    with capture_logs() as logs:
+        for _ in range(2):
+            assert cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path) == []
+    assert [each["event"] for each in logs] == ["a task can take all processes of this host"]
+    (tmp_path / "pids").mkdir()
+    (group,) = cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path)
+    assert (group / "pids.max").read_text() == "5000"
+    assert cgroups.leave_room("t", types.Resources(pids=7), tmp_path, tmp_path) == []

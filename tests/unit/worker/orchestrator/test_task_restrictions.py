@@ -1,0 +1,176 @@
+"""Programs of a task get no rights that the task does not have, and no keys of its host."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+from collections.abc import Iterator
+
+import pytest
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.orchestrator.privileges import MORE_CAPABILITIES, capabilities_of
+from swarmnet.host import seccomp
+from swarmnet.worker.orchestrator.process import launch_fields
+from swarmnet.worker.orchestrator.sandbox import syscalls
+
+__all__ = ["bench", "namespace"]
+
+_ADD_KEY, _KEYCTL = {"x86_64": (248, 250), "aarch64": (217, 219)}[os.uname().machine]
+_PR_CAPBSET_DROP = 24
+_USER_KEYRING, _INVALIDATE, _READ = -4, 21, 11
+_ASK = f"""
+import ctypes
+libc = ctypes.CDLL(None, use_errno=True)
+found = ctypes.create_string_buffer(99)
+print(libc.syscall({_KEYCTL}, {_READ}, KEY, found, 99), ctypes.get_errno(), found.value)
+"""
+
+
+@pytest.fixture
+def key() -> Iterator[int]:
+    """One of this test's own, in the keyring of its user."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    number = libc.syscall(_ADD_KEY, b"user", b"swarmnet-test", b"passphrase", 10, _USER_KEYRING)
+    assert number > 0, os.strerror(ctypes.get_errno())
+    yield number
+    assert libc.syscall(_KEYCTL, _INVALIDATE, number) == 0
+
+
+async def test_a_task_reads_no_key_of_its_host(bench: Bench, key: int) -> None:
+    """Nor does a command inside of it."""
+    ask = (
+        "python3",
+        "-c",
+        f"{_ASK.replace('KEY', str(key))}\nimport time; print(flush=True); time.sleep(100)",
+    )
+    bench.start(*ask)
+    await bench.reached(types.TASK_STATE_RUNNING)
+    refused = "-1 1 b''\n"
+    await _written(bench, f"{refused}\n")
+    result = await bench.executor.execute(TASK, ["python3", "-c", _ASK.replace("KEY", str(key))])
+    assert result.out.decode() == refused
+
+
+@pytest.mark.parametrize(("added", "user"), [([], "65534"), (["SETUID"], "0")])
+async def test_a_program_with_its_owners_rights_has_them_only_where_the_service_says_so(
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory, added: list[str], user: str
+) -> None:
+    program = tmp_path_factory.mktemp("programs") / "id"
+    shutil.copy(str(shutil.which("id")), program)
+    program.chmod(0o4755)
+    mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(program), target="/run/own-id")]
+    bench.start("/run/own-id", "-u", user="65534", cap_add=added, mounts=mounts)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == f"{user}\n"
+
+
+async def test_any_user_has_the_ports_of_its_task(bench: Bench) -> None:
+    script = "from socket import *; create_server(('', 80)); socket(AF_INET, SOCK_DGRAM, IPPROTO_ICMP)"
+    script += "; print('bound')"
+    bench.start("python3", "-c", script, user="65534")
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "bound\n"
+
+
+_ORDINARY = """
+import asyncio, subprocess, threading, time
+threading.Thread(target=print, args=('thread',)).start()
+time.sleep(0.01)
+subprocess.run(['echo', 'child'])
+asyncio.run(asyncio.to_thread(print, 'loop'))
+"""
+_NAMESPACE = "unshare -U true 2>&1 | grep -o 'Operation not permitted'"
+
+
+async def test_ordinary_programs_miss_no_system_call(bench: Bench) -> None:
+    bench.start("python3", "-uc", _ORDINARY)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().split() == ["thread", "child", "loop"]
+
+
+@pytest.mark.parametrize("user", ["", "root"])
+async def test_a_task_makes_no_namespaces(bench: Bench, user: str) -> None:
+    bench.start("sh", "-c", _NAMESPACE, user=user)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+
+
+async def test_nor_does_one_that_a_worker_of_an_earlier_release_starts(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its files were replaced while it ran: it asks for no filter."""
+    asked = launch_fields._privileges
+
+    def earlier(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
+        return (each for each in asked(spec) if each[0] != "calls")
+
+    monkeypatch.setattr(launch_fields, "_privileges", earlier)
+    bench.start("sh", "-c", _NAMESPACE)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+
+
+async def test_without_the_library_no_task_runs_and_the_error_names_its_package(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(seccomp, "_LIBRARY", "libseccomp.so.none")
+    seccomp._load.cache_clear()
+    syscalls.filter_for.cache_clear()
+    bench.start("true")
+    message = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert message.endswith(
+        "libseccomp.so.none is missing on this node: install Debian's package libseccomp2"
+    )
+
+
+@pytest.mark.parametrize(("added", "kept"), [([], 0), (["IPC_LOCK", "SETUID"], 1 << 14)])
+async def test_who_is_not_root_has_the_capabilities_that_the_service_adds(
+    bench: Bench, added: list[str], kept: int
+) -> None:
+    """Also in what it starts. SETUID says something else: see MAY_GAIN."""
+    bench.start("sh", "-c", "grep CapEff /proc/self/status; id -u", cap_add=added)
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().split() == ["CapEff:", f"{kept:016x}", "65534"]
+
+
+def test_a_worker_says_what_it_may_not_give() -> None:
+    """As one in a container, or in a unit of somebody's own."""
+    (number,) = capabilities_of(["IPC_LOCK"], ["ALL"])
+    child = os.fork()
+    if child == 0:
+        ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, number, 0, 0, 0)
+        try:
+            launch_fields._check_own(["CHOWN"])
+            launch_fields._check_own(["IPC_LOCK"])
+        except FailedPrecondition as error:
+            os._exit("may not give a task the capability IPC_LOCK: add CAP_IPC_LOCK" not in str(error))
+        finally:
+            os._exit(2)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+async def test_what_is_mounted_in_a_task_tells_nothing_of_the_kernel(
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """An image may have a link to /proc where a volume belongs, and have written to that before."""
+    given = tmp_path_factory.mktemp("given")
+    (given / "cap_last_cap").write_text("-1")
+    mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(given), target="/proc/sys/kernel")
+    bench.start("grep", "CapBnd", "/proc/self/status", mounts=[mount], cap_drop=["ALL"])
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log().split() == ["CapBnd:", "0" * 16]
+
+
+def test_a_capability_opens_the_calls_that_are_for_it_and_no_others() -> None:
+    def allowed(*added: str) -> set[str]:
+        rules = syscalls._rules(capabilities_of(added, ["SYS_CHROOT"]))
+        return {each.call for each in rules if not each.error}
+
+    usual = allowed()
+    assert allowed("SYS_CHROOT") - usual == {"chroot"}
+    assert allowed("SYS_PACCT") - usual == {"acct"}
+    assert "mbind" in allowed("SYS_NICE") - usual
+    assert allowed(*MORE_CAPABILITIES - {"SYS_PACCT", "SYS_NICE"}) == usual
+    assert not usual & {"mount", "setns", "bpf", "keyctl", "io_uring_setup", "kexec_load"}

@@ -1,0 +1,190 @@
+"""Volumes that are file systems of their own, and binds that follow their host: on this host's kernel."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.worker.orchestrator.process import file_systems
+from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
+from swarmnet.worker.orchestrator.shim import taskfiles
+
+__all__ = ["bench", "namespace"]
+
+AT = "/run/data"
+
+
+def volume(driver: str = "", **options: str) -> types.Mount:
+    return types.Mount(source="data", target=AT, volume_driver=driver, volume_options=options)
+
+
+async def ended(bench: Bench, *mounts: types.Mount, command: str = "true") -> tuple[str, str]:
+    """How a task with these mounts ended, and what it said."""
+    bench.start("sh", "-c", command, mounts=mounts)
+    await bench.until(lambda: has_ended(bench.status()))
+    return types.TaskState.Name(bench.status().state), bench.status().message or bench.log()
+
+
+async def test_a_file_system_is_mounted_with_its_options(bench: Bench) -> None:
+    wanted = volume("local", type="tmpfs", device="tmpfs", o="size=64k,mode=700,uid=65534,noexec")
+    state, said = await ended(bench, wanted, command=f"grep ' {AT} ' /proc/self/mounts; stat -c %u:%a {AT}")
+    assert state == "TASK_STATE_COMPLETE"
+    assert "tmpfs rw,nosuid,nodev,noexec" in said
+    assert "size=64k" in said
+    assert said.endswith("65534:700\n")
+
+
+@pytest.fixture
+def umask() -> Iterator[None]:
+    """A worker's, which makes its files for root alone."""
+    before = os.umask(0o077)
+    yield
+    os.umask(before)
+
+
+@pytest.mark.usefixtures("umask")
+async def test_all_users_of_a_task_read_its_new_volumes(bench: Bench) -> None:
+    mounts = types.Mount(source="data", target=AT), types.Mount(target="/run/own")
+    assert await ended(bench, *mounts, command=f"stat -c %a {AT} /run/own") == (
+        "TASK_STATE_COMPLETE",
+        "755\n755\n",
+    )
+
+
+async def test_a_folder_of_the_node_can_be_a_volume(
+    bench: Bench, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    folder = tmp_path_factory.mktemp("shared")
+    folder.chmod(0o777)
+    (folder / "here").touch()
+    bound = volume(type="none", o="bind,ro", device=str(folder))
+    assert await ended(bench, bound, command=f"ls {AT}; touch {AT}/x 2>&1 | grep -c only") == (
+        "TASK_STATE_COMPLETE",
+        "here\n1\n",
+    )
+
+
+@pytest.mark.parametrize(
+    ("mount", "why"),
+    [
+        (volume("rexray"), "no volume driver 'rexray'"),
+        (volume(type="tmpfs", device="tmpfs", o="colour=red"), "cannot mount tmpfs tmpfs: .*colour"),
+        (volume(type="none", o="bind", device="/nowhere"), "does not exist: /nowhere"),
+        (
+            types.Mount(type=types.MOUNT_TYPE_BIND, source="/usr", target=AT, bind_propagation="slave"),
+            "rslave",
+        ),
+    ],
+)
+async def test_what_cannot_be_mounted_is_named(bench: Bench, mount: types.Mount, why: str) -> None:
+    state, said = await ended(bench, mount)
+    assert state == "TASK_STATE_REJECTED"
+    assert re.search(why, said)
+
+
+def test_a_kernel_without_the_file_system_is_named() -> None:
+    with pytest.raises(OSError, match="mount nosuch :/data: the node's kernel has no file system nosuch"):
+        taskfiles._file_system("nosuch", ":/data", "")
+
+
+async def labels(bench: Bench) -> dict[str, dict[str, str]]:
+    """Of each volume, as another worker tells them."""
+    return {each.name: dict(each.labels) for each in await bench.make().volumes()}
+
+
+async def test_a_volume_has_the_labels_that_it_was_made_with(bench: Bench) -> None:
+    first = {"team": "shop", "com.docker.stack.namespace": "s"}
+    wanted = types.Mount(source="data", target=AT, volume_labels=first)
+    plain = types.Mount(source="plain", target="/run/plain")
+    assert (await ended(bench, wanted, plain))[0] == "TASK_STATE_COMPLETE"
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    assert await labels(bench) == {"data": first, "plain": {}}
+    wanted.volume_labels["team"] = plain.volume_labels["team"] = "other"
+    assert (await ended(bench, wanted, plain))[0] == "TASK_STATE_COMPLETE"
+    assert await labels(bench) == {"data": first, "plain": {}}
+
+
+async def test_a_new_volume_has_none_of_one_that_was_removed(tmp_path: Path) -> None:
+    volumes = NamedVolumes(tmp_path / "volumes")
+    volumes.make("data", {"a": "b"})
+    assert volumes.take_away("data", lambda: False)
+    volumes.sweep()
+    assert list((tmp_path / "volumes").iterdir()) == []
+    volumes.make("data", {"a": "b"}).rmdir()  # as if the worker was killed before it made the folder
+    volumes.make("data", {})
+    assert [dict(each.labels) for each in volumes.list()] == [{}]
+
+
+@pytest.mark.parametrize(
+    "mount", [types.Mount(target=AT), volume(type="tmpfs", device="tmpfs")], ids=["no name", "a file system"]
+)
+async def test_a_label_is_refused_of_a_volume_that_nobody_keeps(bench: Bench, mount: types.Mount) -> None:
+    mount.volume_labels["com.docker.stack.namespace"] = "s"  # which nobody typed
+    assert (await ended(bench, mount))[0] == "TASK_STATE_COMPLETE"
+    bench.executor.forget(TASK)
+    await bench.until(lambda: TASK not in bench.executor.statuses())
+    mount.volume_labels["team"] = "shop"
+    state, said = await ended(bench, mount)
+    assert state == "TASK_STATE_REJECTED"
+    assert said.startswith("no volume-label 'team' here: ")
+
+
+def test_the_kernel_gets_a_server_s_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "socket.getaddrinfo", lambda host, _: [(0, 0, 0, "", ({"store": "192.0.2.1"}[host], 0))]
+    )
+    wanted = volume(type="nfs", device=":/data", o="addr=store,soft,vers=4.2")
+    file_system = file_systems.volume_of(wanted)
+    assert file_system is not None
+    encoded = file_systems.encode_volume(file_system, wanted, AT)
+    assert "addr=192.0.2.1,soft,vers=4.2" in encoded
+
+
+def test_a_server_that_can_have_no_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.getaddrinfo", lambda host, _: host.encode("idna"))
+    wanted = volume(type="nfs", device=":/data", o=f"addr={'x' * 70}.example")
+    file_system = file_systems.volume_of(wanted)
+    assert file_system is not None
+    with pytest.raises(FailedPrecondition, match="it is no name of a host"):
+        file_systems.encode_volume(file_system, wanted, AT)
+
+
+def test_a_folder_s_options_are_kept_or_refused() -> None:
+    with pytest.raises(FailedPrecondition, match="no option 'noexec'"):
+        file_systems.volume_of(volume(type="none", device="/srv", o="bind,noexec"))
+
+
+@pytest.fixture
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A folder that is a shared mount."""
+    folder = tmp_path_factory.mktemp("für alle")
+    folder.chmod(0o755)
+    (folder / "later").mkdir()
+    subprocess.run(["mount", "--bind", folder, folder], check=True)
+    subprocess.run(["mount", "--make-shared", folder], check=True)
+    yield folder
+    subprocess.run(["umount", "--recursive", folder], check=True)
+
+
+async def test_a_task_sees_what_its_host_mounts_later(bench: Bench, shared: Path) -> None:
+    bound = types.Mount(
+        type=types.MOUNT_TYPE_BIND, source=str(shared), target=AT, bind_propagation="rslave", read_only=True
+    )
+    bench.start("sh", "-c", f"until test -e {AT}/later/new; do sleep 0.05; done; echo seen", mounts=[bound])
+    await bench.reached(types.TASK_STATE_RUNNING)
+    mounting = ["mount", "-t", "tmpfs", "tmpfs", str(shared / "later")]
+    await asyncio.to_thread(subprocess.run, mounting, check=True)
+    (shared / "later/new").touch()
+    await bench.reached(types.TASK_STATE_COMPLETE)
+    assert bench.log() == "seen\n"

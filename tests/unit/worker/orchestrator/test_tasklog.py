@@ -1,0 +1,128 @@
+"""A task's log: whole lines with their times, from any position, in files that do not grow without end."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.worker.orchestrator.log_queries import read_logs
+from swarmnet.worker.orchestrator.shim import tasklog
+from swarmnet.worker.orchestrator.shim.tasklog import LONGEST_LINE, Writer, read, segments, tail
+
+
+def said(folder: Path, position: int = 0) -> list[bytes]:
+    return [line.data for line in read(str(folder), position)[0]]
+
+
+def test_lines_come_back_with_their_time_and_stream(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path))
+    writer.feed("o", b"one\ntw", 1)
+    writer.feed("e", b"bad\n", 2)
+    writer.feed("o", b"o\n", 3)
+    lines, _ = read(str(tmp_path), 0)
+    assert [(line.at_ns, line.error, line.data) for line in lines] == [
+        (1, False, b"one"),
+        (2, True, b"bad"),
+        (3, False, b"two"),
+    ]
+
+
+def test_a_line_without_end_is_written_at_the_end(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path))
+    writer.feed("o", b"rest", 1)
+    assert said(tmp_path) == []
+    writer.feed("o", b"", 2)
+    writer.feed("o", b"", 2)
+    assert said(tmp_path) == [b"rest"]
+
+
+@pytest.mark.parametrize("end", [b"", b"\n"])
+def test_a_line_too_long_is_cut_and_loses_nothing(tmp_path: Path, end: bytes) -> None:
+    writer = Writer(str(tmp_path))
+    long = b"x" * (2 * LONGEST_LINE + 5)
+    writer.feed("o", long + end, 1)
+    writer.feed("o", b"", 2)
+    lines, _ = read(str(tmp_path), 0)
+    assert b"".join(line.data for line in lines) == long
+    assert [line.continued for line in lines] == [True, True, not end]
+
+
+def test_old_segments_go_and_a_reader_goes_on_with_what_there_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
+    writer = Writer(str(tmp_path))
+    position, seen = 0, []
+    for number in range(200):
+        writer.feed("o", b"%d\n" % number, 1)
+        if number % 7 == 0:
+            while (batch := read(str(tmp_path), position))[0]:
+                seen += [int(line.data) for line in batch[0]]
+                position = batch[1]
+    assert seen == list(range(197))
+    assert len(segments(str(tmp_path))) == 2
+    assert said(tmp_path)[-1] != b"0"
+    assert said(tmp_path, 0)[0] == said(tmp_path, segments(str(tmp_path))[0])[0]
+
+
+@pytest.mark.parametrize(("wanted", "found"), [(0, 0), (1, 1), (3, 3), (90, 90), (10_000, None)])
+def test_the_last_lines_across_segments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wanted: int, found: int | None
+) -> None:
+    monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
+    writer = Writer(str(tmp_path))
+    for number in range(200):
+        writer.feed("o", b"%d\n" % number, 1)
+    position, lines = tail(str(tmp_path), wanted), []
+    while (some := read(str(tmp_path), position))[0]:
+        lines += some[0]
+        position = some[1]
+    assert lines == [] or lines[-1].data == b"199"
+    assert len(lines) == found or (found is None and len(lines) > 90)
+
+
+def test_a_reader_gets_every_byte_though_the_task_is_forgotten(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 100)
+    folder = tmp_path / "task"
+    folder.mkdir()
+    writer, reader, got = Writer(str(folder)), tasklog.Reader(str(folder)), b""
+    for number in range(30):
+        writer.feed("eo"[number % 2], b"%d\n" % number, 1)
+        got += reader.read()
+    writer.feed("o", b"no end", 1)
+    writer.feed("o", b"", 1)
+    shutil.rmtree(folder)
+    got += reader.read()
+    reader.close()
+    assert got == b"".join(b"%d\n" % number for number in range(30)) + b"no end"
+
+
+def test_a_log_that_is_not_there_is_empty(tmp_path: Path) -> None:
+    assert read(str(tmp_path), 5) == ([], 5)
+    assert tail(str(tmp_path), 3) == 0
+
+
+def test_what_a_power_cut_made_of_a_line_is_left_out(tmp_path: Path) -> None:
+    writer = Writer(str(tmp_path))
+    writer.feed("o", b"one\n", 1)
+    with (tmp_path / f"log.{0:020}").open("ab") as file:
+        file.write(bytes(50) + b"\n17\n")
+    writer.feed("o", b"two\n", 2)
+    assert said(tmp_path) == [b"one", b"two"]
+
+
+def test_who_writes_most_leaves_some_of_an_answer_to_the_others(tmp_path: Path) -> None:
+    for name, lines in (("chatty", 200_000), ("quiet", 3)):
+        (tmp_path / name).mkdir()
+        Writer(str(tmp_path / name)).feed("o", b"a line of some length\n" * lines, 1)
+    positions = [dispatcher.LogPosition(task_id=name, tail=-1) for name in ("chatty", "quiet")]
+    answer = read_logs(dispatcher.LogQuestion(tasks=positions), tmp_path.joinpath)
+    assert sum(line.task_id == "quiet" for line in answer.lines) == 3
+    assert sum(line.task_id == "chatty" for line in answer.lines) > 1000
+    assert answer.more
+    assert answer.ByteSize() < 2 << 20

@@ -1,0 +1,202 @@
+"""Unpacked images: each once for all of its tasks, whole or not there, and gone when nobody needs them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from tests.patience import PATIENCE_S
+from tests.unit.image_layouts import Layout, file
+
+from swarmnet.worker.orchestrator.images import oci, unpacked_images, unpacking
+from swarmnet.worker.orchestrator.images.images import ImageStore
+from swarmnet.worker.orchestrator.process.programs import program
+
+pytestmark = pytest.mark.slow
+FILES = 100
+
+
+def make(store: Path, name: str, content: bytes = b"x") -> Layout:
+    layout = Layout(store / name)
+    layout.finish(layout.layer([file(f"{number:03}", content) for number in range(FILES)]))
+    return layout
+
+
+def is_whole(root: Path) -> bool:
+    return len(os.listdir(root)) == FILES
+
+
+class Bench:
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.unpacked = folder / "store", folder / "unpacked"
+        self.store = ImageStore(self.folder, self.unpacked)
+
+    async def prepare(self, name: str, task: str = "task") -> Path:
+        return (await self.store.prepare(name, task)).root
+
+    def there(self) -> list[str]:
+        return sorted(os.listdir(self.unpacked)) if self.unpacked.exists() else []
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """In memory: to unpack an image ends with a sync of its file system, which others may write to."""
+    with TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+async def bench(tmp_path: Path) -> Bench:
+    return Bench(tmp_path)
+
+
+async def test_tasks_that_start_together_unpack_their_image_once(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = []
+    run = unpacked_images._run
+
+    async def counted(command: list[str]) -> None:
+        runs.append(command)
+        await run(command)
+
+    monkeypatch.setattr(unpacked_images, "_run", counted)
+    make(bench.folder, "web")
+    make(bench.folder, "db", b"other")
+    names = ["web", "db"] * 8
+    roots = await asyncio.gather(*(bench.prepare(name, f"t{n}") for n, name in enumerate(names)))
+    assert all(map(is_whole, roots))
+    assert (len(set(roots)), len(runs), len(bench.there())) == (2, 2, 2)
+    await bench.prepare("web", "later")
+    assert len(runs) == 2
+
+
+async def test_folders_that_a_layer_leaves_out_are_for_all_users(bench: Bench) -> None:
+    layout = Layout(bench.folder / "web")
+    layout.finish(layout.layer([file("opt/app/run")]))
+    umask = os.umask(0o077)  # a worker's
+    try:
+        root = await bench.prepare("web")
+    finally:
+        os.umask(umask)
+    assert [stat.S_IMODE((root / each).stat().st_mode) for each in ("", "opt", "opt/app")] == [0o755] * 3
+
+
+async def test_one_that_gives_up_does_not_keep_the_others_from_it(bench: Bench) -> None:
+    make(bench.folder, "web")
+    first, second = (asyncio.create_task(bench.prepare("web", name)) for name in ("a", "b"))
+    while not first.done() and not bench.there():  # noqa: ASYNC110 - another process makes it
+        await asyncio.sleep(0.001)
+    first.cancel()
+    assert is_whole(await second)
+
+
+async def test_what_nobody_waits_for_any_more_is_given_up(bench: Bench) -> None:
+    make(bench.folder, "web")
+    only = asyncio.create_task(bench.prepare("web"))
+    while not only.done() and not bench.there():  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    only.cancel()
+    await asyncio.wait((only,))
+    async with asyncio.timeout(PATIENCE_S):
+        while any(each.startswith(".new-") for each in bench.there()):  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+    assert is_whole(await bench.prepare("web"))
+
+
+@pytest.mark.parametrize("after", [0, 1, FILES // 2, FILES])
+async def test_killed_at_any_instant_it_leaves_a_whole_tree_or_none(bench: Bench, after: int) -> None:
+    layout = make(bench.folder, "web")
+    contents = oci.read(layout.path)
+    bench.unpacked.mkdir()
+    attempt, target = bench.unpacked / ".new-1", bench.unpacked / contents.key
+    words = [str(layout.path), str(attempt), str(target), *contents.layers[0]]
+    process = subprocess.Popen([*program("swarmnet.worker.orchestrator.images.unpacking"), *words])  # noqa: ASYNC220
+    _until(lambda: process.poll() is not None or _count(attempt / unpacking.ROOT) >= after)
+    process.kill()
+    process.wait()
+    assert not target.exists() or is_whole(target / unpacking.ROOT)
+    assert is_whole(await bench.prepare("web"))
+    await bench.store.sweep()
+    assert bench.there() == [contents.key]
+
+
+def _until(condition: Callable[[], bool]) -> None:
+    end = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < end
+
+
+def _count(folder: Path) -> int:
+    try:
+        return len(os.listdir(folder))
+    except FileNotFoundError:
+        return -1
+
+
+def test_all_is_on_the_disk_before_it_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    layout = make(tmp_path, "web")
+    attempt, target, order = tmp_path / "new", tmp_path / "whole", []
+
+    def note(name: str) -> Callable[[int], None]:
+        def sync(descriptor: int) -> None:
+            order.append((name, os.readlink(f"/proc/self/fd/{descriptor}"), target.exists()))
+
+        return sync
+
+    monkeypatch.setattr(unpacking, "syncfs", note("all"))
+    monkeypatch.setattr(os, "fsync", note("name"))
+    unpacking.unpack(layout.path, attempt, target, oci.read(layout.path).layers)
+    assert order == [("all", str(attempt), False), ("name", str(tmp_path), True)]
+
+
+async def test_trees_go_when_neither_the_store_nor_a_task_needs_them(bench: Bench) -> None:
+    await bench.store.sweep()
+    for version in range(4):
+        make(bench.folder, f"web{version}", b"%d" % version)
+        await bench.prepare(f"web{version}", f"task{version}")
+    for version in range(1, 4):
+        (bench.folder / f"web{version}").rename(bench.folder / f".gone{version}")
+    await bench.store.sweep()
+    assert len(bench.there()) == 4, "tasks are on them"
+    for version in range(3):
+        bench.store.release(f"task{version}")
+    await bench.store.sweep()
+    assert len(bench.there()) == 2, "the store has one, a task the other"
+
+
+async def test_the_next_worker_keeps_what_tasks_are_on(bench: Bench, tmp_path: Path) -> None:
+    for name in ("a", "b"):
+        make(bench.folder, name, name.encode())
+    kept, _ = await bench.prepare("a", "a"), await bench.prepare("b", "b")
+    for name in ("a", "b"):
+        (bench.folder / name).rename(bench.folder / f".{name}")
+    (bench.unpacked / ".new-left").mkdir()
+    (bench.unpacked / ("0" * 64) / "rootfs").mkdir(parents=True)  # as an earlier release named them
+    later = Bench(tmp_path)
+    later.store.hold("a", kept)
+    later.store.hold("c", Path("/"))
+    await later.store.sweep()
+    assert later.there() == [kept.parent.name]
+
+
+async def test_an_image_comes_back_while_its_files_are_removed(bench: Bench) -> None:
+    layout = make(bench.folder, "web")
+    for _ in range(3):
+        await bench.prepare("web")
+        bench.store.release("task")
+        layout.path.rename(bench.folder / ".web")
+        sweeping = asyncio.create_task(bench.store.sweep())
+        await asyncio.sleep(0)
+        (bench.folder / ".web").rename(layout.path)
+        assert is_whole(await bench.prepare("web"))
+        await sweeping
+        assert is_whole(await bench.prepare("web"))
+        bench.store.release("task")

@@ -1,0 +1,202 @@
+"""Commands on attachable networks, as the worker runs them for somebody: output, end, and who gives back."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.patience import PATIENCE_S
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import local_pb2 as local
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, Unavailable
+from swarmnet.worker.orchestrator import attachments
+from swarmnet.worker.orchestrator.attachments import Attachments
+from swarmnet.worker.orchestrator.docker import holder
+from swarmnet.worker.orchestrator.process import taskdir
+from swarmnet.worker.orchestrator.shim import tasklog
+
+TASK = "a" * 25
+REQUEST = local.AttachRequest(network="net", image="host", command=["date"])
+
+
+class Managers:
+    """They answer as the dispatcher does, unless they are `away`."""
+
+    def __init__(self) -> None:
+        self.away = False
+        self.attached: list[dispatcher.AttachTaskRequest] = []
+        self.detached: list[str] = []
+        self.heard = asyncio.Event()
+
+    async def ask(self, ask: Callable[[Any], Awaitable[Any]]) -> Any:
+        if self.away:
+            raise Unavailable("no manager is known")
+        return await ask(self)
+
+    async def Attach(self, request: dispatcher.AttachTaskRequest, timeout: float) -> Any:
+        self.attached.append(request)
+        return dispatcher.AttachTaskResponse(task_id=TASK)
+
+    async def AttachWith(self, request: dispatcher.AttachTaskRequest, timeout: float) -> Any:
+        assert request.HasField("spec")
+        return await self.Attach(request, timeout)
+
+    async def Detach(self, request: dispatcher.DetachTaskRequest, timeout: float) -> Any:
+        self.detached.append(request.task_id)
+        self.heard.set()
+
+
+class Scene:
+    def __init__(self, folder: Path) -> None:
+        self.managers = Managers()
+        self.statuses: dict[str, dispatcher.TaskStatus] = {}
+        self.contained: list[str] | None = None
+        self.left = asyncio.Event()
+        self.attachments = Attachments(
+            folder, self.managers.ask, lambda: self.statuses, self._read_container, self._until_left
+        )
+        self.folder = taskdir.directory(folder, TASK).path
+        self.folder.mkdir(parents=True)
+        self._log = tasklog.Writer(str(self.folder))
+
+    async def _read_container(self, asked: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
+        """One line at a time."""
+        if self.contained is None:
+            return None
+        at = asked.position
+        lines = [types.LogLine(data=each.encode()) for each in self.contained[at : at + 1]]
+        following = dispatcher.LogPosition(task_id=asked.task_id, position=at + len(lines))
+        return dispatcher.LogAnswer(lines=lines, next=[following])
+
+    async def _until_left(self, task_id: str) -> None:
+        assert task_id == TASK
+        await self.left.wait()
+
+    def write(self, text: bytes) -> None:
+        self._log.feed("o", text, 1)
+        self._log.flush(1)
+
+    def assigned(self, *task_ids: str, service: str = "", image: str = "host") -> None:
+        spec = types.ServiceSpec(image=image)
+        tasks = [types.Task(meta=types.Meta(id=each), service_id=service, spec=spec) for each in task_ids]
+        self.attachments.assigned([dispatcher.AssignedTask(task=each) for each in tasks])
+
+    def end(self, code: int) -> None:
+        self.statuses[TASK] = dispatcher.TaskStatus(
+            state=types.TASK_STATE_FAILED, exit_code=code, message="why"
+        )
+        self.attachments.note()
+        self.statuses.clear()
+
+    async def given_back(self) -> list[str]:
+        await asyncio.wait_for(self.managers.heard.wait(), PATIENCE_S)
+        return self.managers.detached
+
+
+@pytest.fixture
+async def scene(tmp_path: Path) -> Scene:
+    return Scene(tmp_path)
+
+
+async def test_output_comes_as_it_is_written_and_then_the_end(scene: Scene) -> None:
+    async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
+        scene.write(b"one")
+        assert (await anext(events)).output == b"one"
+        scene.write(b"two\n")
+        assert (await anext(events)).output == b"two\n"
+        scene.write(b"last words")
+        shutil.rmtree(scene.folder)  # the task is forgotten before anybody has read them
+        scene.end(3)
+        assert (await anext(events)).output == b"last words"
+        last = await anext(events)
+        assert (last.ended, last.exit_code, last.message) == (True, 3, "why")
+    asked = dispatcher.AttachTaskRequest(network="net", image="host", command=["date"], request_id="id")
+    assert scene.managers.attached == [asked]
+    assert scene.managers.detached == []
+
+
+async def test_what_it_asks_for_is_never_passed_over(scene: Scene) -> None:
+    """A manager of an earlier release knows `Attach` alone."""
+    request = local.AttachRequest(network="net", image="host", spec=types.ServiceSpec(user="10001"))
+    async with aclosing(scene.attachments.run(request, "id")) as events:
+        scene.write(b"one")
+        await anext(events)
+    assert scene.managers.attached[0].spec.user == "10001"
+
+
+async def test_a_containers_output_comes_from_its_engine_to_the_last_line(scene: Scene) -> None:
+    async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
+        scene.contained = ["one"]
+        assert (await anext(events)).output == b"one\n"
+        scene.contained += ["two", "three"]
+        scene.end(0)
+        assert [each.output async for each in events] == [b"two\n", b"three\n", b""]
+
+
+async def test_who_waits_is_told_why_once(scene: Scene) -> None:
+    waiting = dispatcher.TaskStatus(state=types.TASK_STATE_PREPARING, message="its network does not fit")
+    async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
+        scene.attachments.hear({TASK: waiting})
+        assert await anext(events) == local.AttachEvent(message="its network does not fit")
+        scene.write(b"one")
+        assert (await anext(events)).output == b"one"
+
+
+async def test_who_stops_listening_ends_the_command(scene: Scene) -> None:
+    async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
+        scene.write(b"one")
+        await anext(events)
+        scene.assigned(TASK)
+        assert scene.managers.detached == []
+    assert await scene.given_back() == [TASK]
+
+
+async def test_what_a_worker_before_this_one_ran_is_given_back_once(scene: Scene) -> None:
+    scene.assigned("other".ljust(25, "0"), service="s" * 25)
+    scene.assigned(TASK)
+    scene.assigned(TASK)
+    assert await scene.given_back() == [TASK]
+
+
+async def test_managers_that_are_away_are_told_later(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if they assign nothing else."""
+    monkeypatch.setattr(attachments, "_AGAIN_S", 0.0)
+    scene.managers.away = True
+    scene.assigned(TASK)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert scene.managers.detached == []
+    scene.managers.away = False
+    assert await scene.given_back() == [TASK]
+
+
+async def test_a_place_is_told_of_when_it_can_be_joined_and_kept_until_it_is_left(scene: Scene) -> None:
+    wanted = local.MakePlaceRequest(network="net", name="guest")
+    making = asyncio.create_task(scene.attachments.make_place(wanted, "id"))
+    for state in (types.TASK_STATE_PREPARING, types.TASK_STATE_RUNNING):
+        await asyncio.sleep(0)
+        assert not making.done()
+        scene.statuses[TASK] = dispatcher.TaskStatus(state=state)
+        scene.attachments.note()
+    assert (await making).task_id == TASK
+    assert (scene.managers.attached[0].image, scene.managers.attached[0].name) == (holder.IMAGE, "guest")
+
+    for _ in range(2):
+        scene.assigned(TASK, image=holder.IMAGE)
+        await asyncio.sleep(0)
+    assert scene.managers.detached == []
+    scene.left.set()
+    assert await scene.given_back() == [TASK]
+
+
+async def test_why_there_is_no_place(scene: Scene) -> None:
+    scene.statuses[TASK] = dispatcher.TaskStatus(state=types.TASK_STATE_REJECTED, message="no engine")
+    with pytest.raises(FailedPrecondition, match="no place on network net: no engine"):
+        await scene.attachments.make_place(local.MakePlaceRequest(network="net"), "id")

@@ -1,0 +1,230 @@
+"""Images: plain folders and OCI layouts, and layers that try to get out of their root."""
+
+from __future__ import annotations
+
+import secrets
+import signal
+import stat
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from tests.unit.image_layouts import Layout, file, folder, link, packed
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, NotFound
+from swarmnet.manager.orchestrator.scheduler_filters import has_image
+from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, HOST, ImageStore, User, arguments_of
+
+pytestmark = pytest.mark.slow
+TASK = "task"
+
+
+@pytest.fixture
+def tmp_path() -> Iterator[Path]:
+    """In memory: to unpack an image ends with a sync of its file system, which others may write to."""
+    with TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+async def store(tmp_path: Path) -> ImageStore:
+    return ImageStore(tmp_path / "store", tmp_path / "unpacked")
+
+
+@pytest.fixture
+def layout(tmp_path: Path) -> Layout:
+    return Layout(tmp_path / "store/web")
+
+
+async def test_host_is_always_there(store: ImageStore) -> None:
+    assert store.names() == (HOST,)
+    assert (await store.prepare(HOST, TASK)).root == Path("/")
+
+
+async def test_an_unknown_image_is_named_with_those_that_there_are(store: ImageStore, layout: Layout) -> None:
+    with pytest.raises(NotFound, match="no such image on this node: nginx") as caught:
+        await store.prepare("nginx", TASK)
+    assert caught.value.hint == "This node has: host, web."
+
+
+@pytest.mark.parametrize("name", ["..", ".", "", "../store/web", "web/../web"])
+async def test_a_name_is_no_path(store: ImageStore, layout: Layout, name: str) -> None:
+    with pytest.raises(NotFound):
+        await store.prepare(name, TASK)
+
+
+async def test_what_is_still_copied_has_a_name_of_no_image(store: ImageStore, layout: Layout) -> None:
+    layout.finish(layout.layer([file("a")]))
+    layout.path.rename(layout.path.with_name(".web"))
+    assert store.names() == (HOST,)
+    layout.path.with_name(".web").rename(layout.path)
+    assert store.names() == (HOST, "web")
+
+
+async def test_a_plain_folder_is_run_where_it_is(store: ImageStore, tmp_path: Path) -> None:
+    root = tmp_path / "store/tool/rootfs"
+    root.mkdir(parents=True)
+    image = await store.prepare("tool", TASK)
+    assert (image.root, image.command, image.variables) == (root, (), (DEFAULT_PATH,))
+
+
+async def test_a_layout_is_unpacked_and_its_configuration_kept(store: ImageStore, layout: Layout) -> None:
+    layers = [
+        layout.layer([folder("etc"), file("etc/passwd", b"web:x:1000:50::/:/bin/sh\n"), folder("bin")]),
+        layout.layer([file("bin/run", b"#!", 0o4755)], compressed=False),
+    ]
+    config = {"Entrypoint": ["/bin/run"], "Cmd": ["-v"], "Env": ["A=1"], "WorkingDir": "/srv", "User": "web"}
+    layout.finish(*layers, config=config)
+    image = await store.prepare("web", TASK)
+    assert stat.S_IMODE((image.root / "bin/run").stat().st_mode) == 0o4755
+    assert arguments_of("web", image, (), ()) == ("/bin/run", "-v")
+    assert arguments_of("web", image, (), ("-q",)) == ("/bin/run", "-q")
+    assert arguments_of("web", image, ("/bin/sh",), ()) == ("/bin/sh",)
+    assert image.variables == (DEFAULT_PATH, "A=1")
+    assert (image.workdir, image.user) == ("/srv", User(1000, 50))
+    assert (await store.prepare("web", TASK)).root == image.root
+
+
+@pytest.mark.parametrize(
+    ("given", "found"),
+    [
+        ("web", User(1000, 50, (7, 9))),
+        ("1000", User(1000, 50, (7, 9))),
+        ("web:audio", User(1000, 7)),
+        ("web:5", User(1000, 5)),
+        ("77", User(77)),
+        ("", User(more=(9,))),
+    ],
+)
+async def test_who_a_task_is(store: ImageStore, layout: Layout, given: str, found: User) -> None:
+    users = b"root:x:0:0::/:\nweb:x:1000:50::/:/bin/sh\n"
+    groups = b"# groups\nweb:x:50:\naudio:x:7:other,web\nwebs:x:8:webs\nall:x:9:web,root\n"
+    layout.finish(
+        layout.layer([file("etc/passwd", users), file("etc/group", groups)]), config={"User": given}
+    )
+    assert (await store.prepare("web", TASK)).user == found
+
+
+async def test_an_images_users_may_be_where_a_link_leads(store: ImageStore, layout: Layout) -> None:
+    """As in images that Nix makes."""
+    users = [file("nix/passwd", b"web:x:1000:50::/:/bin/sh\n"), file("nix/group", b"all:x:9:web\n")]
+    links = [link("etc/passwd", "/nix/passwd"), link("etc/group", "../nix/group")]
+    layout.finish(layout.layer([*users, *links]), config={"User": "web"})
+    assert (await store.prepare("web", TASK)).user == User(1000, 50, (9,))
+
+
+@pytest.mark.parametrize(
+    ("given", "number"),
+    [("", 15), ("SIGQUIT", 3), ("quit", 3), ("10", 10), ("SIGRTMIN+3", signal.SIGRTMIN + 3)],
+)
+async def test_what_an_image_is_stopped_with(
+    store: ImageStore, layout: Layout, given: str, number: int
+) -> None:
+    layout.finish(layout.layer([file("a")]), config={"StopSignal": given})
+    assert (await store.prepare("web", TASK)).stop_signal == number
+
+
+def _wrong_digest(layout: Layout) -> None:
+    layer = layout.layer([file("a")])
+    layout.finish(layer)
+    (layout.path / "blobs/sha256" / layer["digest"].removeprefix("sha256:")).write_bytes(b"other")
+
+
+def _missing_layer(layout: Layout) -> None:
+    layout.finish({"digest": "sha256:" + "0" * 64, "mediaType": "application/vnd.oci.image.layer.v1.tar"})
+
+
+def _climbing_digest(layout: Layout) -> None:
+    layout.finish({"digest": "sha256:../../oci-layout", "mediaType": "tar"})
+
+
+def _unknown_kind(layout: Layout) -> None:
+    layout.finish(layout.layer([file("a")]) | {"mediaType": "application/vnd.oci.image.layer.v1.tar+lzma"})
+
+
+def _no_tar(layout: Layout) -> None:
+    layout.finish(layout.blob(b"junk" * 200) | {"mediaType": "application/vnd.oci.image.layer.v1.tar"})
+
+
+def _loop(layout: Layout) -> None:
+    layout.finish(layout.layer([link("a", "b"), link("b", "a"), file("a/x")]))
+
+
+def _unknown_user(layout: Layout) -> None:
+    layout.finish(layout.layer([file("a")]), config={"User": "nobody-there"})
+
+
+def _too_many_users(layout: Layout) -> None:
+    layout.finish(layout.layer([file("etc/passwd", bytes(17 << 20))]))
+
+
+def _unknown_signal(layout: Layout) -> None:
+    layout.finish(layout.layer([file("a")]), config={"StopSignal": "SIGNOPE"})
+
+
+def _no_object(layout: Layout) -> None:
+    (layout.path / "index.json").write_text("[1]")
+
+
+def _no_index(layout: Layout) -> None:
+    (layout.path / "index.json").write_text("{")
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        _wrong_digest,
+        _missing_layer,
+        _climbing_digest,
+        _unknown_kind,
+        _no_tar,
+        _loop,
+        _unknown_user,
+        _too_many_users,
+        _unknown_signal,
+        _no_object,
+        _no_index,
+    ],
+)
+async def test_a_damaged_image_is_refused_by_name(
+    store: ImageStore, layout: Layout, damage: Callable[[Layout], None], tmp_path: Path
+) -> None:
+    damage(layout)
+    with pytest.raises(FailedPrecondition, match="image web cannot be used: "):
+        await store.prepare("web", TASK)
+    assert list((tmp_path / "unpacked").glob(".*")) == []
+
+
+def _zstd(raw: bytes) -> bytes:
+    return subprocess.run(["zstd", "-qc"], input=raw, capture_output=True, check=True).stdout
+
+
+async def test_layers_with_zstd_are_unpacked(store: ImageStore, layout: Layout) -> None:
+    kind = {"mediaType": "application/vnd.oci.image.layer.v1.tar+zstd"}
+    layout.finish(layout.blob(_zstd(packed([file("a")]))) | kind)
+    assert ((await store.prepare("web", TASK)).root / "a").read_bytes() == b"x"
+
+
+@pytest.mark.parametrize("name", ["web:latest", "docker.io/library/web", "docker.io/library/web:latest"])
+async def test_an_image_has_all_names_that_mean_it(store: ImageStore, layout: Layout, name: str) -> None:
+    layout.finish(layout.layer([file("a")]))
+    assert (await store.prepare(name, TASK)).root.is_dir()
+    assert has_image(types.NodeCapabilities(images=store.names()), name)
+    store.release(TASK)
+    store.remove(name)
+    assert store.names() == (HOST,)
+
+
+async def test_a_new_image_replaces_one_with_another_name_for_it(store: ImageStore, tmp_path: Path) -> None:
+    store.folder.mkdir()
+    for name in ("web", "web:latest", "web"):
+        (layout := Layout(tmp_path / "new")).finish(layout.layer([file("a", secrets.token_bytes(8))]))
+        whole = layout.path / "index.json"
+        expected = whole.read_bytes()
+        store.put(layout.path, name)
+        assert store.names() == tuple(dict.fromkeys((HOST, "web", name)))
+        (kept,) = store.folder.glob("[!.]*/index.json")
+        assert kept.read_bytes() == expected

@@ -1,0 +1,117 @@
+"""Layers of images on top of each other, as the specification has them; and some that want more than that."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import io
+import os
+import stat
+import tarfile
+from pathlib import Path
+
+import pytest
+from tests.unit.image_layouts import Layer, file, folder, link, packed
+
+from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    path = tmp_path / "root"
+    path.mkdir()
+    return path
+
+
+def apply(root: Path, *layers: Layer) -> list[str]:
+    """The files that there are then."""
+    tree = Tree(root)
+    for layer in layers:
+        tree.apply(io.BytesIO(packed(layer)))
+    tree.finish()
+    return sorted(str(each.relative_to(root)) for each in root.rglob("*") if each.is_file())
+
+
+def test_later_layers_take_away_what_earlier_ones_had(root: Path) -> None:
+    lower = [folder("a"), file("a/one"), file("a/two"), folder("b"), file("b/old")]
+    upper = [file("a/.wh.one"), folder("b"), file("b/.wh..wh..opq"), file("b/new")]
+    assert apply(root, lower, upper) == ["a/two", "b/new"]
+
+
+@pytest.mark.parametrize("marks_last", [False, True])
+def test_what_a_layer_hides_is_never_its_own(root: Path, marks_last: bool) -> None:
+    lower = [file("b/old"), file("b/deep/old"), file("c/old"), file("d")]
+    marks = [file("b/.wh..wh..opq"), file(".wh.c"), file(".wh.d"), file("b/.wh..wh.plnk")]
+    own = [file("b/new"), file("b/deep/new"), file("c/new"), file("d")]
+    assert apply(root, lower, own + marks if marks_last else marks + own) == [
+        "b/deep/new",
+        "b/new",
+        "c/new",
+        "d",
+    ]
+
+
+def test_links_are_followed_inside_the_root(root: Path) -> None:
+    apply(root, [folder("usr"), folder("usr/lib"), link("lib", "/usr/lib"), file("lib/c.so", b"so")])
+    assert (root / "usr/lib/c.so").read_bytes() == b"so"
+
+
+def test_files_have_their_times_and_what_they_may(root: Path) -> None:
+    may = b"\x01\x00\x00\x02\x00\x04\x00\x00" + bytes(12)  # net_bind_service, effective and permitted
+    entries = [folder("bin"), file("bin/serve", mode=0o4755), link("bin/also", "serve")]
+    entries[1][0].pax_headers = {"SCHILY.xattr.security.capability": may.decode("utf-8", "surrogateescape")}
+    entries[1][0].uid = 7
+    for number, (info, _) in enumerate(entries):
+        info.mtime = 1_000_000_000 + number
+    apply(root, entries, [file("bin/later")])
+    times = [(root / name).lstat().st_mtime for name in ("bin", "bin/serve", "bin/also")]
+    assert times == [1_000_000_000, 1_000_000_001, 1_000_000_002]
+    assert stat.S_IMODE((root / "bin/serve").stat().st_mode) == 0o4755
+    assert os.getxattr(root / "bin/serve", "security.capability") == may
+
+
+def _escapes(outside: Path) -> list[Layer]:
+    climb = "../" * 20
+    return [
+        [file(f"{climb}{outside}")],
+        [file(str(outside))],
+        [link("out", f"{climb}{outside.parent}"), file(f"out/{outside.name}")],
+        [link("out", str(outside.parent)), file(f"out/{outside.name}")],
+        [link("out", str(outside)), file("out")],
+        [link("out", f"{climb}{outside}", tarfile.LNKTYPE), file("out", b"changed")],
+        [link("out", str(outside.parent)), file(f"out/.wh.{outside.name}")],
+        [link("out", str(outside.parent)), file("out/.wh..wh..opq")],
+        [folder("a"), folder(f"a/{outside.name}"), file(".wh.a"), link("a", str(outside.parent))],
+    ]
+
+
+@pytest.mark.parametrize("case", range(9))
+def test_no_layer_gets_out_of_its_root(root: Path, tmp_path: Path, case: int) -> None:
+    outside = tmp_path / "outside"
+    outside.write_bytes(b"safe")
+    before = outside.stat().st_mtime_ns
+    with contextlib.suppress(OSError, ValueError):
+        apply(root, _escapes(outside)[case])
+    assert (outside.read_bytes(), outside.stat().st_mtime_ns) == (b"safe", before)
+
+
+def test_an_image_is_refused_before_it_takes_more_than_it_may(root: Path) -> None:
+    small, large = packed([file("a", bytes(4 << 10))]), packed([file("b", bytes(1 << 20))])
+    tree = Tree(root, most=1 << 20)
+    tree.apply(io.BytesIO(small))
+    with pytest.raises(ValueError, match="unpacked it is larger than"):
+        tree.apply(decompressed(io.BytesIO(gzip.compress(large)), "application/x.tar+gzip"))
+    assert [each.name for each in root.iterdir()] == ["a"]
+
+
+def test_many_empty_files_count_too(root: Path) -> None:
+    with pytest.raises(ValueError, match="unpacked it is larger than"):
+        Tree(root, most=1 << 20).apply(io.BytesIO(packed([file(f"{n}", b"") for n in range(1000)])))
+
+
+def test_some_of_the_disk_stays_free(root: Path) -> None:
+    claim, _ = file("a")
+    claim.size = os.statvfs(root).f_bavail * os.statvfs(root).f_frsize - 4096
+    with pytest.raises(ValueError, match="MiB of the disk are to stay free"):
+        Tree(root, most=1 << 60).apply(io.BytesIO(claim.tobuf()))
+    assert list(root.iterdir()) == []

@@ -1,0 +1,125 @@
+"""Who publishes a port and does not listen on it is told of, and no longer once it listens."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import pytest
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.network.netlink.listeners import _KINDS, Listener, listeners
+from swarmnet.worker.session.port_watch import AGAIN_S, START_S, PortWatch, hint_of, published_ports
+
+T = TypeVar("T")
+
+
+def published(
+    *targets: int, protocol: types.PortProtocol.ValueType = types.PORT_PROTOCOL_TCP
+) -> list[types.PublishedPort]:
+    return [types.PublishedPort(published=8000 + each, target=each, protocol=protocol) for each in targets]
+
+
+@pytest.mark.parametrize(
+    ("ports", "listening", "said"),
+    [
+        ([80], [], "nothing listens on port 80, which it publishes"),
+        ([80], [("tcp", 80, True)], "port 80, which it publishes, listens on 127.0.0.1 only, not on 0.0.0.0"),
+        ([80], [("tcp", 80, True), ("tcp", 80, False)], ""),
+        ([80], [("udp", 80, False)], "nothing listens on port 80, which it publishes"),
+        ([80, 443], [("tcp", 80, False)], "nothing listens on port 443, which it publishes"),
+        ([21, 8000, 8001, 8002], [("tcp", 21, False)], ""),
+        ([1, 3, 5, 7, 9], [], "nothing listens on ports 1, 3, 5 and 2 more, which it publishes"),
+    ],
+)
+def test_what_is_said(ports: list[int], listening: list[tuple[str, int, bool]], said: str) -> None:
+    assert hint_of(published(*ports), {Listener(*each) for each in listening}) == said
+
+
+def assignment(host: list[types.PublishedPort], mesh: list[types.PublishedPort]) -> dispatcher.Assignment:
+    """Of a task whose own spec is from before the mesh's ports were changed."""
+    made = dispatcher.Assignment()
+    task = made.tasks.add().task
+    task.meta.id, task.service_id = "t1", "s1"
+    task.spec.endpoint.ports.extend([*host, types.PublishedPort(published=1, target=1)])
+    network = made.networks.add()
+    network.network.ingress = True
+    network.services.add(id="s1", ports=mesh)
+    return made
+
+
+def test_a_task_has_the_ports_that_are_published_now() -> None:
+    (host,), (mesh,) = published(53), published(80)
+    host.mode = types.PUBLISH_MODE_HOST
+    assert published_ports(assignment([host], [mesh])) == {"t1": (host, mesh)}
+    assert published_ports(assignment([], [])) == {}
+
+
+class Desk:
+    """All tasks are in this process's own namespace."""
+
+    def __init__(self) -> None:
+        self.told = 0
+        self.state = types.TASK_STATE_RUNNING
+        self.watch = PortWatch(self, self.statuses, self.changed)
+
+    def changed(self) -> None:
+        self.told += 1
+
+    def statuses(self) -> dict[str, dispatcher.TaskStatus]:
+        return {"t1": dispatcher.TaskStatus(task_id="t1", state=self.state)}
+
+    def hint(self) -> str:
+        return self.watch.hinted(self.statuses())["t1"].hint
+
+    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+        return work()
+
+
+@pytest.fixture
+def near() -> Iterator[socket.socket]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server
+
+
+async def test_a_task_that_begins_to_listen(near: socket.socket) -> None:
+    port = near.getsockname()[1]
+    desk = Desk()
+    desk.watch.assigned(assignment(host=[], mesh=published(port)))
+    await desk.watch.look(0)
+    await desk.watch.look(START_S - 1)
+    assert (desk.hint(), desk.told) == ("", 0)
+    for now in (START_S, START_S + 5):
+        await desk.watch.look(now)
+        assert (desk.hint()[-35:], desk.told) == ("listens on 127.0.0.1 only, not on 0.0.0.0"[-35:], 1)
+    near.close()
+    with socket.create_server(("", port)):
+        await desk.watch.look(START_S + 10)
+        assert (desk.hint(), desk.told) == ("", 2)
+    await desk.watch.look(START_S + 15)
+    assert not desk.hint(), "who listens is looked at rarely"
+    await desk.watch.look(START_S + 10 + AGAIN_S)
+    assert desk.hint().startswith("nothing listens")
+    desk.state = types.TASK_STATE_FAILED
+    assert not desk.hint()
+
+
+def test_the_kernel_tells_who_waits_and_not_who_is_connected(near: socket.socket) -> None:
+    port = near.getsockname()[1]
+    with (
+        socket.create_connection(("127.0.0.1", port)) as client,
+        socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp,
+    ):
+        udp.bind(("::", 0))
+        open_ports = {each for each in listeners(["tcp", "udp"]) if each.port in (port, udp.getsockname()[1])}
+        assert client.getsockname()[1] not in {each.port for each in listeners(["tcp"])}
+        assert open_ports == {Listener("tcp", port, True), Listener("udp", udp.getsockname()[1], False)}
+
+
+def test_a_kernel_that_cannot_tell_who_listens_does_not_say_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As without its module tcp_diag."""
+    monkeypatch.setitem(_KINDS, "tcp", (253, 1 << 10))
+    with pytest.raises(OSError, match="No such file"):
+        listeners(["tcp"])

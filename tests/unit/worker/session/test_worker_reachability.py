@@ -1,0 +1,68 @@
+"""Which tasks try to reach which, and what is answered on the loopback."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from tests.unit.datapath_cases import remote
+
+from swarmnet.core.network.datapath.desired import (
+    Desired,
+    DesiredNetwork,
+    DesiredTask,
+    TaskAttachment,
+)
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.worker.session.reachability import Reachability
+
+T = TypeVar("T")
+
+
+class Here:
+    """All tasks are in this process's own namespace, but for one that has gone."""
+
+    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+        if task_id == "gone":
+            raise FileNotFoundError
+        return work()
+
+
+def wish(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
+    attachment = TaskAttachment(network_id, ("127.0.0.1/8",), "02:42:7f:00:00:01")
+    endpoints = tuple(remote(ip, node) for node, ip in others)
+    network = DesiredNetwork(network_id, 1, 4096, 4789, False, (), (), Epochs(network_id, ()), endpoints)
+    return Desired("w1", 1, "192.0.2.1", (network,), (DesiredTask(task_id, (attachment,)),))
+
+
+async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_packets() -> None:
+    reachability = Reachability(Here())
+    reachability.look(wish("net", "task", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3")))
+    reaches = (await reachability.test([])).reaches
+    assert [(each.peer_node_id, each.destination) for each in reaches] == [
+        ("w2", "127.0.0.2"),
+        ("w3", "127.0.0.3"),
+    ]
+    assert all(each.answered and each.mtu > 1500 for each in reaches)
+    assert all(each.round_trip.ToSeconds() + each.round_trip.nanos > 0 for each in reaches)
+    assert not (await reachability.test(["another"])).reaches
+
+
+async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
+    plain = wish("ingress", "gone", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"))
+    (network,), (task,) = plain.networks, plain.tasks
+    ingress = replace(network, mesh=frozenset({network.endpoints[1].mac}))
+    reachability = Reachability(Here())
+    reachability.look(
+        replace(plain, networks=(ingress,), tasks=(task, replace(task, task_id="mesh", is_mesh=True)))
+    )
+    (only,) = (await reachability.test([])).reaches
+    assert (only.destination, only.answered) == ("127.0.0.9", True)
+
+
+async def test_a_task_that_has_gone_and_ip_versions_that_do_not_meet() -> None:
+    reachability = Reachability(Here())
+    reachability.look(wish("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
+    (only,) = (await reachability.test(["net"])).reaches
+    assert (only.peer_node_id, only.answered) == ("w2", False)

@@ -1,0 +1,135 @@
+"""Gossip's syncs over TCP, both sides, each by a connection of its own; gossip.proto says what is sent.
+
+By plain sockets: a thousand nodes that start together make thousands of syncs of some hundred bytes, and
+asyncio's streams cost several times what those do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import struct
+from collections import Counter
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from swarmnet.core.network.gossip.limits import (
+    MAX_CONNECTIONS,
+    MAX_CONNECTIONS_PER_HOST,
+    MAX_SYNC_BYTES,
+    SYNC_TIMEOUT_S,
+)
+from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
+from swarmnet.worker.network.gossip.datagrams import split_address
+
+Answer: TypeAlias = Callable[[bytes, bytes], bytes | None]
+"""The reply to a request, made for that challenge; None: nothing for whoever asked."""
+_LENGTH: Final = struct.Struct("!I")
+_CHUNK_BYTES: Final = 64 * 1024
+_PAUSE_S: Final = 0.1
+"""After a connection could not be taken in, for want of file descriptors say: it goes on waiting."""
+
+
+class Listener:
+    """Answers whoever connects, one request each. OSError if the address cannot be bound."""
+
+    def __init__(self, host: str, port: int, answer: Answer, counters: Counter[str]) -> None:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._socket = socket.create_server((host, port), family=family, backlog=MAX_CONNECTIONS)
+        self._socket.setblocking(False)
+        self._answer = answer
+        self._counters = counters
+        self._hosts: Counter[str] = Counter()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._listen()
+
+    async def close(self) -> None:
+        self._closed = True
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _listen(self) -> None:
+        if not self._closed:
+            self._loop.add_reader(self._socket, self._accept)
+
+    def _accept(self) -> None:
+        try:
+            connection, (host, *_) = self._socket.accept()
+        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            return  # gone again
+        except OSError:
+            self._counters["refused_connections"] += 1
+            self._loop.remove_reader(self._socket)
+            self._loop.call_later(_PAUSE_S, self._listen)
+            return
+        if len(self._tasks) >= MAX_CONNECTIONS or self._hosts[host] >= MAX_CONNECTIONS_PER_HOST:
+            self._counters["refused_connections"] += 1
+            connection.close()
+            return
+        connection.setblocking(False)
+        self._hosts[host] += 1
+        task = asyncio.create_task(self._serve(connection, host))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: connection.close())  # a task cancelled before it starts runs no code
+
+    async def _serve(self, connection: socket.socket, host: str) -> None:
+        """Whoever is not of the cluster gets nothing but a closed connection."""
+        try:
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                challenge = secrets.token_bytes(CHALLENGE_BYTES)
+                await asyncio.get_running_loop().sock_sendall(connection, challenge)
+                if (reply := self._answer(await _read(connection), challenge)) is not None:
+                    await _write(connection, reply)
+        except (OSError, EOFError, TimeoutError):
+            self._counters["dropped_connections"] += 1
+        finally:
+            connection.close()
+            self._hosts[host] -= 1
+            if not self._hosts[host]:
+                del self._hosts[host]
+
+
+async def ask(address: str, begin: Callable[[bytes], bytes | None]) -> bytes | None:
+    """The reply of the one at IP:port to what `begin` makes of its challenge; None if that is nothing.
+    OSError, EOFError or TimeoutError if there is no reply."""
+    host, port = split_address(address)
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as connection:
+        connection.setblocking(False)
+        async with asyncio.timeout(SYNC_TIMEOUT_S):
+            await asyncio.get_running_loop().sock_connect(connection, (host, port))
+            request = begin(await _exactly(connection, CHALLENGE_BYTES))
+            if request is None:
+                return None
+            await _write(connection, request)
+            return await _read(connection)
+
+
+async def _write(connection: socket.socket, message: bytes) -> None:
+    await asyncio.get_running_loop().sock_sendall(connection, _LENGTH.pack(len(message)) + message)
+
+
+async def _read(connection: socket.socket) -> bytes:
+    """One message with its length before it. EOFError if it is not whole, or longer than any."""
+    (length,) = _LENGTH.unpack(await _exactly(connection, _LENGTH.size))
+    if length > MAX_SYNC_BYTES:
+        raise EOFError("longer than any message")
+    return await _exactly(connection, length)
+
+
+async def _exactly(connection: socket.socket, size: int) -> bytes:
+    """Memory is taken for what has come, not for what was promised."""
+    loop, parts = asyncio.get_running_loop(), []
+    while size:
+        part = await loop.sock_recv(connection, min(size, _CHUNK_BYTES))
+        if not part:
+            raise EOFError("the connection was closed")
+        parts.append(part)
+        size -= len(part)
+    return parts[0] if len(parts) == 1 else b"".join(parts)

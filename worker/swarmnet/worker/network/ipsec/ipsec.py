@@ -1,0 +1,169 @@
+"""The IPsec steps of a plan, in batches, and what is there of it."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from swarmnet.core.network.datapath.plan import PutSa
+from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
+from swarmnet.worker.network.datapath.outcome import Outcome
+from swarmnet.worker.network.ipsec import xfrm
+from swarmnet.worker.network.ipsec.ledger import Count, Ledger
+from swarmnet.worker.network.ipsec.probe import open_xfrm, probe_esp
+from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError
+
+_AT_ONCE: Final = 64
+Owned = TypeVar("Owned", Policy, Sa)
+Ask = Callable[[Owned], tuple[Message, ...]]
+
+
+class Ipsec:
+    """SAs and policies of the underlay's namespace. `netlink` is None until `probe` has found XFRM."""
+
+    def __init__(self, netlink: Netlink | None, ledger: Ledger) -> None:
+        self._netlink = netlink
+        self._ledger = ledger
+        self._used_up: frozenset[SaId] = frozenset()
+        self._look = True
+
+    def probe(self) -> None:
+        """Try an SA. NotSupportedHere says why there can be none, and what to do."""
+        if self._netlink is None:
+            self._netlink = open_xfrm()
+        probe_esp(self._netlink)
+
+    def close(self) -> None:
+        if self._netlink is not None:
+            self._netlink.close()
+
+    def sas(self) -> list[tuple[Sa, xfrm.SaUse]]:
+        """Ours, with what each has done so far."""
+        sas = xfrm.list_sas(self._netlink) if self._netlink else []
+        self._used_up = frozenset(sa.id for sa, use in sas if use.exhausted)
+        return sas
+
+    def used_up(self) -> frozenset[SaId]:
+        """Ours that had come to a soft limit when they were listed last."""
+        if self._look:
+            self._look = False
+            self.sas()
+        return self._used_up
+
+    def look_again(self) -> None:
+        """The kernel said that one has come to its limit. For any thread."""
+        self._look = True
+
+    def policies(self) -> list[Policy]:
+        return xfrm.list_policies(self._netlink) if self._netlink else []
+
+    def put_policies(self, policies: Iterable[Policy], outcome: Outcome) -> None:
+        wanted = (each for each in policies if outcome.owner(each.port) not in outcome.failures)
+        taken = self._execute(wanted, lambda policy: (xfrm.put_policy(policy),), outcome)
+        outcome.actual.policies.update((policy.id, policy) for policy in taken)
+
+    def drop_policies(self, policies: Iterable[Policy], outcome: Outcome) -> None:
+        self._drop(policies, xfrm.delete_policy, outcome.actual.policies, outcome)
+
+    def put_sas(self, steps: Iterable[PutSa], outcome: Outcome) -> None:
+        """The ledger has them before the kernel has."""
+        wanted = [step for step in steps if outcome.owner(step.sa.port) not in outcome.failures]
+        replaced = {step.sa.id for step in wanted if step.replaces}
+        sas = [step.sa for step in wanted]
+        try:
+            self._ledger.end(self._counts(replaced))
+            begins = self._ledger.begin(sas)
+        except OSError as error:
+            for sa in sas:
+                outcome.failed(outcome.owner(sa.port), f"ledger of used keys: {error}")
+            return
+        if self._used_up:
+            self._used_up -= {sa.id for sa in sas}
+
+        def ask(sa: Sa) -> tuple[Message, ...]:
+            new = xfrm.new_sa(sa, begins[sa.fingerprint])
+            return (xfrm.delete_sa(sa), new) if replaced and sa.id in replaced else (new,)
+
+        outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, ask, outcome))
+
+    def drop_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
+        """The ledger has them after: what is in between is taken for lost."""
+        gone = list(sas)
+        counts = self._counts({sa.id for sa in gone}) if self._ledger.knows(gone) else {}
+        self._drop(gone, xfrm.delete_sa, outcome.actual.sas, outcome)
+        still = {sa.fingerprint for sa in outcome.actual.sas.values()}
+        try:
+            self._ledger.end({key: count for key, count in counts.items() if key not in still})
+        except OSError as error:
+            for sa in gone:
+                outcome.failed(outcome.owner(sa.port), f"ledger of used keys: {error}")
+
+    def doubt(self, number: int) -> bool:
+        """Does what `Ledger.doubt` says, but first removes the SAs that there are, as they count on from an
+        earlier moment. NetlinkError if one stays: then nothing is settled."""
+        if self._netlink is not None and (gone := [xfrm.delete_sa(sa) for sa, _ in self.sas()]):
+            for refusal in self._netlink.batch(gone):
+                if refusal is not None and not refusal.missing:
+                    raise refusal
+        return self._ledger.doubt(number)
+
+    def _counts(self, ids: set[SaId]) -> dict[str, Count]:
+        """How far those of them are that the kernel has, by fingerprint."""
+        return {sa.fingerprint: use.count for sa, use in self.sas() if sa.id in ids} if ids else {}
+
+    def _drop(
+        self,
+        gone: Iterable[Owned],
+        delete: Callable[[Owned], Message],
+        known: dict[Any, Owned],
+        outcome: Outcome,
+    ) -> None:
+        for item in self._execute(gone, lambda each: (delete(each),), outcome, removes=True):
+            known.pop(item.id, None)
+
+    def _execute(
+        self, items: Iterable[Owned], ask: Ask[Owned], outcome: Outcome, *, removes: bool = False
+    ) -> Iterator[Owned]:
+        """The items that the kernel has taken; for one with several messages the last one decides. `removes`:
+        an item that is missing already counts as removed.
+
+        One batch is sent after the other, and made when its turn comes: while the kernel is at work, the
+        event loop may have Python's lock.
+        """
+        coming = iter(items)
+        while batch := list(islice(coming, _AT_ONCE)):
+            if self._netlink is None:
+                for item in batch:
+                    outcome.failed(outcome.owner(item.port), f"{_describe(item)}: this kernel has no XFRM")
+                continue
+            asked = [ask(item) for item in batch]
+            answers = self._netlink.batch([message for each in asked for message in each])
+            if not any(answers):
+                yield from batch
+                continue
+            each_answer = iter(answers)
+            for item, messages in zip(batch, asked, strict=True):
+                answer = [next(each_answer) for _ in messages][-1]
+                if answer is not None and answer.errno == errno.EEXIST:
+                    answer = self._replace_acquire(item, messages, answer)
+                if answer is None or (removes and answer.missing):
+                    yield item
+                else:
+                    outcome.failed(outcome.owner(item.port), f"{_describe(item)}: {answer.strerror}")
+
+    def _replace_acquire(
+        self, item: Policy | Sa, messages: tuple[Message, ...], refusal: NetlinkError
+    ) -> NetlinkError | None:
+        """An SA's id may be taken by what the kernel keeps of a packet that found no SA, while some program
+        listens for that. What others made stays."""
+        if self._netlink is None or isinstance(item, Policy) or not xfrm.is_acquire(self._netlink, item):
+            return refusal
+        return self._netlink.batch((xfrm.delete_sa(item), *messages))[-1]
+
+
+def _describe(item: Policy | Sa) -> str:
+    if isinstance(item, Sa):
+        return f"SA {item.spi:#010x} {item.source} to {item.destination}"
+    return f"guard {item.direction.name.lower()}" if item.guard else f"policy to {item.destination}"

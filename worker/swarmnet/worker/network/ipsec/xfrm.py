@@ -1,0 +1,345 @@
+"""SAs and policies as the kernel's XFRM netlink messages, and back. Layouts and numbers of linux/xfrm.h.
+
+The structures are padded as on 64-bit machines: xfrm_usersa_info has 224 bytes, xfrm_userpolicy_info 168.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Final
+
+from swarmnet.core.limits import (
+    ENCRYPTED_PORT_FIRST,
+    ENCRYPTED_PORT_LAST,
+    ESP_ICV_BITS,
+    ESP_IN_UDP_PORT,
+    ESP_KEY_BYTES,
+    ESP_REPLAY_WINDOW_PACKETS,
+    ESP_SALT_BYTES,
+    ESP_SOFT_LIMIT_BYTES,
+    ESP_SOFT_LIMIT_PACKETS,
+    MAX_NETWORKS,
+)
+from swarmnet.core.network.datapath.xfrm import ANY, ANY_V6, Action, Direction, Policy, Sa, fingerprint
+from swarmnet.core.network.keys.derivation import split_spi
+from swarmnet.worker.network.ipsec.ledger import Count
+from swarmnet.worker.network.netlink.netlink import (
+    AF_INET,
+    AF_INET6,
+    CREATE,
+    EXCL,
+    Message,
+    Netlink,
+    NetlinkError,
+    address_text,
+    attribute,
+    attributes,
+    family_of,
+    packed,
+)
+from swarmnet.worker.network.netlink.reader import Reader
+
+NEW_SA: Final = 0x10
+DELETE_SA: Final = 0x11
+GET_SA: Final = 0x12
+DELETE_POLICY: Final = 0x14
+GET_POLICY: Final = 0x15
+UPDATE_POLICY: Final = 0x19
+
+_ENCAP: Final = 4
+_TEMPLATE: Final = 5
+_AEAD: Final = 18
+_REPLAY_ESN: Final = 23
+_ALGORITHMS: Final = frozenset({1, 2, _AEAD, 20})
+"""Attributes for authentication, encryption, both, and authentication with a length: an ESP SA has one."""
+
+_UDP: Final = 17
+_ESP: Final = 50
+_TRANSPORT: Final = 0
+_FLAG_ESN: Final = 128
+_ALLOW: Final = 0
+_BLOCK: Final = 1
+_NO_LIMIT: Final = (1 << 64) - 1
+_ALL_ALGORITHMS: Final = (1 << 32) - 1
+_CIPHER: Final = b"rfc4106(gcm(aes))"
+_PEERS_KNOWN: Final = 1 << 13
+"""The addresses and selectors of so many peers are made only once, however many epochs come and go."""
+
+_SELECTOR: Final = struct.Struct("=16s16sHHHHHBBB3xiI")
+"""daddr saddr dport dport_mask sport sport_mask family prefixlen_d prefixlen_s proto ifindex user; ports and
+masks are big-endian, which `_big` sees to."""
+_ID: Final = struct.Struct("=16s4sB3x")
+_PROTOCOL: Final = struct.pack("=B3x", _ESP)
+"""The end of `_ID`."""
+_LIMITS: Final = struct.Struct("=8Q")
+_CURRENT: Final = struct.Struct("=4Q")
+_SA_TAIL: Final = struct.Struct("=IIIIIHBBB7x")
+"""replay_window, replay and integrity_failed of the statistics; seq reqid family mode replay_window flags."""
+_POLICY_TAIL: Final = struct.Struct("=IIBBBB4x")
+"""priority index dir action flags share."""
+_TEMPLATE_BODY: Final = struct.Struct("=16s4sB3xH2x16sIBBBxIII")
+"""daddr spi proto, family saddr reqid mode share optional aalgos ealgos calgos."""
+_AEAD_HEAD: Final = struct.Struct("=64sII")
+_KEY_BYTES: Final = ESP_KEY_BYTES + ESP_SALT_BYTES
+_AES_GCM: Final = attribute(
+    _AEAD, _AEAD_HEAD.pack(_CIPHER, 8 * _KEY_BYTES, ESP_ICV_BITS) + bytes(_KEY_BYTES)
+)[:-_KEY_BYTES]
+"""The attribute that an SA's key ends."""
+_ESN_HEAD: Final = struct.Struct("=6I")
+_ESP_IN_UDP: Final = struct.pack("=H2s2s2x16x", 2, *2 * (struct.pack("!H", ESP_IN_UDP_PORT),))
+"""xfrm_encap_tmpl: UDP_ENCAP_ESPINUDP (RFC 3948), source and destination port, no original address."""
+_ESP_IN_UDP_ATTRIBUTE: Final = attribute(_ENCAP, _ESP_IN_UDP)
+_SA_INFO: Final = struct.Struct(
+    _SELECTOR.format
+    + "".join(part.lstrip("=") for part in (_ID.format, "16s64x", _CURRENT.format, _SA_TAIL.format))
+)
+_POLICY_INFO: Final = struct.Struct(f"{_SELECTOR.format}96x{_POLICY_TAIL.format.lstrip('=')}")
+SA_INFO_BYTES: Final = _SA_INFO.size
+_SA_OF: Final = Reader(_SA_INFO, _AEAD, _REPLAY_ESN, _ENCAP)
+_POLICY_OF: Final = Reader(_POLICY_INFO, _TEMPLATE)
+
+
+@dataclass(frozen=True, slots=True)
+class SaUse:
+    """What an SA has done so far: counts of packets, but for `octets`; made at `added_at`, Unix time."""
+
+    packets: int
+    octets: int
+    replay_window: int
+    replayed: int
+    integrity_failed: int
+    added_at: int = 0
+    count: Count = field(default_factory=Count)
+
+    @property
+    def exhausted(self) -> bool:
+        return self.packets >= ESP_SOFT_LIMIT_PACKETS or self.octets >= ESP_SOFT_LIMIT_BYTES
+
+
+@lru_cache(_PEERS_KNOWN)
+def _raw(address: str) -> bytes:
+    return packed(address).ljust(16, b"\0")
+
+
+def _text(raw: bytes, family: int) -> str:
+    return address_text(raw[:4] if family == AF_INET else raw)
+
+
+def _big(port: int) -> int:
+    """The number whose bytes in the host's order are the port in network order."""
+    return socket.htons(port)
+
+
+def _prefix(address: str) -> int:
+    return 0 if address in (ANY, ANY_V6) else (128 if ":" in address else 32)
+
+
+@lru_cache(_PEERS_KNOWN)
+def _selector(source: str, destination: str, port: int) -> bytes:
+    return _SELECTOR.pack(
+        _raw(destination),
+        _raw(source),
+        _big(port),
+        0xFFFF,
+        0,
+        0,
+        family_of(destination),
+        _prefix(destination),
+        _prefix(source),
+        _UDP,
+        0,
+        0,
+    )
+
+
+@lru_cache
+def _new_within(packets: int = _NO_LIMIT, octets: int = _NO_LIMIT) -> bytes:
+    """Limits and counts of something new. None is hard, so that nothing stops for want of a manager."""
+    limits = _LIMITS.pack(octets, _NO_LIMIT, packets, _NO_LIMIT, 0, 0, 0, 0)
+    return limits + _CURRENT.pack(0, 0, 0, 0)
+
+
+def new_sa(sa: Sa, begin: int = 0) -> Message:
+    """Add the SA; EEXIST if its id is taken. ValueError for one without a key.
+
+    It begins after sequence number `begin`: sends none up to it, or takes none up to it for new.
+    """
+    if sa.key is None:
+        raise ValueError(f"no key for SA {sa.spi:#010x}")
+    until_spi, until_limits, until_key = _between(sa.source, sa.destination, sa.port, sa.reqid)
+    parts = (
+        until_spi,
+        sa.spi.to_bytes(4, "big"),
+        until_limits,
+        _new_within(ESP_SOFT_LIMIT_PACKETS, ESP_SOFT_LIMIT_BYTES),
+        until_key,
+        sa.key.reveal(),
+        _begun(begin, outbound=sa.outbound),
+        _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
+    )
+    return Message(NEW_SA, b"".join(parts), CREATE | EXCL)
+
+
+@lru_cache(_PEERS_KNOWN)
+def _between(source: str, destination: str, port: int, reqid: int) -> tuple[bytes, bytes, bytes]:
+    """What all SAs from there to there have in common: before the SPI, the limits, and the key."""
+    mode = _SA_TAIL.pack(0, 0, 0, 0, reqid, family_of(destination), _TRANSPORT, 0, _FLAG_ESN)
+    return (
+        _selector(source, destination, port) + _raw(destination),
+        _PROTOCOL + _raw(source),
+        mode + _AES_GCM,
+    )
+
+
+@lru_cache(_PEERS_KNOWN)
+def _begun(after: int, *, outbound: bool) -> bytes:
+    """The attribute that says after which number an SA begins."""
+    words = ESP_REPLAY_WINDOW_PACKETS // 32
+    high, low = divmod(after, 1 << 32)
+    numbers = (low, 0, high, 0) if outbound else (0, low, 0, high)
+    seen = (b"\xff" if after and not outbound else b"\0") * (4 * words)
+    return attribute(_REPLAY_ESN, _ESN_HEAD.pack(words, *numbers, ESP_REPLAY_WINDOW_PACKETS) + seen)
+
+
+def delete_sa(sa: Sa) -> Message:
+    return Message(DELETE_SA, _id(sa))
+
+
+def is_acquire(netlink: Netlink, sa: Sa) -> bool:
+    """Whether what has the SA's id is none yet: it waits for a program to give it a key."""
+    try:
+        answers = netlink.ask(GET_SA, _id(sa))
+    except NetlinkError as error:
+        return error.missing  # by now
+    return all(_ALGORITHMS.isdisjoint(attributes(each[SA_INFO_BYTES:])) for each in answers)
+
+
+def _id(sa: Sa) -> bytes:
+    number = struct.pack("!I", sa.spi)
+    return struct.pack("=16s4sHBx", _raw(sa.destination), number, family_of(sa.destination), _ESP)
+
+
+def put_policy(policy: Policy) -> Message:
+    """Add the policy or replace the one with the same selector; packets meet the old one or the new one."""
+    action = _BLOCK if policy.action is Action.BLOCK else _ALLOW
+    info = (
+        _selector(policy.source, policy.destination, policy.port)
+        + _new_within()
+        + _POLICY_TAIL.pack(policy.priority, 0, policy.direction.value, action, 0, 0)
+    )
+    if policy.action is Action.BLOCK:
+        return Message(UPDATE_POLICY, info, CREATE)
+    until_spi, from_spi = _template_around_spi(policy.source, policy.destination, policy.reqid)
+    return Message(UPDATE_POLICY, info + until_spi + policy.spi.to_bytes(4, "big") + from_spi, CREATE)
+
+
+@lru_cache(_PEERS_KNOWN)
+def _template_around_spi(source: str, destination: str, reqid: int) -> tuple[bytes, bytes]:
+    """The attribute with a policy's one template: before the SPI, and after it."""
+    to, from_, family = _raw(destination), _raw(source), family_of(destination)
+    every = (_ALL_ALGORITHMS,) * 3
+    whole = attribute(
+        _TEMPLATE,
+        _TEMPLATE_BODY.pack(to, bytes(4), _ESP, family, from_, reqid, _TRANSPORT, 0, 0, *every),
+    )
+    return whole[:20], whole[24:]
+
+
+def delete_policy(policy: Policy) -> Message:
+    selector = _selector(policy.source, policy.destination, policy.port)
+    return Message(DELETE_POLICY, selector + struct.pack("=IB3x", 0, policy.direction.value))
+
+
+def list_sas(netlink: Netlink) -> list[tuple[Sa, SaUse]]:
+    """Our own SAs in the socket's namespace, without their keys."""
+    found = (read_sa(body) for body in netlink.dump(GET_SA, bytes(24)))
+    return [each for each in found if each is not None]
+
+
+def list_policies(netlink: Netlink) -> list[Policy]:
+    """Our own policies in the socket's namespace."""
+    found = (read_policy(body) for body in netlink.dump(GET_POLICY, bytes(64)))
+    return [each for each in found if each is not None]
+
+
+def _read_selector(fields: Sequence[Any]) -> tuple[str, str, int] | None:
+    """(source, destination, port) of one of our selectors, given as `_SELECTOR` has it; None for a foreign
+    one."""
+    to, from_, dport, dmask, _, smask, family, bits_to, bits_from, proto, ifindex, _ = fields
+    port = _big(dport)
+    if not ENCRYPTED_PORT_FIRST <= port <= ENCRYPTED_PORT_LAST or family not in (AF_INET, AF_INET6):
+        return None
+    if (proto, dmask, smask, ifindex) != (_UDP, 0xFFFF, 0, 0):
+        return None
+    source, destination = _text(from_, family), _text(to, family)
+    if (bits_to, bits_from) != (_prefix(destination), _prefix(source)):
+        return None
+    return source, destination, port
+
+
+def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
+    """One SA of a dump; None if it is not ours. Its key is turned into a fingerprint at once."""
+    *selected, destination, raw_spi, proto, source, octets, packets, added_at, _ = (fields := _SA_OF(body))[
+        :20
+    ]
+    window, replayed, failed, _, reqid, family, mode, _, flags, aead, esn, encap = fields[20:]
+    number = int.from_bytes(raw_spi, "big")
+    if proto != _ESP or not _own(reqid, number) or (selector := _read_selector(selected)) is None:
+        return None
+    to = _text(destination, family)
+    count, esn_window = _numbers(esn)
+    regular = (mode, flags, esn_window) == (_TRANSPORT, _FLAG_ESN, ESP_REPLAY_WINDOW_PACKETS)
+    known = selector[1] == to and (not encap or encap[:6] == _ESP_IN_UDP[:6])
+    print_ = _fingerprint(aead) if regular and known else ""
+    sa = Sa(_text(source, family), to, number, reqid, selector[2], print_, encap=bool(encap))
+    return sa, SaUse(packets, octets, window, replayed, failed, added_at, count)
+
+
+def is_own(body: memoryview) -> int:
+    """The SPI of the SA that an xfrm_usersa_info is of; 0 for a foreign one."""
+    _, raw_spi, proto = _ID.unpack_from(body, 56)
+    reqid, number = _SA_TAIL.unpack_from(body, 192)[4], int.from_bytes(raw_spi, "big")
+    return number if proto == _ESP and _own(reqid, number) else 0
+
+
+def _own(reqid: int, number: int) -> bool:
+    return 1 <= reqid <= MAX_NETWORKS and split_spi(number)[0] == reqid
+
+
+def _numbers(esn: bytes) -> tuple[Count, int]:
+    """How far it has come, and its window in packets; 0 for an SA without extended numbers."""
+    if not esn:
+        return Count(), 0
+    _, sent, received, sent_high, received_high, window = _ESN_HEAD.unpack_from(esn)
+    return Count(sent_high << 32 | sent, received_high << 32 | received), window
+
+
+def _fingerprint(aead: bytes) -> str:
+    """The fingerprint of the key; empty if the cipher is another one."""
+    if not aead:
+        return ""
+    name, _, icv_bits = _AEAD_HEAD.unpack_from(aead)
+    if name.rstrip(b"\0") != _CIPHER or icv_bits != ESP_ICV_BITS:
+        return ""
+    return fingerprint(aead[_AEAD_HEAD.size :])
+
+
+def read_policy(body: memoryview) -> Policy | None:
+    """One policy of a dump; None if it is not ours."""
+    *selected, priority, _, direction, action, _, _, template = _POLICY_OF(body)
+    selector = _read_selector(selected)
+    if selector is None or direction not in (Direction.IN.value, Direction.OUT.value):
+        return None
+    head = (Direction(direction), *selector)
+    if action == _BLOCK:
+        return Policy(*head, Action.BLOCK, priority)
+    if len(template) != _TEMPLATE_BODY.size:
+        return Policy(*head, Action.ESP, priority)  # lets packets pass in clear: never equal to one of ours
+    _, raw_spi, proto, _, _, reqid, mode, _, optional, *_ = _TEMPLATE_BODY.unpack(template)
+    if (proto, mode, optional) != (_ESP, _TRANSPORT, 0):
+        return Policy(*head, Action.ESP, priority)
+    return Policy(*head, Action.ESP, priority, reqid, int.from_bytes(raw_spi, "big"))

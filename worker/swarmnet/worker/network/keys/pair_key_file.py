@@ -1,0 +1,66 @@
+"""The worker's boot key (core/network/keys/pair_key.py): pair.key in its run directory, 0600.
+
+    offset   0           32             48
+             private key  boot id       of the boot that it was made in
+
+Each boot of the host has another key, even if the run directory survives, and so other ESP keys with each
+peer: nobody knows how far the former ones were used, as the disk may be of an earlier moment.
+
+Release 0.2.0 kept this file in the state directory. It is moved, so that an upgrade interrupts no traffic.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+from uuid import UUID
+
+import structlog
+
+from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
+from swarmnet.core.secret import SecretBytes
+from swarmnet.host.files import replace_file, sync_folder
+
+log = structlog.get_logger()
+
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+
+
+class PairKeyFile:
+    """All methods block, for as long as a disk takes to sync."""
+
+    def __init__(self, run_dir: Path, state_dir: Path) -> None:
+        self._path = run_dir / "pair.key"
+        self._legacy_path = state_dir / "certificates" / "pair.key"
+
+    def load(self) -> PairKey:
+        """Return the key of this boot, which is made if there is none."""
+        boot = UUID(BOOT_ID.read_text().strip()).bytes
+        legacy = _read(self._legacy_path)
+        if len(legacy) == PAIR_KEY_BYTES:  # written before the boot id was added
+            legacy += boot
+        saved = _read(self._path)
+        known = (each[:PAIR_KEY_BYTES] for each in (legacy, saved) if each[PAIR_KEY_BYTES:] == boot)
+        private = next(known, None) or os.urandom(PAIR_KEY_BYTES)
+        if saved != private + boot:
+            try:
+                replace_file(self._path, private + boot)
+            except OSError as error:
+                log.warning("failed to save the pair key; a restart will replace it", error=str(error))
+        self._erase_legacy()
+        return PairKey(SecretBytes(private))
+
+    def erase(self) -> None:
+        """Delete the key when the node leaves its swarm."""
+        self._path.unlink(missing_ok=True)
+        self._erase_legacy()
+
+    def _erase_legacy(self) -> None:
+        if self._legacy_path.exists():
+            self._legacy_path.unlink()
+            sync_folder(self._legacy_path.parent)
+
+
+def _read(path: Path) -> bytes:
+    return path.read_bytes() if path.exists() else b""

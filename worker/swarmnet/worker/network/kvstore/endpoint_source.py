@@ -1,0 +1,48 @@
+"""Where the agent hears of other hosts' endpoints without gossip: in the store, as the watch tells it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.worker.network.kvstore.registry import Registry
+
+
+class StoreRumours:
+    """This host's own endpoints are in the store before the agent knows of them."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._epochs: dict[str, Epochs] = {}
+
+    def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
+        return self._registry.picture.others(network_id, self._registry.host_id)
+
+    def members(self) -> tuple[Rumor, ...]:
+        """The hosts that hold their leases."""
+        there = self._registry.picture.present.values()
+        return tuple(Rumor(each.host_id, "", 0, State.ALIVE) for each in there)
+
+    def set_epochs(self, epochs: Epochs) -> None:
+        self._epochs[epochs.scope] = epochs
+
+    def forget(self, scope: str) -> None:
+        self._epochs.pop(scope, None)
+
+    def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
+        """All that this host was given: the kernel is what counts."""
+        if (epochs := self._epochs.get(scope)) is None:
+            return (), 0
+        return epochs.numbers(), epochs.current.number if epochs.current is not None else 0
+
+    def set_endpoint_key(self, *public: bytes) -> None:
+        """Nobody signs endpoints here: who can write to the store is believed."""
+
+    def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None: ...
+    def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
+    def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
+    def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...
+    def leave_network(self, network_id: str) -> None: ...
+    def begin_anew(self) -> None: ...

@@ -1,0 +1,227 @@
+"""What operators ask of a host without managers: networks, and who is on them."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import AsyncGenerator, Iterable
+from typing import NoReturn, Protocol
+
+from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import local_pb2 as local
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    OutcomeUnknown,
+    SwarmnetError,
+    Unavailable,
+)
+from swarmnet.core.ids import id_of_request, make_id
+from swarmnet.core.network.keys import rotation
+from swarmnet.core.network.kvstore import changes
+from swarmnet.core.network.kvstore.cache import KEYS
+from swarmnet.core.network.kvstore.claims import ENDPOINTS, claims
+from swarmnet.core.network.kvstore.sealing import read_scope
+from swarmnet.core.network.networks import is_as_requested, is_encrypted
+from swarmnet.core.store.calls import reused
+from swarmnet.worker.network.kvstore.keyring import Keyring
+from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints, find_endpoint
+from swarmnet.worker.network.kvstore.registry import Registry
+
+
+class Lender(Protocol):
+    async def lend(self, task_id: str, pid: int) -> None: ...
+
+
+class Desk:
+    """Each answer is of the store as it is then; Unavailable while it cannot be reached."""
+
+    def __init__(
+        self, registry: Registry, endpoints: LocalEndpoints, keyring: Keyring, lender: Lender, why_plain: str
+    ) -> None:
+        """`why_plain`: what networks cannot be encrypted for; empty if they can."""
+        self._registry, self._local, self._keyring, self._lender = registry, endpoints, keyring, lender
+        self._why_plain = why_plain
+
+    async def create_network(self, request: control.CreateNetworkRequest) -> control.CreateNetworkResponse:
+        changes.check(request, self._why_plain)
+        network_id = id_of_request(request.request_id, secrets.token_bytes(16))
+        underlay = [each.data_path_address for each in self._registry.picture.hosts.values()]
+
+        existing: types.Network | None = None
+
+        def add(stored: shared.SharedNetworks) -> shared.SharedNetworks | None:
+            nonlocal existing
+            existing = next((each for each in stored.networks if each.meta.id == network_id), None)
+            if existing is None:
+                return changes.with_network(stored, request, network_id, underlay, time.time())
+            if not is_as_requested(existing, request):
+                raise reused(request.request_id)
+            return None  # a retry of what took effect
+
+        encrypted = is_encrypted(request.options, by_default=False)
+        if encrypted:
+            await self._keyring.create_keys(network_id)
+        try:
+            await self._registry.change_networks(add)
+        except (Unavailable, OutcomeUnknown):  # it may be there
+            raise
+        except SwarmnetError:
+            if encrypted and not (existing is not None and existing.encrypted):
+                await self._keyring.drop(network_id)
+            raise
+        return control.CreateNetworkResponse(id=network_id)
+
+    async def list_networks(self, request: control.ListRequest) -> control.ListNetworksResponse:
+        known = (await self._registry.networks()).networks
+        named = [changes.find(known, ref) for ref in request.names]
+        return control.ListNetworksResponse(networks=named or known)
+
+    async def get_network(self, request: control.GetRequest) -> types.Network:
+        return changes.find((await self._registry.networks()).networks, request.ref)
+
+    async def remove_network(self, request: control.GetRequest) -> control.RemoveResponse:
+        """Marked first, so that nobody joins; the mark goes again if it is in use."""
+        network = changes.find((await self._registry.networks()).networks, request.ref)
+        await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=True))
+        there = await self._endpoints(network)
+        try:
+            changes.check_empty(network, {each.task.meta.id: each for each in there})
+        except FailedPrecondition:
+            await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=False))
+            raise
+        await self._registry.change_networks(lambda found: changes.without(found, network))
+        await self._keyring.drop(network.meta.id)
+        return control.RemoveResponse(id=network.meta.id)
+
+    async def list_keys(self, request: control.ListKeysRequest) -> control.ListKeysResponse:
+        """The keys of the encrypted networks, as this host has been told of them."""
+        picture, answer = self._registry.picture, control.ListKeysResponse()
+        names = {each.meta.id: each.name for each in picture.networks.networks}
+        for network_id, scope in self._scopes().items():
+            up, reports = self._keyring.holders(network_id)
+            waiting = rotation.waiting_for(scope, up, reports)
+            answer.keys.add(
+                scope=scope, name=names.get(network_id, ""), entitled=sorted(up), waiting_for=sorted(waiting)
+            )
+        return answer
+
+    async def rotate_keys(self, request: control.RotateKeysRequest) -> control.RotateKeysResponse:
+        """Has the keys rotated of one network, or of all that are encrypted."""
+        known = (await self._registry.networks()).networks
+        meant = [changes.find(known, request.ref)] if request.ref else known
+        scopes = [each.meta.id for each in meant if each.encrypted]
+        if not scopes:
+            what = f"network {request.ref} is not" if request.ref else "no network is"
+            raise FailedPrecondition(f"{what} encrypted", hint="There are no keys to rotate.")
+        for each in scopes:
+            await self._keyring.rotate(each)
+        return control.RotateKeysResponse(scopes=scopes)
+
+    async def watch(self, request: control.WatchRequest) -> AsyncGenerator[control.WatchEvent]:
+        """Changes of keys, as this host is told of them. InvalidArgument for what only managers have."""
+        if set(request.kinds) - {control.OBJECT_KIND_KEY_SCOPE}:
+            raise InvalidArgument("only keys can be watched in a cluster store", hint="`swarmnet key rotate`")
+        known = self._scopes()
+        yield control.WatchEvent()  # it has begun
+        while True:
+            news, now = self._registry.changed, self._scopes()
+            for network_id in known.keys() | now.keys():
+                if (scope := now.get(network_id)) is None:
+                    gone = types.KeyScope(meta=types.Meta(id=network_id))
+                    yield control.WatchEvent(action=control.WatchEvent.REMOVED, key_scope=gone)
+                elif scope != known.get(network_id):
+                    yield control.WatchEvent(action=control.WatchEvent.UPDATED, key_scope=scope)
+            known = now
+            await news.wait()
+
+    def _scopes(self) -> dict[str, types.KeyScope]:
+        """The key scopes by network id, with versions: who is told of one later knows which is newer."""
+        picture = self._registry.picture
+        scopes = {network_id: read_scope(each) for network_id, each in picture.keys.items()}
+        for network_id, scope in scopes.items():
+            scope.meta.version = picture.rows[KEYS + network_id][1]
+        return scopes
+
+    async def list_endpoints(self, request: local.ListEndpointsRequest) -> local.ListEndpointsResponse:
+        network = await self.get_network(control.GetRequest(ref=request.network))
+        picture = self._registry.picture
+        answer = local.ListEndpointsResponse()
+        for endpoint in await self._endpoints(network):
+            host = picture.host_of(endpoint.task.node_id)
+            name = host.hostname if host is not None else ""
+            present = picture.is_present(endpoint.task.node_id)
+            answer.endpoints.add(endpoint=endpoint, hostname=name, present=present)
+        return answer
+
+    async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
+        task = self._task(make_id(secrets.token_bytes(16)), "", ())
+        await self._lender.lend(task.meta.id, request.pid)
+        endpoint = await self._local.claim(request.network, task, request.name, request.pid)
+        address = endpoint.task.attachments[0].address
+        return local.ConnectResponse(task_id=task.meta.id, name=endpoint.name, address=address)
+
+    async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
+        network = await self.get_network(control.GetRequest(ref=request.network))
+        endpoint = find_endpoint(await self._endpoints(network), network, request.name)
+        host_id, task_id = endpoint.task.node_id, endpoint.task.meta.id
+        if host_id == self._registry.host_id:
+            self._local.end(task_id)
+            return local.DisconnectResponse()
+        host = self._registry.picture.host_of(host_id)
+        where = host.hostname if host is not None else host_id
+        if self._registry.picture.is_present(host_id):
+            raise FailedPrecondition(
+                f"{endpoint.name} runs on host {where}", hint="Run the same command on that host."
+            )
+        if not request.force:
+            raise FailedPrecondition(
+                f"{endpoint.name} is on host {where}, which is silent and may still use its address",
+                hint="After 10 minutes of silence its address is free for others, with --force at once. Only "
+                "do that if the host will not come back with it running.",
+            )
+        for key in claims(endpoint):
+            await self._registry.delete(key)
+        return local.DisconnectResponse()
+
+    # As the managers' dispatcher would answer (worker/orchestrator/attachments.py).
+
+    async def Attach(
+        self, request: dispatcher.AttachTaskRequest, timeout: float
+    ) -> dispatcher.AttachTaskResponse:
+        del timeout  # each call to the store has its own
+        task = self._task(
+            id_of_request(request.request_id, secrets.token_bytes(16)), request.image, request.command
+        )
+        endpoint = await self._local.claim(request.network, task, request.name)
+        return dispatcher.AttachTaskResponse(task_id=endpoint.task.meta.id)
+
+    async def AttachWith(self, request: dispatcher.AttachTaskRequest, timeout: float) -> NoReturn:
+        raise FailedPrecondition(
+            "a host without managers takes no such options of `swarmnet run`",
+            hint="The store would show them to all hosts. Put what the command needs into a script.",
+        )
+
+    async def Detach(
+        self, request: dispatcher.DetachTaskRequest, timeout: float
+    ) -> dispatcher.DetachTaskResponse:
+        del timeout
+        self._local.end(request.task_id)
+        return dispatcher.DetachTaskResponse()
+
+    def _task(self, task_id: str, image: str, command: Iterable[str]) -> types.Task:
+        return types.Task(
+            meta=types.Meta(id=task_id),
+            node_id=self._registry.host_id,
+            spec=types.ServiceSpec(image=image, command=command),
+            state=types.TASK_STATE_ASSIGNED,
+            desired_state=types.TASK_STATE_RUNNING,
+        )
+
+    async def _endpoints(self, network: types.Network) -> list[shared.SharedEndpoint]:
+        """The network's endpoints as they are in the store now."""
+        there = await self._registry.look(f"{ENDPOINTS}{network.meta.id}/")
+        return list(there.endpoints.get(network.meta.id, {}).values())

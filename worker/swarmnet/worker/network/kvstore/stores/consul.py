@@ -1,0 +1,183 @@
+"""Consul as a cluster store, by its documented HTTP API: /v1/kv, /v1/txn and /v1/session.
+
+A version is the key's ModifyIndex. A lease is a session that deletes the keys which it has locked. The
+password of `--cluster-store-opt` is an ACL token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode, b64encode
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+import aiohttp
+
+from swarmnet.worker.network.kvstore.stores.address import StoreAddress
+from swarmnet.worker.network.kvstore.stores.store import (
+    ABSENT,
+    CALL_S,
+    Entry,
+    Seen,
+    check_size,
+    slow,
+    unanswered,
+    unreachable,
+)
+
+_WAIT_S: Final = 60
+"""How long Consul holds an answer back when nothing has changed; it adds up to a sixteenth."""
+_ROWS_PER_S: Final = 2000
+"""Each answer to a watch has all rows, changed or not: the more there are, the more seldom it is asked."""
+_ABORTED: Final = 409
+_REFUSED: Final = "Permission denied"
+"""Among the reasons for that, this one does not depend on what is there."""
+_NOT_FOUND: Final = 404
+_MEANT: Final = (200, _ABORTED, _NOT_FOUND)
+"""Answers that tell about the store's content."""
+_BUSY: Final = 429
+
+
+class _Answer(NamedTuple):
+    status: int
+    position: int
+    """The newest change that Consul knows of, for `index` of the next question."""
+    body: Any
+
+
+class Consul:
+    """Several places are tried in turn, another one after each that fails or is of no use."""
+
+    def __init__(self, address: StoreAddress) -> None:
+        self._address = address
+        self._turn = 0
+        self._session: aiohttp.ClientSession | None = None
+
+    async def get(self, key: str) -> Entry | None:
+        answer = await self._call("GET", f"kv/{quote(key)}?consistent")
+        return _entry(answer.body[0]) if answer.status != _NOT_FOUND else None
+
+    async def scan(self, prefix: str) -> Mapping[str, Entry]:
+        return (await self._scan(prefix))[0]
+
+    async def put(self, key: str, value: bytes, *, expect: int, lease: str = "") -> int | None:
+        check_size(self._address.kind, key, value)
+        encoded = b64encode(value).decode()
+        if not lease:
+            return await self._transact([{"Verb": "cas", "Key": key, "Value": encoded, "Index": expect}])
+        lock = {"Verb": "lock", "Key": key, "Value": encoded, "Session": lease}
+        if expect == ABSENT:
+            return await self._transact([{"Verb": "check-not-exists", "Key": key}, lock])
+        known = await self._transact([{"Verb": "check-index", "Key": key, "Index": expect}, lock])
+        if known is not None:
+            return known  # else an older session of ours may have it
+        return await self._transact([{"Verb": "delete-cas", "Key": key, "Index": expect}, lock])
+
+    async def delete(self, key: str, *, expect: int) -> bool:
+        return await self._transact([{"Verb": "delete-cas", "Key": key, "Index": expect}]) is not None
+
+    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+        """Consul answers with everything each time: what has changed is found here."""
+        known, index = await self._scan(prefix)
+        yield Seen(whole=True, entries=known)
+        while True:
+            await asyncio.sleep(len(known) / _ROWS_PER_S)
+            rows, now = await self._scan(prefix, after=index)
+            if now < index:
+                raise unreachable(str(self._address), "it has lost changes")
+            changes: dict[str, Entry | None] = dict.fromkeys(known.keys() - rows.keys())
+            changes |= {key: row for key, row in rows.items() if known.get(key) != row}
+            known, index = rows, now
+            if changes:
+                yield Seen(whole=False, entries=changes)
+
+    async def grant(self, ttl_s: float) -> str:
+        wanted = {"Name": "swarmnet", "TTL": f"{ttl_s:g}s", "Behavior": "delete", "LockDelay": "1ms"}
+        return str((await self._call("PUT", "session/create", json=wanted)).body["ID"])
+
+    async def keep(self, lease: str) -> bool:
+        return (await self._call("PUT", f"session/renew/{lease}")).status != _NOT_FOUND
+
+    async def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+
+    async def _scan(self, prefix: str, *, after: int = 0) -> tuple[dict[str, Entry], int]:
+        wait = f"&index={after}&wait={_WAIT_S}s" if after else ""
+        answer = await self._call("GET", f"kv/{quote(prefix)}?recurse&consistent{wait}", waits=bool(after))
+        rows = answer.body if answer.status != _NOT_FOUND else ()
+        return {each["Key"]: _entry(each) for each in rows}, answer.position
+
+    async def _transact(self, operations: Sequence[Mapping[str, Any]]) -> int | None:
+        """The last one's ModifyIndex, 1 for a deletion; None if one of them does not hold."""
+        answer = await self._call("PUT", "txn", json=[{"KV": each} for each in operations], changes=True)
+        if answer.status == _ABORTED:
+            reasons = [each["What"] for each in answer.body["Errors"]]
+            if refused := next((each for each in reasons if each.startswith(_REFUSED)), ""):
+                raise unreachable(str(self._address), refused)
+            return None
+        results = answer.body["Results"]
+        return int(results[-1]["KV"]["ModifyIndex"]) if results else 1
+
+    async def _call(
+        self, method: str, path: str, *, json: Any = None, waits: bool = False, changes: bool = False
+    ) -> _Answer:
+        """A question goes on to the next server where one is of no use; a change is sent once."""
+        within_s = _WAIT_S * 1.2 + CALL_S if waits else CALL_S
+        others = 0 if changes else len(self._address.servers) - 1
+        try:
+            async with asyncio.timeout(within_s):
+                answer = await self._ask(method, path, json)
+                while _is_useless(answer) and others:
+                    others -= 1
+                    answer = await self._ask(method, path, json)
+        except (aiohttp.ClientError, TimeoutError, asyncio.IncompleteReadError) as error:
+            self._turn += 1
+            refused = isinstance(error, aiohttp.ClientConnectorError)
+            if changes and not refused:
+                raise unanswered(str(self._address)) from None
+            if isinstance(error, TimeoutError):
+                raise slow(str(self._address), within_s) from None
+            raise unreachable(str(self._address), str(error) or type(error).__name__) from None
+        if answer.status in _MEANT:
+            return answer
+        said = f"{answer.status} {answer.body}"
+        if changes and _is_useless(answer):  # perhaps it lost its leader while that was written
+            raise unanswered(str(self._address), f"answered a change with: {said}")
+        raise unreachable(str(self._address), said)
+
+    async def _ask(self, method: str, path: str, json: Any) -> _Answer:
+        """Asks one server, once. The body is text where the status is none of `_MEANT`."""
+        place = self._address.servers[self._turn % len(self._address.servers)]
+        scheme = "https" if self._address.tls is not None else "http"
+        async with self._open().request(method, f"{scheme}://{place}/v1/{path}", json=json) as answer:
+            index = int(answer.headers.get("X-Consul-Index", "0"))
+            if answer.status not in _MEANT:
+                result = _Answer(answer.status, index, (await answer.text())[:200].strip())
+            else:
+                body = await answer.json(content_type=None) if answer.status != _NOT_FOUND else None
+                result = _Answer(answer.status, index, body)
+        if _is_useless(result):
+            self._turn += 1
+        return result
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            token = self._address.password.reveal().decode()
+            headers = {"X-Consul-Token": token} if token else {}
+            tls = self._address.tls.context() if self._address.tls is not None else True
+            self._session = aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=tls))
+            # It would send a change again after a broken connection, which then fails because it is there.
+            self._session._retry_connection = False  # noqa: SLF001
+        return self._session
+
+
+def _is_useless(answer: _Answer) -> bool:
+    """Another server may do better: this one knows no leader, say, or has too much to do."""
+    return answer.status == _BUSY or answer.status >= 500
+
+
+def _entry(row: Mapping[str, Any]) -> Entry:
+    return Entry(b64decode(row["Value"] or ""), int(row["ModifyIndex"]))

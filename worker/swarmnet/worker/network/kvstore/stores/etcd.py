@@ -1,0 +1,253 @@
+"""etcd 3 as a cluster store, by its gRPC API.
+
+grpcio speaks it: the clients on PyPI are older than the protobuf that we use, or synchronous.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from typing import Any, Final, TypeVar
+
+import grpc
+import grpc.aio
+
+from swarmnet.api import etcd_pb2 as pb
+from swarmnet.api import etcd_pb2_grpc as rpc
+from swarmnet.core.errors import Unavailable
+from swarmnet.core.grpc_channels import DIRECT
+from swarmnet.host.streams import keeping_status
+from swarmnet.worker.network.kvstore.stores.address import StoreAddress
+from swarmnet.worker.network.kvstore.stores.connect_errors import connect_error
+from swarmnet.worker.network.kvstore.stores.store import (
+    CALL_S,
+    Entry,
+    Seen,
+    check_size,
+    slow,
+    unanswered,
+    unreachable,
+)
+
+T = TypeVar("T")
+_PAGE: Final = 1000
+"""Entries of one answer."""
+_MAX_MESSAGE_BYTES: Final = 64 * 1024 * 1024
+_OPTIONS: Final = (
+    DIRECT,
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    ("grpc.initial_reconnect_backoff_ms", 200),
+    ("grpc.max_reconnect_backoff_ms", 2_000),
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.max_receive_message_length", _MAX_MESSAGE_BYTES),
+)
+_GREETING: Final = b"GET /version HTTP/1.0\r\n\r\n"
+_BROKEN: Final = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.UNKNOWN,
+)
+"""What was asked for may have been done nevertheless, unless no connection was made."""
+_NOT_SENT: Final = "failed to connect to all addresses"
+_ANOTHER: Final = "another server is asked from now on"
+_LOGGED_OUT: Final = ("invalid auth token", "revision of auth store is old")
+
+
+class Etcd:
+    """Several places of one cluster are tried in turn, another one after each that fails."""
+
+    def __init__(self, address: StoreAddress) -> None:
+        self._address = address
+        self._turn = 0
+        self._channel: grpc.aio.Channel | None = None
+        self._token = ""
+
+    async def get(self, key: str) -> Entry | None:
+        answer = await self._read(pb.RangeRequest(key=key.encode()))
+        return next((Entry(each.value, each.mod_revision) for each in answer.kvs), None)
+
+    async def scan(self, prefix: str) -> Mapping[str, Entry]:
+        return (await self._scan(prefix))[0]
+
+    async def put(self, key: str, value: bytes, *, expect: int, lease: str = "") -> int | None:
+        check_size(self._address.kind, key, value)
+        change = pb.PutRequest(key=key.encode(), value=value, lease=int(lease or "0"))
+        try:
+            answer = await self._swap(key, expect, pb.RequestOp(request_put=change))
+        except _LeaseOver:
+            return None
+        return answer.header.revision if answer.succeeded else None
+
+    async def delete(self, key: str, *, expect: int) -> bool:
+        change = pb.DeleteRangeRequest(key=key.encode())
+        return (await self._swap(key, expect, pb.RequestOp(request_delete_range=change))).succeeded
+
+    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+        found, revision = await self._scan(prefix)
+        yield Seen(whole=True, entries=found)
+        create = pb.WatchCreateRequest(
+            key=prefix.encode(), range_end=_end(prefix), start_revision=revision + 1, progress_notify=True
+        )
+        requests = _endless(pb.WatchRequest(create_request=create))
+        call = keeping_status(rpc.WatchStub(self._open()).Watch(requests, metadata=self._metadata()))
+        try:
+            async for answer in call:
+                if answer.canceled:
+                    gone = (
+                        answer.compact_revision and f"changes before {answer.compact_revision} are not kept"
+                    )
+                    raise unreachable(str(self._address), gone or answer.cancel_reason)
+                if answer.events:
+                    yield Seen(whole=False, entries=dict(map(_entry_of, answer.events)))
+            raise unreachable(str(self._address), "it ended the watch")
+        except asyncio.CancelledError:
+            if _is_asked_to_end():
+                raise
+            raise unreachable(str(self._address), _ANOTHER) from None
+        except grpc.aio.AioRpcError as error:
+            raise await self._failed(error) from None
+        finally:
+            call.cancel()
+
+    async def grant(self, ttl_s: float) -> str:
+        request = pb.LeaseGrantRequest(TTL=round(ttl_s))
+        answer = await self._call(lambda c, o: rpc.LeaseStub(c).LeaseGrant(request, **o))
+        return str(answer.ID)
+
+    async def keep(self, lease: str) -> bool:
+        request = pb.LeaseKeepAliveRequest(ID=int(lease))
+
+        async def ask(channel: grpc.aio.Channel, options: Any) -> pb.LeaseKeepAliveResponse:
+            call = keeping_status(rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options))
+            try:
+                async for each in call:
+                    return each
+                return pb.LeaseKeepAliveResponse()
+            finally:
+                call.cancel()
+
+        return (await self._call(ask)).TTL > 0
+
+    async def close(self) -> None:
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    async def _scan(self, prefix: str) -> tuple[dict[str, Entry], int]:
+        """All of it as of one revision, and that revision."""
+        start, revision = prefix.encode(), 0
+        entries: dict[str, Entry] = {}
+        while True:
+            request = pb.RangeRequest(key=start, range_end=_end(prefix), limit=_PAGE, revision=revision)
+            answer = await self._read(request)
+            entries |= {each.key.decode(): Entry(each.value, each.mod_revision) for each in answer.kvs}
+            revision = revision or answer.header.revision
+            if not answer.more:
+                return entries, revision
+            start = answer.kvs[-1].key + b"\0"
+
+    async def _read(self, request: pb.RangeRequest) -> pb.RangeResponse:
+        return await self._call(lambda c, o: rpc.KVStub(c).Range(request, **o))
+
+    async def _swap(self, key: str, expect: int, change: pb.RequestOp) -> pb.TxnResponse:
+        is_there = pb.Compare(target=pb.Compare.MOD, key=key.encode(), mod_revision=expect)
+        request = pb.TxnRequest(compare=[is_there], success=[change])
+        return await self._call(lambda c, o: rpc.KVStub(c).Txn(request, **o), changes=True)
+
+    async def _call(
+        self, ask: Callable[[grpc.aio.Channel, Any], Awaitable[T]], *, changes: bool = False
+    ) -> T:
+        """Ask once; after a login that had run out once more, as nothing was done then."""
+        while True:
+            token = ""
+            try:
+                if self._address.user and not self._token:
+                    await self._log_in()
+                token = self._token
+                return await ask(self._open(), {"timeout": CALL_S, "metadata": self._metadata()})
+            except asyncio.CancelledError:
+                if _is_asked_to_end():
+                    raise
+                where = str(self._address)
+                raise (unanswered(where) if changes else unreachable(where, _ANOTHER)) from None
+            except grpc.aio.AioRpcError as error:
+                failure = await self._failed(error, changes=changes)
+                if not (token and not self._token):
+                    raise failure from None
+
+    async def _log_in(self) -> None:
+        request = pb.AuthenticateRequest(
+            name=self._address.user, password=self._address.password.reveal().decode()
+        )
+        try:
+            self._token = (await rpc.AuthStub(self._open()).Authenticate(request, timeout=CALL_S)).token
+        except grpc.aio.AioRpcError as error:
+            raise await self._failed(error) from None
+
+    def _open(self) -> grpc.aio.Channel:
+        if self._channel is None:
+            place = self._address.servers[self._turn % len(self._address.servers)]
+            tls = self._address.tls
+            if tls is None:
+                self._channel = grpc.aio.insecure_channel(place, _OPTIONS)
+            else:
+                files = (tls.root_file, tls.key_file, tls.certificate_file)
+                pem = [each.read_bytes() if each is not None else None for each in files]
+                credentials = grpc.ssl_channel_credentials(*pem)
+                self._channel = grpc.aio.secure_channel(place, credentials, _OPTIONS)
+        return self._channel
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        return (("token", self._token),) if self._token else ()
+
+    async def _failed(self, error: grpc.aio.AioRpcError, *, changes: bool = False) -> Exception:
+        """What it means; the next call goes to another place."""
+        code, details = error.code(), error.details() or ""
+        if "requested lease not found" in details:
+            return _LeaseOver(details)
+        if any(each in details for each in _LOGGED_OUT):
+            self._token = ""
+            return unreachable(str(self._address), details)
+        if code in _BROKEN and len(self._address.servers) > 1:
+            self._turn += 1
+            await self.close()
+        if changes and code in _BROKEN and _NOT_SENT not in details:
+            return unanswered(str(self._address))
+        if code is grpc.StatusCode.DEADLINE_EXCEEDED:
+            return slow(str(self._address), CALL_S)
+        reason = (
+            await connect_error(self._address, _GREETING, CALL_S)
+            if code is grpc.StatusCode.UNAVAILABLE
+            else ""
+        )
+        return unreachable(str(self._address), reason or f"{code.name.lower()}: {details}")
+
+
+class _LeaseOver(Unavailable):
+    """There is no such lease any more."""
+
+
+def _is_asked_to_end() -> bool:
+    """Whether somebody has cancelled this task. Otherwise its channel was closed, because another call had
+    failed: grpc says so in the same way."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
+async def _endless(first: T) -> AsyncIterator[T]:
+    """A stream's one request: the answers end with the requests."""
+    yield first
+    await asyncio.Event().wait()
+
+
+def _end(prefix: str) -> bytes:
+    """The first key after all that begin so."""
+    raw = prefix.encode()
+    return raw[:-1] + bytes([raw[-1] + 1])
+
+
+def _entry_of(event: pb.Event) -> tuple[str, Entry | None]:
+    gone = event.type == pb.Event.DELETE
+    return event.kv.key.decode(), None if gone else Entry(event.kv.value, event.kv.mod_revision)

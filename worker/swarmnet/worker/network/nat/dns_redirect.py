@@ -1,0 +1,96 @@
+"""Redirects DNS queries from port 53 to the port that the resolver listens at, in a task's network namespace.
+
+A program at the loopback interface exchanges the ports, and sees no packet of any other interface. Address
+translation could do it as well, but then the kernel tracks all connections of the task. On the loopback
+interface no packet has a checksum yet that the ports are part of.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing
+from functools import cache
+from typing import Final
+
+from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
+from swarmnet.core.network.datapath.ebpf import (
+    ANSWER,
+    BEGIN,
+    BYTE,
+    EQUAL,
+    EXIT,
+    FRAME,
+    GO_TO,
+    HALF,
+    OTHER,
+    PUT_HALF,
+    SET,
+    WORD,
+    Step,
+    assembled,
+    reach,
+)
+from swarmnet.worker.network.netlink import bpf
+from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, string, text, u32
+from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters
+
+_LOOPBACK: Final = 1
+"""The index of this interface in every network namespace."""
+_TYPE, _VERSION, _PROTOCOL, _SOURCE, _TO, _SOURCE_PORT, _TO_PORT = 12, 14, 23, 26, 30, 34, 36
+_IPV4, _NO_OPTIONS, _TCP, _UDP = socket.htons(0x0800), 0x45, 6, 17
+_ADDRESS: Final = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), "little")
+_USUAL, _OWN = socket.htons(53), socket.htons(RESOLVER_PORT)
+
+_PROGRAM: Final = assembled(
+    (
+        *BEGIN,
+        *reach(_TO_PORT + 2),
+        Step(HALF, ANSWER, FRAME, _TYPE),
+        Step(OTHER, ANSWER, 0, "pass", _IPV4),
+        Step(BYTE, ANSWER, FRAME, _VERSION),
+        Step(OTHER, ANSWER, 0, "pass", _NO_OPTIONS),
+        Step(BYTE, ANSWER, FRAME, _PROTOCOL),
+        Step(EQUAL, ANSWER, 0, "ports", _TCP),
+        Step(OTHER, ANSWER, 0, "pass", _UDP),
+        "ports",
+        Step(WORD, ANSWER, FRAME, _TO),
+        Step(OTHER, ANSWER, 0, "answer", _ADDRESS),
+        Step(HALF, ANSWER, FRAME, _TO_PORT),
+        Step(OTHER, ANSWER, 0, "pass", _USUAL),
+        Step(PUT_HALF, FRAME, 0, _TO_PORT, _OWN),
+        Step(GO_TO, at="pass"),
+        "answer",
+        Step(WORD, ANSWER, FRAME, _SOURCE),
+        Step(OTHER, ANSWER, 0, "pass", _ADDRESS),
+        Step(HALF, ANSWER, FRAME, _SOURCE_PORT),
+        Step(OTHER, ANSWER, 0, "pass", _OWN),
+        Step(PUT_HALF, FRAME, 0, _SOURCE_PORT, _USUAL),
+        "pass",
+        Step(SET, ANSWER, value=-1),
+        Step(EXIT),
+    )
+)
+
+
+def install(mark: str) -> None:
+    """Attaches the program in the calling thread's network namespace, unless it is there. `mark` names it.
+    OSError if the kernel does not take such a program."""
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        if mark not in _names(netlink):
+            attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, mark))
+
+
+def names() -> list[str]:
+    """What is there, in the same namespace."""
+    with closing(Netlink(NETLINK_ROUTE)) as netlink:
+        return _names(netlink)
+
+
+def _names(netlink: Netlink) -> list[str]:
+    return [string(options, NAME) for options in filters(netlink, _LOOPBACK, Direction.IN)]
+
+
+@cache
+def _loaded() -> int:
+    """A descriptor of the program, which all namespaces share."""
+    return bpf.load(_PROGRAM)

@@ -1,0 +1,119 @@
+"""The way out on its host: a bridge in the host's own namespace, and that the host forwards.
+
+What may pass there is a matter of the firewall (egress_rules.py), of the bridge's gate
+(core/network/datapath/gate.py) and of the ports' programs (classifiers.py).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from swarmnet.core.network.datapath import gate
+from swarmnet.core.network.datapath.egress import EGRESS, Gateway, egress_mac
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import Netlink
+from swarmnet.worker.network.overlay.classifiers import Direction, put_filter, read_filter
+from swarmnet.worker.network.overlay.namespaces import allow_ipv6, forbid_ipv6
+
+_SYSCTL: Final = Path("/proc/sys/net")
+_FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/forwarding"}
+HAS_IPV6: Final = _SYSCTL / "ipv6"
+_LINK_LOCAL: Final = "fe80::1/64"
+"""Without such an address the kernel looks for no neighbour that it forwards others' packets to."""
+_GATE: Final = {Direction.OUT: gate.TO_TASKS, Direction.IN: gate.FROM_TASKS}
+
+
+def build(underlay: Netlink, wanted: Gateway) -> None:
+    """Make the bridge, or put right what is there."""
+    if (bridge := rt.find_link(underlay, EGRESS)) is None:
+        underlay.execute(rt.new_bridge(EGRESS, wanted.mtu, egress_mac(wanted.addresses)))
+        bridge = rt.list_links(underlay)[EGRESS]
+    for direction, code in _GATE.items():
+        put_filter(underlay, bridge.index, direction, code if wanted.gated else b"")
+    if len(wanted.addresses) > 1:
+        allow_ipv6([EGRESS])
+    elif HAS_IPV6.exists():
+        forbid_ipv6([EGRESS])
+    stale = _addresses(underlay, (index := bridge.index)) - set(wanted.addresses)
+    underlay.execute(
+        *(rt.delete_address(index, each) for each in stale),
+        *(rt.new_address(index, each) for each in wanted.addresses),
+        rt.set_mtu(index, wanted.mtu),
+        rt.set_up(index),
+    )
+    _forward(4)
+    if len(wanted.addresses) > 1:
+        underlay.execute(rt.new_address(index, _LINK_LOCAL))
+        _keep_router_advertisements()
+        _forward(6)
+
+
+def quiet_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
+    """The links that this host forwarded no packets between before tasks had a way out. The file remembers
+    them for as long as it forwards."""
+    if _FORWARD[4].read_text().strip() == "0":
+        addressed = {each.index for each in rt.list_addresses(underlay)}
+        links = rt.list_links(underlay).values()
+        names = (each.name for each in links if each.index in addressed and each.name not in ("lo", EGRESS))
+        memory.parent.mkdir(parents=True, exist_ok=True)
+        memory.write_text("\n".join(sorted(names)))
+    return tuple(memory.read_text().split()) if memory.exists() else ()
+
+
+def stop_forwarding(underlay: Netlink, memory: Path) -> None:
+    """Has the host forward nothing, as before, unless others have come that may rely on it."""
+    if memory.exists():
+        if rt.list_links(underlay).keys() <= {"lo", *memory.read_text().split()}:
+            for each in filter(Path.exists, _FORWARD.values()):
+                each.write_text("0")
+        memory.unlink()
+
+
+def remove(underlay: Netlink) -> None:
+    """The bridge, and ports that were left at it. The host forwards on."""
+    present = rt.list_links(underlay)
+    if (bridge := present.get(EGRESS)) is not None:
+        ports = [rt.delete_link(each.index) for each in present.values() if each.master == bridge.index]
+        underlay.execute(*ports, rt.delete_link(bridge.index))
+
+
+def see(underlay: Netlink) -> Gateway | None:
+    """What is there; None if it is not, or does not work."""
+    bridge = rt.find_link(underlay, EGRESS)
+    if bridge is None or not bridge.up:
+        return None
+    found = _addresses(underlay, bridge.index)
+    addresses = tuple(sorted(found, key=lambda each: ":" in each))
+    works = all(_FORWARD[6 if ":" in each else 4].read_text().strip() != "0" for each in addresses)
+    if len(addresses) > 1 and _deaf_to_routers():
+        works = False
+    gated = all(read_filter(underlay, bridge.index, direction) == code for direction, code in _GATE.items())
+    return Gateway(addresses, bridge.mtu, gated) if works else None
+
+
+def _addresses(underlay: Netlink, index: int) -> set[str]:
+    return {each.address for each in rt.list_addresses(underlay) if each.index == index}
+
+
+def _forward(version: int) -> None:
+    if _FORWARD[version].read_text().strip() == "0":
+        _FORWARD[version].write_text("1")
+
+
+def _keep_router_advertisements() -> None:
+    for setting in _deaf_to_routers():
+        with suppress(FileNotFoundError):
+            setting.write_text("2")
+
+
+def _deaf_to_routers() -> list[Path]:
+    """The settings by which a host that forwards no longer believes the routers that it has its own addresses
+    from. Links of others may go meanwhile."""
+    deaf = []
+    for setting in (_SYSCTL / "ipv6/conf").glob("*/accept_ra"):
+        with suppress(FileNotFoundError):
+            if setting.read_text().strip() == "1":
+                deaf.append(setting)
+    return deaf

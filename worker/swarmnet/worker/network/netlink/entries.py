@@ -1,0 +1,111 @@
+"""ARP and forwarding entries as rtnetlink messages, packed by hand: a network has thousands of them.
+
+Numbers are of linux/neighbour.h.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from swarmnet.worker.network.netlink.netlink import (
+    AF_INET,
+    AF_INET6,
+    CREATE,
+    REPLACE,
+    Message,
+    Netlink,
+    address_text,
+    family_of,
+    packed,
+)
+from swarmnet.worker.network.netlink.reader import Reader
+
+_NEW: Final = 28
+_DELETE: Final = 29
+_GET: Final = 30
+_AF_BRIDGE: Final = 7
+_IP, _MAC, _MASTER = 1, 2, 9
+_SELF, _TO_MASTER = 0x02, 0x04
+_PERMANENT, _STATIC = 0x80, 0x42
+"""_STATIC is NOARP and REACHABLE, a static entry to bridge and VXLAN; to a bridge, PERMANENT means itself."""
+_LASTING: Final = frozenset({_PERMANENT, _STATIC, 0x40})
+"""States of entries that nobody learned; 0x40 is NOARP alone."""
+_HEADER: Final = struct.Struct("=B3xiHBB")
+_IP_HEADS: Final = {
+    AF_INET: struct.pack("=HH", 8, _IP),
+    AF_INET6: struct.pack("=HH", 20, _IP),
+}
+_MAC_HEAD: Final = struct.pack("=HH", 10, _MAC)
+
+
+class Neighbour(NamedTuple):
+    """An ARP entry (`ip` and `mac`) or, of a dump of forwarding entries, a MAC at a port (`ip`: the VTEP).
+
+    `link`: the index of the link that has it.
+    """
+
+    link: int
+    ip: str
+    mac: str
+    master: bool
+    static: bool
+
+
+def raw_mac(mac: str) -> bytes:
+    return bytes.fromhex(mac.replace(":", ""))
+
+
+def _head(family: int, index: int, state: int, flags: int) -> bytes:
+    return _HEADER.pack(family, index, state, flags, 0)
+
+
+def _ip_of(address: str) -> bytes:
+    return _IP_HEADS[family_of(address)] + packed(address)
+
+
+def _mac_of(mac: str) -> bytes:
+    return _MAC_HEAD + raw_mac(mac) + b"\0\0"
+
+
+def new_arp(index: int, ip: str, mac: str) -> Message:
+    body = _head(family_of(ip), index, _PERMANENT, 0)
+    return Message(_NEW, body + _ip_of(ip) + _mac_of(mac), CREATE | REPLACE)
+
+
+def delete_arp(index: int, ip: str) -> Message:
+    return Message(_DELETE, _head(family_of(ip), index, 0, 0) + _ip_of(ip))
+
+
+def new_remote_mac(index: int, mac: str, vtep: str) -> Message:
+    """The MAC is behind the VXLAN device, at that node: for the device and for its bridge."""
+    body = _head(_AF_BRIDGE, index, _STATIC, _SELF | _TO_MASTER)
+    return Message(_NEW, body + _mac_of(mac) + _ip_of(vtep), CREATE | REPLACE)
+
+
+def delete_remote_mac(index: int, mac: str) -> Message:
+    return Message(_DELETE, _head(_AF_BRIDGE, index, 0, _SELF | _TO_MASTER) + _mac_of(mac))
+
+
+def new_local_mac(index: int, mac: str) -> Message:
+    """The MAC is at that port of the bridge."""
+    body = _head(_AF_BRIDGE, index, _STATIC, _TO_MASTER)
+    return Message(_NEW, body + _mac_of(mac), CREATE | REPLACE)
+
+
+def list_arp(netlink: Netlink) -> list[Neighbour]:
+    """The entries that ARP and neighbour discovery are answered from."""
+    return [*_neighbours(netlink, AF_INET), *_neighbours(netlink, AF_INET6)]
+
+
+def list_macs(netlink: Netlink) -> list[Neighbour]:
+    """The forwarding entries of bridges and VXLAN devices."""
+    return _neighbours(netlink, _AF_BRIDGE)
+
+
+def _neighbours(netlink: Netlink, family: int) -> list[Neighbour]:
+    read = Reader(_HEADER, _IP, _MAC, _MASTER)
+    return [
+        Neighbour(index, address_text(ip) if ip else "", mac.hex(":"), bool(master), state in _LASTING)
+        for _, index, state, _, _, ip, mac, master in map(read, netlink.dump(_GET, _head(family, 0, 0, 0)))
+    ]

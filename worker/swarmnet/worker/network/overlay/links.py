@@ -1,0 +1,452 @@
+"""Networks and tasks as namespaces and links: built, taken away and read back.
+
+    sn-<network>   br0; its ports: vx0, whose UDP socket is in the underlay's namespace, and t-<task> for each
+    t-<task>       lo, eth0, eth1, ...: each the other end of a port
+
+No port learns a MAC: every MAC has a static entry, at vx0 with the node behind it, or at its task's port, and
+only there the bridge lets it in. Where the kernel's bridge cannot do that, a program at the task's port does.
+No frame reaches a task with an address that is not the MAC's (core/network/datapath/frames.py).
+
+The way out has its bridge, sn-egress, in the underlay's namespace (egress.py), with ports of the same sort.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+import structlog
+
+from swarmnet.core.network.datapath.egress import EGRESS, Gateway, barred
+from swarmnet.core.network.datapath.layout import VXLAN, Forward, Interface, NetworkLinks
+from swarmnet.core.network.datapath.on_link import members_of, on_link
+from swarmnet.worker.network.nat import egress
+from swarmnet.worker.network.netlink import entries
+from swarmnet.worker.network.netlink import rtnetlink as rt
+from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError
+from swarmnet.worker.network.overlay import ingress
+from swarmnet.worker.network.overlay.carrier import wait_for_carriers
+from swarmnet.worker.network.overlay.classifiers import Direction, Guard, guard_port, port_is_guarded
+from swarmnet.worker.network.overlay.namespaces import Namespaces
+from swarmnet.worker.network.overlay.neighbour_share import limit_neighbours
+
+log = structlog.get_logger()
+
+NETWORK_PREFIX: Final = "sn-"
+TASK_PREFIX: Final = "t-"
+BRIDGE: Final = "br0"
+_OLD: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
+
+
+@dataclass(frozen=True, slots=True)
+class Port:
+    """One end of a task's interface; `peer` is the index of the other, `macs` have a static entry here."""
+
+    index: int
+    peer: int
+    macs: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkFound:
+    """A network's namespace as it was read. `links` is None unless bridge and VXLAN device are whole.
+
+    `ports`: each task port that is in order, by its task.
+    """
+
+    links: NetworkLinks | None
+    forwards: dict[str, Forward]
+    ports: dict[str, Port]
+    filters: dict[str, bytes] = field(default_factory=dict)
+
+
+class Links:
+    """All links of the data path. `underlay` is a routing socket in the underlay's namespace."""
+
+    def __init__(self, namespaces: Namespaces, underlay: Netlink) -> None:
+        self._namespaces = namespaces
+        self._underlay = underlay
+        self._binds = False
+
+    def underlay_mtu(self, address: str) -> int | None:
+        """MTU of the link that has the address; None if no link has it."""
+        link = self._with_address(address)
+        return link.mtu if link is not None else None
+
+    def underlay_link(self, address: str) -> str:
+        """The name of the link that has the address. NetlinkError if none has it."""
+        link = self._with_address(address)
+        if link is None:
+            raise NetlinkError(errno.EADDRNOTAVAIL, f"no interface has the data-path address {address}")
+        return link.name
+
+    def _with_address(self, address: str) -> rt.Link | None:
+        for link_address in rt.list_addresses(self._underlay):
+            if link_address.address.partition("/")[0] == address:
+                return rt.link_at(self._underlay, link_address.index)
+        return None
+
+    # Networks
+
+    def build_network(self, name: str, wanted: NetworkLinks) -> None:
+        """Make what is missing; a VXLAN device that is there is made anew."""
+        self._namespaces.create(name)
+        self._namespaces.bypass_netfilter(name)
+        netlink = self._namespaces.netlink(name)
+        if (vxlan := rt.find_link(netlink, VXLAN)) is not None:
+            netlink.execute(rt.delete_link(vxlan.index))
+        if rt.find_link(netlink, BRIDGE) is None:
+            netlink.execute(rt.new_bridge(BRIDGE, wanted.mtu))
+        self._new_vxlan(name, wanted)
+        with suppress(FileNotFoundError):  # a kernel without IPv6, or an MTU too small for it
+            self._namespaces.enable_ipv6(name, [VXLAN])  # to answer neighbour discovery
+        port, bridge = _index(netlink, VXLAN), _index(netlink, BRIDGE)
+        try:
+            netlink.execute(
+                rt.set_master(port, bridge), rt.set_port(port), rt.set_up(port), rt.set_up(bridge)
+            )
+        except NetlinkError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            needed = (
+                f"a process of this host has UDP port {wanted.port}, to which this network's packets come"
+            )
+            raise NetlinkError(errno.EADDRINUSE, f"{needed}: `ss -lnup` names it") from None
+        if wanted.bound and not _link(netlink, VXLAN).locked:
+            log.warning("a hostile node could speak with addresses of tasks here", network=name, reason=_OLD)
+
+    def _new_vxlan(self, name: str, wanted: NetworkLinks) -> None:
+        """Makes it in the network's namespace from the underlay's, which so keeps its UDP socket."""
+        descriptor = self._namespaces.open(name)
+        try:
+            self._underlay.execute(
+                rt.new_vxlan(
+                    VXLAN,
+                    descriptor,
+                    vni=wanted.vni,
+                    local=wanted.local,
+                    port=wanted.port,
+                    mtu=wanted.mtu,
+                    checksum=wanted.checksum,
+                    bound=wanted.bound,
+                )
+            )
+        finally:
+            os.close(descriptor)
+
+    def resize_network(self, name: str, mtu: int) -> None:
+        indices = [self._index(name, link) for link in (VXLAN, BRIDGE)]
+        self._namespaces.netlink(name).execute(*(rt.set_mtu(index, mtu) for index in indices))
+
+    def remove_network(self, name: str) -> None:
+        """The devices go first: the namespace itself may live on in a process that still has it mounted."""
+        netlink = self._namespaces.netlink(name)
+        present = rt.list_links(netlink)
+        own = [link for link in present.values() if link.name in (VXLAN, BRIDGE) or link.kind == "veth"]
+        netlink.execute(*(rt.delete_link(link.index) for link in own))
+        self._namespaces.remove(name)
+
+    def put_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
+        """One answer for each. The MAC's place comes before the answer to ARP that leads there."""
+        index = self._index(name, VXLAN)
+        return self._pairs(
+            name,
+            [
+                (
+                    entries.new_remote_mac(index, forward.mac, forward.vtep),
+                    entries.new_arp(index, forward.ip, forward.mac),
+                )
+                for forward in forwards
+            ],
+        )
+
+    def drop_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
+        """One answer for each; an entry that is gone already is no refusal."""
+        index = self._index(name, VXLAN)
+        answers = self._pairs(
+            name,
+            [
+                (entries.delete_arp(index, forward.ip), entries.delete_remote_mac(index, forward.mac))
+                for forward in forwards
+            ],
+        )
+        return [None if answer is not None and answer.missing else answer for answer in answers]
+
+    def put_filter(self, name: str, link: str, code: bytes) -> None:
+        ingress.put(self._at(name), link, self._index(name, link), code)
+
+    def _pairs(self, name: str, pairs: Sequence[tuple[Message, Message]]) -> list[NetlinkError | None]:
+        answers = self._namespaces.netlink(name).batch([message for pair in pairs for message in pair])
+        return [first or second for first, second in zip(answers[::2], answers[1::2], strict=True)]
+
+    def _index(self, name: str, link: str) -> int:
+        return _index(self._at(name), link)
+
+    def _at(self, network: str) -> Netlink:
+        """The socket to the kernel for the namespace that has the network's bridge."""
+        return self._underlay if network == EGRESS else self._namespaces.netlink(network)
+
+    # The way out
+
+    def build_egress(self, wanted: Gateway) -> None:
+        egress.build(self._underlay, wanted)
+
+    def remove_egress(self) -> None:
+        egress.remove(self._underlay)
+
+    def read_egress(self) -> tuple[Gateway | None, NetworkFound]:
+        """The bridge, and its ports as those of a network."""
+        present = rt.list_links(self._underlay)
+        if (bridge := present.get(EGRESS)) is None:
+            return None, NetworkFound(None, {}, {})
+        macs = _macs_at_ports(entries.list_macs(self._underlay))
+        return egress.see(self._underlay), NetworkFound(None, {}, _ports(present, bridge, macs))
+
+    # Tasks
+
+    def build_task(self, name: str, interfaces: Sequence[Interface]) -> None:
+        """Make the namespace with all interfaces; they pass packets when this returns."""
+        is_new = self._namespaces.create(name)
+        netlink = self._namespaces.netlink(name)
+        if not is_new or self._namespaces.is_lent(name):
+            self._drop_interfaces(name, netlink)
+        named = self._named(name, interfaces)
+        descriptor = self._namespaces.open(name)
+        try:
+            for link, interface in named.items():
+                self._attach(name, link, interface, descriptor, interfaces)
+            if not self._namespaces.guest(name).is_alone:
+                self._namespaces.disable_ipv6(name, named)
+            ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
+            self._namespaces.enable_ipv6(name, ipv6)
+            narrow = not self._namespaces.is_lent(name)
+            subnets = (on_link(each.addresses, each.routes, narrow=narrow) for each in interfaces)
+            limit_neighbours(self._namespaces, name, chain.from_iterable(subnets))
+            self._address(netlink, named, narrow=narrow)
+            wait_for_carriers(name, self._links_of(name, named, ipv6))
+        finally:
+            os.close(descriptor)
+            self._namespaces.release(name)
+
+    def _named(self, task: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
+        """The interfaces by the names that they have in the task's namespace."""
+        first = self._namespaces.guest(task).first
+        return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
+
+    def _drop_interfaces(self, task: str, netlink: Netlink) -> None:
+        """Removes the task's interfaces. In a namespace that was lent, ours are known by their other ends."""
+        if not self._namespaces.is_lent(task):
+            own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
+            netlink.execute(*(rt.delete_link(link.index) for link in own))
+            return
+        for network in (*self.names(NETWORK_PREFIX), EGRESS):
+            if (port := rt.find_link(self._at(network), task)) is not None:
+                self._at(network).execute(rt.delete_link(port.index))
+
+    def _attach(
+        self, task: str, peer: str, interface: Interface, namespace: int, others: Sequence[Interface]
+    ) -> None:
+        netlink, out = self._at(interface.network), interface.network == EGRESS
+        bridge = _index(netlink, EGRESS if out else BRIDGE)
+        netlink.execute(
+            rt.new_veth(task, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace)
+        )
+        port = self._index(interface.network, task)
+        if out:
+            guard_port(netlink, port, Direction.IN, Guard(barred(others), interface.mac, bridge))
+        else:
+            guard_port(netlink, port, Direction.OUT)
+            if not self._binds_ports(netlink):
+                guard_port(netlink, port, Direction.IN, Guard(owner=interface.mac))
+        netlink.execute(rt.set_port(port, isolated=out), entries.new_local_mac(port, interface.mac))
+
+    def _binds_ports(self, netlink: Netlink) -> bool:
+        """Whether this kernel's bridges bind ports to MACs; once it is seen, nobody asks again."""
+        self._binds = self._binds or _link(netlink, VXLAN).locked
+        return self._binds
+
+    @staticmethod
+    def _address(netlink: Netlink, interfaces: Mapping[str, Interface], *, narrow: bool) -> None:
+        """`narrow`: what is for nobody on a network goes nowhere. In a namespace that was lent, it could
+        leave by a route of others."""
+        messages = [rt.set_up(_index(netlink, "lo"))]
+        for link, interface in interfaces.items():
+            index = _index(netlink, link)
+            members: list[str] = []
+            for address in interface.addresses:
+                own = members_of(address, interface.addresses, interface.routes) if narrow else ()
+                messages.append(rt.new_address(index, address, routed=not own))
+                members += own
+            later = [rt.new_members_route(index, each) for each in members]
+            messages += [rt.set_up(index), *later]
+            messages += [rt.new_route(index, subnet) for subnet in interface.routes]
+            messages += [rt.new_default_route(index, each) for each in interface.gateways]
+        netlink.execute(*messages)
+
+    def _links_of(
+        self, task: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
+    ) -> Iterator[tuple[Netlink, str]]:
+        """Those that must be running for the task's packets to pass. Its own ends pass IPv4 before that."""
+        for interface in interfaces.values():
+            yield self._at(interface.network), task
+            if interface.network == EGRESS:
+                yield self._underlay, EGRESS  # it has its carrier from its ports
+        for link in ipv6:
+            yield self._namespaces.netlink(task), link
+
+    def resize_task(self, name: str, interfaces: Sequence[Interface]) -> None:
+        """Both ends of each interface, the task's own last."""
+        for interface in interfaces:
+            port = self._index(interface.network, name)
+            self._at(interface.network).execute(rt.set_mtu(port, interface.mtu))
+        present = rt.list_links(netlink := self._namespaces.netlink(name))
+        named = self._named(name, interfaces)
+        netlink.execute(*(rt.set_mtu(present[link].index, each.mtu) for link, each in named.items()))
+        self._namespaces.release(name)
+
+    def remove_task(self, name: str) -> None:
+        self._drop_interfaces(name, self._namespaces.netlink(name))
+        self._namespaces.remove(name)
+
+    # What is there
+
+    def names(self, prefix: str) -> list[str]:
+        return [name for name in self._namespaces.names() if name.startswith(prefix)]
+
+    def read_network(self, name: str) -> NetworkFound:
+        self._namespaces.bypass_netfilter(name)  # br_netfilter may have been loaded since
+        netlink = self._namespaces.netlink(name)
+        present = rt.list_links(netlink)
+        bridge, vxlan = present.get(BRIDGE), present.get(VXLAN)
+        macs = entries.list_macs(netlink)
+        whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.master == bridge.index
+        if not (bridge and vxlan and whole):
+            return NetworkFound(None, {}, {})
+        links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
+        if not vxlan.locked:  # by a hand, or the kernel cannot
+            netlink.execute(rt.set_port(vxlan.index))
+        at_ports = _macs_at_ports(macs)
+        ports = {
+            task: port
+            for task, port in _ports(present, bridge, at_ports).items()
+            if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[task])
+        }
+        vteps = {
+            each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
+        }
+        forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
+        return NetworkFound(links, forwards, ports, ingress.read(netlink, present))
+
+    def read_task(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
+        """The task's working interfaces in order; one that lacks anything ends the list."""
+        netlink = self._namespaces.netlink(name)
+        present = rt.list_links(netlink)
+        addresses = _by_link((each.index, each.address) for each in rt.list_addresses(netlink))
+        routes = rt.list_routes(netlink)
+        self._namespaces.release(name)
+        interfaces: list[Interface] = []
+        first = self._namespaces.guest(name).first
+        while (link := present.get(f"eth{first + len(interfaces)}")) is not None and link.up:
+            network = next((key for key, seen in networks.items() if _joined(seen, name, link)), None)
+            if network is None or link.index not in addresses:
+                break
+            if network == EGRESS and not self._is_barred(networks[EGRESS].ports[name], interfaces, link.mac):
+                break
+            ways = [each for each in routes if each.index == link.index]
+            subnets = tuple(sorted(each.to for each in ways if each.to))
+            gateways = tuple(each.gateway for each in ways if each.gateway)
+            interfaces.append(
+                Interface(network, tuple(addresses[link.index]), link.mac, link.mtu, subnets, gateways)
+            )
+        return tuple(interfaces)
+
+    def _is_barred(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
+        guard = Guard(barred(others), mac, self._index(EGRESS, EGRESS))
+        return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
+
+
+def _link(netlink: Netlink, name: str) -> rt.Link:
+    if (link := rt.find_link(netlink, name)) is None:
+        raise _no_link(name)
+    return link
+
+
+def _index(netlink: Netlink, name: str) -> int:
+    if not (index := rt.index_of(netlink, name)):
+        raise _no_link(name)
+    return index
+
+
+def _no_link(name: str) -> NetlinkError:
+    return NetlinkError(errno.ENODEV, f"there is no link {name}")
+
+
+def _is_guarded(netlink: Netlink, port: Port, vxlan: rt.Link) -> bool:
+    """Whether the guard is where frames leave for the task or, by earlier workers, where any come in."""
+    return port_is_guarded(netlink, port.index, Direction.OUT) or all(
+        port_is_guarded(netlink, index, Direction.IN) for index in (port.index, vxlan.index)
+    )
+
+
+def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
+    """Whether the port lets in its task's MAC alone: by its bridge, or by a program where the kernel's bridge
+    cannot. One that does not is put right here, so that its task stays as it is."""
+    owners = port.macs - {link.mac}  # the port's own, which the bridge has put there
+    if link.locked or len(owners) != 1:
+        return link.locked
+    guard = Guard(owner=min(owners))
+    if not port_is_guarded(netlink, port.index, Direction.IN, guard):
+        netlink.execute(rt.set_port(port.index))
+        if not _link(netlink, link.name).locked:
+            guard_port(netlink, port.index, Direction.IN, guard)
+        log.warning("a task's port let in any address, and does no longer", task=link.name)
+    return True
+
+
+def _ports(present: Mapping[str, rt.Link], bridge: rt.Link, macs: Mapping[int, set[str]]) -> dict[str, Port]:
+    """`macs`: by port."""
+    return {
+        link.name: Port(link.index, link.peer, frozenset(macs.get(link.index, ())))
+        for link in present.values()
+        if link.kind == "veth" and link.up and link.master == bridge.index
+    }
+
+
+def _by_link(pairs: Iterable[tuple[int, str]]) -> dict[int, list[str]]:
+    texts: dict[int, list[str]] = {}
+    for index, text in pairs:
+        texts.setdefault(index, []).append(text)
+    return texts
+
+
+def _joined(seen: NetworkFound, task: str, link: rt.Link) -> bool:
+    port = seen.ports.get(task)
+    return port is not None and port.peer == link.index and link.mac in port.macs
+
+
+def _macs_at_ports(macs: Iterable[entries.Neighbour]) -> defaultdict[int, set[str]]:
+    """MACs with a static bridge entry, by the port that it names."""
+    ports: defaultdict[int, set[str]] = defaultdict(set)
+    for entry in macs:
+        if entry.master and entry.static:
+            ports[entry.link].add(entry.mac)
+    return ports
+
+
+def _forwards(
+    arp: Iterable[entries.Neighbour], vteps: Mapping[str, str], at_bridge: set[str], vxlan: int
+) -> dict[str, Forward]:
+    """Entries that are in all three tables: ARP, the VXLAN device's (`vteps` by MAC) and the bridge's."""
+    return {
+        neighbour.ip: Forward(
+            neighbour.ip, neighbour.mac, vteps.get(neighbour.mac, "") if neighbour.mac in at_bridge else ""
+        )
+        for neighbour in arp
+        if neighbour.link == vxlan and neighbour.static
+    }

@@ -1,0 +1,62 @@
+"""Secrets and configs for containers: in memory, on a tmpfs of the worker's own, and mounted from there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+from threading import Lock
+from typing import Final
+
+from swarmnet.core.errors import Internal
+from swarmnet.host.libc import MNT_DETACH, check, libc
+from swarmnet.worker.orchestrator.process.executor import TaskSpec
+
+_MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
+_MODE: Final = 0o444
+
+
+class Files:
+    """Below `folder`, one folder for each task. Methods block: use a thread."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._mounting = Lock()
+
+    def provide(self, spec: TaskSpec) -> list[tuple[Path, str]]:
+        """Writes the task's secrets and configs: where each file is, and where the task is to find it.
+        OSError without memory for them."""
+        files = (*spec.asked.secrets, *spec.asked.configs)
+        if not files:
+            return []
+        self._mount()
+        folder = self._folder / spec.task_id
+        folder.mkdir(mode=0o700, exist_ok=True)
+        provided = []
+        for number, file in enumerate(files):
+            if file.id not in spec.blobs:
+                raise Internal(f"the managers did not send what {file.name} holds")
+            path = folder / str(number)
+            path.write_bytes(spec.blobs[file.id])
+            os.chown(path, int(file.uid or 0), int(file.gid or 0))
+            path.chmod(file.mode if file.HasField("mode") else _MODE)
+            provided.append((path, file.target))
+        return provided
+
+    def remove(self, task_id: str) -> None:
+        """Removes the task's files, if there are any."""
+        shutil.rmtree(self._folder / task_id, ignore_errors=True)
+
+    def remove_all(self) -> None:
+        """The tmpfs, too."""
+        if os.path.ismount(self._folder):
+            check(libc.umount2(os.fsencode(self._folder), MNT_DETACH), f"umount {self._folder}")
+
+    def _mount(self) -> None:
+        """Mounts the tmpfs once: a second one would hide the files of the first."""
+        with self._mounting:
+            if not os.path.ismount(self._folder):
+                self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
+                target = os.fsencode(self._folder)
+                check(libc.mount(b"tmpfs", target, b"tmpfs", flags, b"mode=700"), f"mount {self._folder}")

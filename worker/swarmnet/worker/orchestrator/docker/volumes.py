@@ -1,0 +1,53 @@
+"""Named volumes that a worker's tasks made in its engine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any, Final
+
+from aiodocker import DockerError
+from aiodocker.volumes import DockerVolume
+from aiohttp import ClientError
+
+from swarmnet.api.v1.volumes_pb2 import Volume
+from swarmnet.worker.orchestrator.docker.client import Engine, untyped
+from swarmnet.worker.orchestrator.docker.refusals import refusals
+
+_ANSWER_S: Final = 5.0
+
+
+class EngineVolumes:
+    """Those that have the label `owner`. `hidden` are the names of labels that no service asked for."""
+
+    def __init__(self, engine: Engine, owner: str, hidden: Collection[str]) -> None:
+        self._engine, self._owner, self._hidden = engine, owner, hidden
+
+    async def all(self) -> list[Volume]:
+        """None if the engine is away."""
+        return [
+            Volume(
+                name=volume["Name"],
+                executor="docker",
+                mountpoint=volume["Mountpoint"],
+                driver=volume["Driver"],
+                labels={key: value for key, value in volume["Labels"].items() if key not in self._hidden},
+            )
+            for volume in await self._found()
+        ]
+
+    async def remove(self, name: str) -> bool:
+        """False if there is none. FailedPrecondition if the engine refuses."""
+        if not any(each["Name"] == name for each in await self._found()):
+            return False
+        with refusals():
+            await untyped(DockerVolume)(self._engine, name).delete(force="false")
+        return True
+
+    async def _found(self) -> list[dict[str, Any]]:
+        filters = {"label": [self._owner]}
+        with suppress(DockerError, ClientError, TimeoutError):
+            async with asyncio.timeout(_ANSWER_S):
+                return (await untyped(self._engine.volumes).list(filters=filters))["Volumes"] or []
+        return []

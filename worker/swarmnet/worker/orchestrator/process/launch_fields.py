@@ -1,0 +1,245 @@
+"""What a service asks for its tasks besides a command, put into the words of the shim's `spec`."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from google.protobuf.duration_pb2 import Duration
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.errors import FailedPrecondition, Internal
+from swarmnet.core.orchestrator.log_options import rotation
+from swarmnet.core.orchestrator.privileges import ALL, LIMITS, MAY_GAIN, USUAL_SYSCTLS, capabilities_of
+from swarmnet.core.orchestrator.processes import obstacles
+from swarmnet.core.text.signals import signal_of
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.host import libc
+from swarmnet.worker.orchestrator.process import private
+from swarmnet.worker.orchestrator.process.file_systems import encode_volume, kind_of_bind, volume_of
+from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
+from swarmnet.worker.orchestrator.sandbox import cgroups
+from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, handed_over
+from swarmnet.worker.orchestrator.shim.taskfiles import encode_file, encode_mount
+
+Fields: TypeAlias = list[tuple[str, str]]
+
+_FILE_MODE: Final = 0o444
+_CHECK_TIMES_S: Final = {"interval": 30.0, "timeout": 30.0, "start_period": 0.0, "start_interval": 5.0}
+_CHECK_RETRIES: Final = 3
+_SHARES: Final = 4
+_PR_CAPBSET_READ: Final = 23
+_NO_CHECK: Final = types.HealthCheck()
+
+
+def fields_of(
+    spec: types.ServiceSpec,
+    hidden: Sequence[Path],
+    volumes: Volumes,
+    stop_signal: int = signal.SIGTERM,
+    health: types.HealthCheck = _NO_CHECK,
+) -> Fields:
+    """All but secrets and configs; `stop_signal` and `health`: the image's. FailedPrecondition for a mount of
+    nothing."""
+    stop = signal_of(spec.stop_signal) if spec.stop_signal else stop_signal
+    mounts = (each for mount in spec.mounts for each in _mount(mount, hidden, volumes))
+    return [
+        ("stop_signal", str(int(stop))),
+        *(("mount", each) for each in mounts),
+        *(("volume", each.source) for each in spec.mounts if each.type == types.MOUNT_TYPE_VOLUME),
+        *_privileges(spec),
+        *_log(spec),
+        *((("oom_score_adj", str(spec.oom_score_adj)),) if spec.oom_score_adj else ()),
+        *_check(spec.health, health),
+    ]
+
+
+def words(what: str, texts: Iterable[object]) -> tuple[str, ...]:
+    """The texts, if the kernel takes each of them whole: an image can have anything there.
+    FailedPrecondition."""
+    checked = tuple(texts)
+    for text in checked:
+        if not isinstance(text, str) or "\0" in text or not _is_encodable(text):
+            raise FailedPrecondition(
+                f"the task's {what} cannot be {text!r}: it has to be a text without NUL characters",
+                hint="Put it right where it comes from: the image, the service, or what you typed.",
+            )
+    return checked  # type: ignore[return-value] # each text was looked at
+
+
+def _is_encodable(text: str) -> bool:
+    try:
+        os.fsencode(text)
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def variables(texts: Iterable[object]) -> tuple[str, ...]:
+    """The environment, checked as `words` does it; each variable has a name. One without a value is empty."""
+    environment = words("environment", texts)
+    if any(not each.partition("=")[0] for each in environment):
+        raise FailedPrecondition(
+            "the task's environment has a variable without a name", hint="Write KEY=value in its image."
+        )
+    return tuple(each if "=" in each else f"{each}=" for each in environment)
+
+
+class Volumes:
+    """The folders that a task's volumes are: the named ones, and those for this task alone in `own`."""
+
+    def __init__(self, named: NamedVolumes, own: Path) -> None:
+        self._named, self._own = named, own
+        self.folders: list[Path] = []
+        """The folders that have to be made before the task starts."""
+
+    def folder(self, mount: types.Mount) -> Path:
+        own = self._own / f"volume-{len(self.folders)}"
+        self.folders.append(self._named.make(mount.source, mount.volume_labels) if mount.source else own)
+        return self.folders[-1]
+
+
+def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iterator[str]:
+    target = os.path.normpath(mount.target)
+    if mount.type == types.MOUNT_TYPE_TMPFS:
+        size = f",size={mount.tmpfs_size_bytes}" if mount.tmpfs_size_bytes else ""
+        options = f"mode={mount.tmpfs_mode or 0o1777:o}{size}"
+        yield encode_mount("tmpfs", "", target, read_only=mount.read_only, options=options)
+    elif mount.type == types.MOUNT_TYPE_BIND:
+        yield from _bind(mount, target, hidden)
+    elif (volume := volume_of(mount)) is None:
+        yield encode_mount("bind", str(volumes.folder(mount)), target, read_only=mount.read_only)
+    elif volume.kind == "bind":
+        read_only = mount.read_only or "ro" in volume.options
+        bound = types.Mount(source=volume.device, read_only=read_only)
+        yield from _bind(bound, target, hidden)
+    else:
+        yield encode_volume(volume, mount, target)
+
+
+def _bind(mount: types.Mount, target: str, hidden: Sequence[Path]) -> Iterator[str]:
+    """Mounts the source with everything below, but for what belongs to swarmnet: its keys and sockets."""
+    source = Path(mount.source).resolve()
+    if not source.exists():
+        raise private.no_source(mount.source)
+    covered = private.shown(source, mount.source, hidden)
+    kind = kind_of_bind(mount, source)
+    yield encode_mount(kind, str(source), target, read_only=mount.read_only, exact=True)
+    for each in covered:
+        inside = str(Path(target) / each.relative_to(source))
+        yield encode_mount("tmpfs", "", inside, read_only=True, options="mode=700,size=4k")
+
+
+def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
+    kept = capabilities_of(spec.cap_add, spec.cap_drop)
+    yield "capabilities", ",".join(map(str, kept))
+    yield "calls", _filter_for(kept).hex()
+    yield "handed_over", handed_over().hex()
+    added = capabilities_of((name for name in spec.cap_add if name != MAY_GAIN), [ALL])
+    _check_own(spec.cap_add)
+    yield from (("added", str(number)) for number in added)
+    if MAY_GAIN in spec.cap_add:
+        yield "may_gain", ""
+    yield "ulimit", f"{LIMITS['sigpending']}:{(most := _queued_signals())}:{most}"
+    for each in spec.ulimits:  # the last one of a name counts
+        yield "ulimit", f"{LIMITS[each.name]}:{each.soft}:{each.hard}"
+    for sysctl in (*USUAL_SYSCTLS, *spec.sysctls):
+        name, _, value = sysctl.partition("=")
+        yield "sysctl", f"{name.replace('.', '/')}={value}"
+
+
+def _check_own(names: Iterable[str]) -> None:
+    """FailedPrecondition for a capability that this worker cannot give, since it could never have it."""
+    for name in names:
+        (number,) = capabilities_of([name], [ALL])
+        if libc.libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) != 1:
+            raise FailedPrecondition(
+                f"this node's worker may not give a task the capability {name}: add CAP_{name} to "
+                "CapabilityBoundingSet= of its unit, or to the capabilities of the container that it runs in"
+            )
+
+
+def _queued_signals() -> int:
+    """The kernel counts them for each user, timers too: what tasks can have of their user's is a quarter."""
+    _, most = resource.getrlimit(resource.RLIMIT_SIGPENDING)
+    if most == resource.RLIM_INFINITY:
+        most = int((cgroups.KERNEL / "threads-max").read_text()) // 2  # the kernel's own limit for a user
+    return most // _SHARES
+
+
+def make_usual_filter() -> None:
+    """Makes it before the first task waits for it. If this node cannot, each task says so then."""
+    with suppress(FailedPrecondition):
+        _filter_for(capabilities_of((), ()))
+        handed_over()
+
+
+def _log(spec: types.ServiceSpec) -> Fields:
+    """FailedPrecondition for what only containers have."""
+    for why in obstacles(spec):
+        raise FailedPrecondition(why)
+    kept = rotation(spec.log_driver)
+    found = (("log_bytes", kept.size_bytes), ("log_files", kept.files))
+    return [(field, str(value)) for field, value in found if value is not None]
+
+
+def _filter_for(capabilities: Iterable[int]) -> bytes:
+    """FailedPrecondition: no task runs without it."""
+    try:
+        return filter_for(tuple(capabilities))
+    except OSError as error:
+        raise FailedPrecondition(f"no filter for the system calls of tasks: {error.strerror}") from None
+
+
+def _check(asked: types.HealthCheck, own: types.HealthCheck) -> Fields:
+    """What the service does not say of its health check is as its image has it."""
+    health = types.HealthCheck()
+    health.CopyFrom(own)
+    for field, _ in asked.ListFields():
+        health.ClearField(field.name)  # type: ignore[arg-type]
+    health.MergeFrom(asked)
+    kind, *rest = words("health check", health.test) or ["NONE"]
+    command = {"CMD": rest, "CMD-SHELL": ["/bin/sh", "-c", *rest]}.get(kind)
+    if not command:
+        return []
+    return [
+        *(("check", word) for word in command),
+        *(("check_times_s", str(_time(health, name, unset))) for name, unset in _CHECK_TIMES_S.items()),
+        ("check_retries", str(health.retries or _CHECK_RETRIES)),
+    ]
+
+
+def _time(health: types.HealthCheck, name: str, unset: float) -> float:
+    given: Duration = getattr(health, name)
+    return seconds(given) or unset
+
+
+def pack_files(spec: types.ServiceSpec, blobs: Mapping[str, bytes]) -> tuple[Fields, int]:
+    """The task's secrets and configs for the shim, and a memory file with what they hold; -1: it has none.
+
+    Internal when the managers did not send something.
+    """
+    files = (*spec.secrets, *spec.configs)
+    if not files:
+        return [], -1
+    memory = libc.memfd_create("files")
+    fields: Fields = []
+    try:
+        for file in files:
+            if file.id not in blobs:
+                raise Internal(f"the managers did not send what {file.name} holds")
+            data = blobs[file.id]
+            if os.write(memory, data) != len(data):
+                raise OSError(28, f"no memory for what {file.name} holds")
+            mode = file.mode if file.HasField("mode") else _FILE_MODE
+            encoded = encode_file(file.target, len(data), mode, int(file.uid or 0), int(file.gid or 0))
+            fields.append(("file", encoded))
+    except BaseException:
+        os.close(memory)
+        raise
+    return fields, memory

@@ -1,0 +1,79 @@
+"""Hides a daemon's directories from the tasks of image `host` that started before these were known.
+
+That is for a daemon which is started later, with directories outside the usual places.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from swarmnet.core.limits import EXECUTION_TIMEOUT_S
+from swarmnet.worker.orchestrator.process import private, taskdir
+from swarmnet.worker.orchestrator.process.programs import program
+from swarmnet.worker.orchestrator.sandbox.rootfs import SCRATCH
+from swarmnet.worker.threads import Threads
+
+log = structlog.get_logger()
+
+_LOOK_S: Final = 5.0
+_SCRATCH: Final = frozenset(Path("/", each) for each in SCRATCH)
+
+Hidden = Mapping[str, frozenset[Path] | None]
+"""By task id, the directories that the task cannot see; None if it has an image's files."""
+
+
+async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
+    """Never returns."""
+    hidden: Hidden = {}
+    while True:
+        await asyncio.sleep(_LOOK_S)
+        try:
+            hidden = await threads.run(look, state_dir, own, hidden)
+        except OSError as error:
+            log.warning("cannot see whether tasks see a daemon's directories", error=str(error))
+
+
+def look(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
+    """Hides what is new. A task that is still starting is left to the next look."""
+    tasks = taskdir.directories(state_dir)
+    if not tasks:
+        return {}
+    wanted = frozenset(each for each in private.directories(own) if _SCRATCH.isdisjoint(each.parents))
+    after = {}
+    for task in tasks:
+        if task.task_id in before:
+            hidden = before[task.task_id]
+        elif task.status().state in ("", "starting"):
+            continue
+        else:
+            kept = task.kept()
+            hidden = kept.hidden if kept.root == Path("/") else None
+        if hidden is not None and not wanted <= hidden and _hide(task, wanted - hidden):
+            hidden |= wanted
+        after[task.task_id] = hidden
+    return after
+
+
+def _hide(task: taskdir.TaskDirectory, directories: Collection[Path]) -> bool:
+    """Whether the task can no longer see them."""
+    status = task.status()
+    if status.state != "running" or not task.is_alive():
+        return True
+    command = [
+        *program("swarmnet.worker.orchestrator.shim.hide_in_task"),
+        str(task.path),
+        str(status.init),
+        *map(str, directories),
+    ]
+    try:
+        subprocess.run(command, capture_output=True, text=True, timeout=EXECUTION_TIMEOUT_S, check=True)
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        log.warning("a task sees a daemon's directories", task=task.task_id, reason=error.stderr)
+        return False
+    return True

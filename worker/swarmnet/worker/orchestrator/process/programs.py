@@ -1,0 +1,24 @@
+"""Programs of ours that run beside the worker: an interpreter that reads no settings and imports little."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Final
+
+from swarmnet.core import limits
+from swarmnet.host import libc
+
+_ROOTS: Final = sorted(
+    {str(Path(each).parents[2]) for each in (limits.__file__, libc.__file__)}
+    | {str(Path(__file__).parents[4])}
+)
+"""The folders with the modules of these programs, which are three in a checkout."""
+
+
+def program(module: str) -> list[str]:
+    """Return the command line that calls `run` in `module`, a full module name. Arguments may follow."""
+    package, _, name = module.rpartition(".")
+    # shim_processes.py recognises a running shim by the text "shim.run()" in its command line.
+    code = f"import sys; sys.path += {_ROOTS!r}; from {package} import {name}; {name}.run()"
+    return [sys.executable, "-I", "-S", "-c", code]

@@ -1,0 +1,69 @@
+"""Orderly stop of all process tasks when the host shuts down: `swarmnet-worker --stop-tasks`.
+
+swarmnet-shutdown.service runs this before the worker, the network and the file systems are stopped. The shims
+are signalled directly, so no worker needs to run. A worker that does run keeps serving DNS and keys, but
+starts no task and reports no task's end: the managers would schedule the replacements on this host again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from swarmnet.worker.orchestrator.process import shims, taskdir
+from swarmnet.worker.orchestrator.process.taskdir import Status, TaskDirectory
+
+log = structlog.get_logger()
+
+_MARKER: Final = "shutting-down"
+_POLL_S: Final = 0.01
+
+
+def in_progress(state_dir: Path) -> bool:
+    """Report whether `stop_tasks` has run since the worker started."""
+    return (state_dir / _MARKER).exists()
+
+
+def clear(state_dir: Path) -> None:
+    """Let the worker start tasks again."""
+    (state_dir / _MARKER).unlink(missing_ok=True)
+
+
+async def stop_tasks(state_dir: Path) -> None:
+    """Stop all tasks concurrently, each with its stop signal and grace period, and wait for them to end."""
+    with suppress(OSError):  # a full or missing state directory must not keep tasks from stopping
+        (state_dir / _MARKER).touch()
+    seen: set[str] = set()
+    # Repeated, because the worker may have been in the middle of starting a task.
+    while tasks := [t for t in taskdir.directories(state_dir) if t.task_id not in seen and t.is_alive()]:
+        seen.update(each.task_id for each in tasks)
+        log.info("stopping tasks for host shutdown", count=len(tasks))
+        await asyncio.gather(*map(_stop, tasks))
+
+
+async def _stop(task: TaskDirectory) -> None:
+    with suppress(OSError):
+        task.mark_interrupted()
+    try:
+        async with asyncio.timeout(task.kept().grace_s + shims.KILL_MARGIN_S):
+            await _terminate(task)
+    except TimeoutError:
+        log.warning("task did not stop within its grace period; killing it", task=task.task_id)
+        task.kill()
+
+
+async def _terminate(task: TaskDirectory) -> None:
+    while task.look() == (True, Status()):  # noqa: ASYNC110 - a new shim has not written its pid yet
+        await asyncio.sleep(_POLL_S)
+    if (pidfd := shims.find(task)) >= 0:
+        try:
+            shims.tell(pidfd, signal.SIGTERM)
+            await shims.readable(pidfd)
+        finally:
+            os.close(pidfd)

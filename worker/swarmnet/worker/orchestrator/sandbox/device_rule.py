@@ -1,0 +1,63 @@
+"""Which devices the processes of a control group of version 2 may use: a program of the kernel's BPF says it
+(BPF_PROG_TYPE_CGROUP_DEVICE in linux/bpf.h)."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from swarmnet.core.network.datapath.ebpf import (
+    AND,
+    ANSWER,
+    CONTEXT,
+    EQUAL,
+    EXIT,
+    GO_TO,
+    OTHER,
+    SET,
+    WORD,
+    Line,
+    Step,
+    assembled,
+)
+from swarmnet.worker.network.netlink import bpf
+
+_ATTACH: Final = 8
+_TO_DEVICES: Final = 6
+_ATTACH_ATTRIBUTES: Final = struct.Struct("=IIII")
+_KIND, _MAJOR, _MINOR = 2, 3, 4
+"""Registers."""
+_KIND_BITS: Final = 0xFFFF
+_CHARACTER: Final = 2
+
+
+def attach(group: Path, allowed: Mapping[int, Collection[int]]) -> None:
+    """Replaces the rule that the group has. `allowed`: minor numbers of character devices, by their major
+    one; none: all. OSError: the kernel cannot do it, or may not be asked."""
+    program = bpf.load(assembled(_lines(allowed)), bpf.FOR_DEVICES)
+    folder = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        bpf.call(_ATTACH, _ATTACH_ATTRIBUTES.pack(folder, program, _TO_DEVICES, 0))
+    finally:
+        os.close(folder)
+        os.close(program)
+
+
+def _lines(allowed: Mapping[int, Collection[int]]) -> Iterator[Line]:
+    for place, register in enumerate((_KIND, _MAJOR, _MINOR)):
+        yield Step(WORD, register, CONTEXT, 4 * place)
+    yield Step(AND, _KIND, value=_KIND_BITS)
+    yield Step(OTHER, _KIND, at="refuse", value=_CHARACTER)
+    for major, minors in allowed.items():
+        yield Step(OTHER, _MAJOR, at=f"not {major}", value=major)
+        for minor in minors:
+            yield Step(EQUAL, _MINOR, at="allow", value=minor)
+        yield Step(GO_TO, at="refuse" if minors else "allow")
+        yield f"not {major}"
+    yield "refuse"
+    yield from (Step(SET, ANSWER), Step(EXIT))
+    yield "allow"
+    yield from (Step(SET, ANSWER, value=1), Step(EXIT))

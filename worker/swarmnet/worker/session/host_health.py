@@ -1,0 +1,67 @@
+"""How this node's host is, for whoever asks: its clock, what it has in use, and whom gossip knows."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Iterable
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+from swarmnet.api.v1 import health_pb2 as health
+from swarmnet.core.network.gossip.members import Rumor
+from swarmnet.core.text.timestamps import duration, stamp
+from swarmnet.host import disk
+
+_PROC: Final = Path("/proc")
+_IDLE: Final = (3, 4)
+"""The places of idle time and of waiting for a disk among the numbers after `cpu` in /proc/stat. The time of
+guests is counted there twice."""
+
+
+async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeHealth:
+    """OSError if the state directory cannot be written."""
+    sync_s = await asyncio.to_thread(disk.sync_s, state_dir)
+    return health.NodeHealth(
+        disk_sync=duration(sync_s),
+        members=[
+            health.MemberSeen(
+                node_id=member.node_id,
+                address=member.address,
+                state=member.state.name.lower(),
+                version=_version(member.meta),
+            )
+            for member in members
+        ],
+        version=version("swarmnet"),
+        clock=stamp(time.time()),
+        disk=_room(state_dir),
+        use=use_of(_PROC),
+    )
+
+
+def _room(state_dir: Path) -> health.DiskRoom:
+    room = disk.room(state_dir)
+    return health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes, total_bytes=room.total_bytes)
+
+
+def use_of(proc: Path) -> health.HostUse:
+    """The load of the host's processors and memory, as the kernel tells it in `proc`."""
+    ticks = [int(each) for each in (proc / "stat").read_text().partition("\n")[0].split()[1:9]]
+    idle = sum(ticks[i] for i in _IDLE)
+    lines = (line.split() for line in (proc / "meminfo").read_text().splitlines())
+    memory = {name: 1024 * int(size) for name, size, *_ in lines}
+    per_s = os.sysconf("SC_CLK_TCK")
+    return health.HostUse(
+        busy=duration((sum(ticks) - idle) / per_s),
+        idle=duration(idle / per_s),
+        memory_bytes=memory["MemTotal:"] - memory["MemAvailable:"],
+        memory_total_bytes=memory["MemTotal:"],
+    )
+
+
+def _version(meta: bytes) -> str:
+    """What a member says of itself, if it can be shown to people."""
+    return meta.decode() if meta.isascii() and meta.decode().isprintable() else ""

@@ -1,0 +1,175 @@
+"""Answers to what operators ask of this node through the managers. Only commands inside of tasks, volumes to
+remove and images change anything here."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+import structlog
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import encryption_pb2 as encryption
+from swarmnet.api.v1 import health_pb2 as health
+from swarmnet.api.v1 import images_pb2 as images
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1 import usage_pb2 as usage
+from swarmnet.api.v1 import volumes_pb2 as volumes
+from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.limits import QUESTION_TIMEOUT_S
+from swarmnet.core.network.keys.epochs import Role
+from swarmnet.core.text.timestamps import stamp
+from swarmnet.worker.network.ipsec.probes import PeerProbes
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
+from swarmnet.worker.network.ipsec.xfrm import SaUse
+
+log = structlog.get_logger()
+
+_ROLES: Final = {
+    Role.NEXT: types.EPOCH_ROLE_NEXT,
+    Role.CURRENT: types.EPOCH_ROLE_CURRENT,
+    Role.PREVIOUS: types.EPOCH_ROLE_PREVIOUS,
+}
+
+
+class Kernel(Protocol):
+    """What is asked of the data path."""
+
+    @property
+    def firewall(self) -> str: ...
+    async def counters(self) -> dict[str, int]: ...
+    async def tunnels(self) -> tuple[NetworkTunnels, ...]: ...
+    async def probe(self, network_id: str) -> list[PeerProbes]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Others:
+    """Who answers what the data path does not know."""
+
+    read_logs: Callable[[dispatcher.LogQuestion], Awaitable[dispatcher.LogAnswer]]
+    read_health: Callable[[], Awaitable[health.NodeHealth]]
+    try_reach: Callable[[Collection[str]], Awaitable[health.NodeReach]]
+    try_hops: Callable[[health.HopsQuestion], Awaitable[health.NodeHops]]
+    execute: Callable[[dispatcher.ExecutionQuestion], Awaitable[dispatcher.Execution]]
+    begin_exec: Callable[[dispatcher.ExecQuestion], Awaitable[None]]
+    read_usage: Callable[[usage.UsageQuestion], Awaitable[usage.NodeUsage]]
+    manage_volumes: Callable[[volumes.VolumesQuestion], Awaitable[volumes.NodeVolumes]]
+    manage_images: Callable[[images.ImagesQuestion], Awaitable[images.NodeImages]]
+
+    def by_kind(self) -> Mapping[str, Callable[[Any], Awaitable[Any]]]:
+        """The functions whose answers have the same names as their questions."""
+        return {
+            "logs": self.read_logs,
+            "execution": self.execute,
+            "usage": self.read_usage,
+            "volumes": self.manage_volumes,
+            "images": self.manage_images,
+            "hops": self.try_hops,
+        }
+
+
+async def answer(question: dispatcher.Question, kernel: Kernel, others: Others) -> dispatcher.Answer:
+    """Whatever happens is in the answer. A question that a disk or an engine leaves open is given up when the
+    manager gives it up: it would keep its place from others."""
+    reply = dispatcher.Answer(id=question.id)
+    try:
+        async with asyncio.timeout(QUESTION_TIMEOUT_S):
+            await _look_up(question, reply, kernel, others)
+    except TimeoutError:
+        reply.error = f"this node did not find the answer within {QUESTION_TIMEOUT_S:g} s"
+    except (SwarmnetError, OSError) as error:
+        reply.error = str(error)
+    except Exception as error:  # else nobody answers, and a command that ran is taken for one that did not
+        log.exception("question not answered", question=question.WhichOneof("question"))
+        reply.error = f"its swarmnet-worker failed on the question ({type(error).__name__}): its log says why"
+    return reply
+
+
+async def _look_up(
+    question: dispatcher.Question, reply: dispatcher.Answer, kernel: Kernel, others: Others
+) -> None:
+    if question.HasField("encryption"):
+        wanted = frozenset(question.encryption.network_ids)
+        networks = [each for each in await kernel.tunnels() if not wanted or each.network_id in wanted]
+        counters = await kernel.counters()
+        summed = question.encryption.summed
+        reply.encryption.CopyFrom(_encryption(networks, counters, kernel.firewall, summed=summed))
+    elif question.HasField("probe"):
+        probed = await kernel.probe(question.probe.network_id)
+        reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
+    elif question.HasField("exec"):
+        await others.begin_exec(question.exec)
+    elif question.HasField("health"):
+        reply.health.CopyFrom(await others.read_health())
+    elif question.HasField("reach"):
+        reply.reach.CopyFrom(await others.try_reach(question.reach.network_ids))
+    elif (kind := question.WhichOneof("question") or "") in (known := others.by_kind()):
+        getattr(reply, kind).CopyFrom(await known[kind](getattr(question, kind)))
+    else:
+        reply.error = "this node's swarmnet-worker does not know that question"
+
+
+def _encryption(
+    networks: list[NetworkTunnels], counters: Mapping[str, int], firewall: str, *, summed: bool
+) -> encryption.NodeEncryption:
+    report = encryption.NodeEncryption(counters=counters, firewall=firewall)
+    for network_tunnels in networks:
+        network = report.networks.add(
+            network_id=network_tunnels.network_id,
+            sending=network_tunnels.sending,
+            guarded=network_tunnels.guarded,
+        )
+        if summed:
+            network.sums.CopyFrom(_sums(network_tunnels.tunnels))
+        else:
+            network.tunnels.extend(_tunnel(tunnel) for tunnel in network_tunnels.tunnels)
+    return report
+
+
+def _sums(tunnels: Sequence[Tunnel]) -> encryption.TunnelSums:
+    """Many tunnels: no message is made of each."""
+    inbound = [each.inbound for each in tunnels if each.inbound is not None]
+    broken = {each.peer for each in tunnels if each.outbound is None or each.inbound is None}
+    return encryption.TunnelSums(
+        epochs=sorted({each.epoch for each in tunnels}),
+        tunnels=len(tunnels),
+        whole_peers=len({each.peer for each in tunnels} - broken),
+        replayed=sum(each.replayed + each.replay_window for each in inbound),
+        not_authentic=sum(each.integrity_failed for each in inbound),
+    )
+
+
+def _tunnel(tunnel: Tunnel) -> encryption.Tunnel:
+    message = encryption.Tunnel(peer_node_id=tunnel.peer, epoch=tunnel.epoch, role=_ROLES[tunnel.role])
+    ends = ((message.outbound, tunnel.outbound), (message.inbound, tunnel.inbound))
+    for spi, (end, use) in zip(tunnel.spis, ends, strict=True):
+        if use is not None:
+            end.CopyFrom(_end(spi, use))
+    return message
+
+
+def _end(spi: int, use: SaUse) -> encryption.TunnelEnd:
+    return encryption.TunnelEnd(
+        spi=spi,
+        packets=use.packets,
+        bytes=use.octets,
+        added_at=stamp(use.added_at),
+        outside_window=use.replay_window,
+        replayed=use.replayed,
+        not_authentic=use.integrity_failed,
+    )
+
+
+def _probes(of: PeerProbes) -> encryption.PeerProbes:
+    return encryption.PeerProbes(
+        peer_node_id=of.peer,
+        sent=of.sent,
+        encrypted=of.encrypted,
+        decrypted=of.decrypted,
+        seen_out=of.seen_out,
+        seen_in=of.seen_in,
+        plaintext_out=of.plaintext_out,
+        plaintext_in=of.plaintext_in,
+    )

@@ -1,0 +1,126 @@
+"""Whom this node's tasks reach: tried when somebody asks, from a task's own network namespace.
+
+So whatever is between two tasks is tried: tunnel, keys, forwarding and neighbour entries, and the MTU.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address, ip_interface
+from typing import Final, Protocol, TypeVar
+
+from swarmnet.api.v1 import health_pb2 as health
+from swarmnet.core.network.datapath.desired import Desired, DesiredTask
+from swarmnet.core.network.endpoints import Endpoint
+from swarmnet.core.text.timestamps import duration
+from swarmnet.worker.network.netlink.netlink import family_of
+from swarmnet.worker.network.overlay.pathmtu import Echo
+
+T = TypeVar("T")
+SMALL_BYTES: Final = 100
+_AT_ONCE: Final = 64
+_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
+"""IP_MTU and IPV6_MTU of a connected socket: ip(7), ipv6(7)."""
+
+
+class Tasks(Protocol):
+    async def inside(self, task_id: str, work: Callable[[], T]) -> T: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """A task here, and one of another node on the same network."""
+
+    network_id: str
+    task_id: str
+    source: str
+    peer: str
+    destination: str
+
+
+class Reachability:
+    def __init__(self, tasks: Tasks) -> None:
+        self._tasks = tasks
+        self._here: tuple[DesiredTask, ...] = ()
+        self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
+        """The endpoints of other nodes, by network."""
+        self._mesh: dict[str, frozenset[str]] = {}
+
+    def look(self, wish: Desired) -> None:
+        """The data path is this now. It has keys in it, which nobody may keep."""
+        self._here = wish.tasks
+        self._endpoints = {network.id: network.endpoints for network in wish.networks}
+        self._mesh = {network.id: network.mesh for network in wish.networks if network.mesh is not None}
+
+    async def test(self, network_ids: Collection[str]) -> health.NodeReach:
+        """Tests these networks, or all if none is named; takes up to some seconds."""
+        limit = asyncio.Semaphore(_AT_ONCE)
+
+        async def one(pair: Pair) -> health.Reach:
+            async with limit:
+                return await self._try(pair)
+
+        wanted = [
+            pair
+            for network_id in self._endpoints
+            if not network_ids or network_id in network_ids
+            for pair in self._pairs_on(network_id)
+        ]
+        return health.NodeReach(reaches=await asyncio.gather(*map(one, wanted)))
+
+    def _pairs_on(self, network_id: str) -> Iterator[Pair]:
+        """On the ingress network only the tasks of the routing mesh can ping each other."""
+        here, endpoints = self._here, self._endpoints[network_id]
+        if (mesh := self._mesh.get(network_id)) is not None:
+            here = tuple(task for task in here if task.is_mesh)
+            endpoints = tuple(each for each in endpoints if each.mac in mesh)
+        return _pairs(here, network_id, endpoints)
+
+    async def _try(self, pair: Pair) -> health.Reach:
+        """A task that has just gone is one that reaches nobody."""
+        reach = health.Reach(
+            network_id=pair.network_id,
+            peer_node_id=pair.peer,
+            source=pair.source,
+            destination=pair.destination,
+        )
+        try:
+            echo, reach.mtu = await self._tasks.inside(
+                pair.task_id, partial(_open, pair.source, pair.destination)
+            )
+        except OSError:
+            return reach
+        with echo:
+            quickest = await echo.round_trip_s(SMALL_BYTES)
+            if quickest is not None:
+                reach.answered = True
+                reach.round_trip.CopyFrom(duration(quickest))
+                reach.whole = await echo.round_trip_s(reach.mtu) is not None
+        return reach
+
+
+def _open(source: str, destination: str) -> tuple[Echo, int]:
+    """An echo socket in the namespace of the calling thread, and the MTU on the way."""
+    with socket.socket(family_of(destination), socket.SOCK_DGRAM) as probe:
+        probe.connect((destination, 9))
+        mtu = probe.getsockopt(*_MTU_OPTION[ip_address(destination).version])
+    return Echo(source, destination), mtu
+
+
+def _pairs(here: Sequence[DesiredTask], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
+    """One task here, and one on each other node, which can speak to each other."""
+    sources = {
+        ip_interface(address).version: (task.task_id, str(ip_interface(address).ip))
+        for task in reversed(here)
+        for attachment in task.attachments
+        for address in attachment.addresses
+        if attachment.network_id == network_id
+    }
+    others = {each.node_id: str(each.ip) for each in reversed(endpoints)}
+    for node_id, address in sorted(others.items()):
+        if (source := sources.get(ip_address(address).version)) is not None:
+            yield Pair(network_id, *source, node_id, address)
