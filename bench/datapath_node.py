@@ -52,7 +52,7 @@ PASSES: Final = 10
 _UNDERLAY: Final = "10.133.0.1"
 _TASK: Final = make_id(bytes([7] * 16))
 _TASK_IP: Final = "10.0.255.1"
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 _REST_S: Final = 0.5
 _ROLES: Final = {
     Role.NEXT: types.EPOCH_ROLE_NEXT,
@@ -145,7 +145,7 @@ class Node:
             self._news.notify_all()
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(_PATIENCE_S), self._news:
+        async with asyncio.timeout(_TIMEOUT_S), self._news:
             await self._news.wait_for(holds)
 
     def assign(self, live: Live) -> None:

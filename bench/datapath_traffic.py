@@ -40,7 +40,7 @@ up to a tenth."""
 _IN_FLIGHT: Final = 32
 """Datagrams: they fit into the default receive buffer."""
 _SMALL: Final = bytes(64)
-_PATIENCE_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 
 Flow = Callable[[float], float]
 """Runs for so many seconds, and says how fast it was."""
@@ -74,7 +74,7 @@ def _socket(place: Place, kind: socket.SocketKind) -> socket.socket:
     with namespaces.entered(name):
         made = socket.socket(socket.AF_INET, kind)
     made.bind((ip, _PORT))
-    made.settimeout(_PATIENCE_S)
+    made.settimeout(_TIMEOUT_S)
     for buffer in (socket.SO_SNDBUF, socket.SO_RCVBUF):
         made.setsockopt(socket.SOL_SOCKET, buffer, _SOCKET_BYTES)
     return made

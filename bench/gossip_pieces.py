@@ -66,7 +66,7 @@ _LENGTH: Final = struct.Struct("!I")
 _LOOK_S: Final = 0.01
 _BURST: Final = 32
 _PAUSE_S: Final = 0.0002
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 
 Answer: TypeAlias = dict[str, Any]
 
@@ -161,7 +161,7 @@ async def join(
 
 
 async def _until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(_PATIENCE_S):
+    async with asyncio.timeout(_TIMEOUT_S):
         while not holds():  # noqa: ASYNC110 - nodes tell of no change among members
             await asyncio.sleep(_LOOK_S)
 
@@ -339,7 +339,7 @@ async def memory(endpoints: int) -> Answer:
     server = await join(node, [friend], rumors, table(managers, rumors, endpoints))
     lateness = Lateness()
     node.publish(NETWORK, ())
-    async with asyncio.timeout(_PATIENCE_S):
+    async with asyncio.timeout(_TIMEOUT_S):
         while len(node.endpoints(NETWORK)) < endpoints:
             changed.clear()
             await changed.wait()

@@ -38,7 +38,7 @@ from swarmnet.manager.lag import REMEMBERED_S
 
 ROOT: Final = Path(__file__).parents[1]
 NETWORKS_PER_SERVICE: Final = 50
-_PATIENCE_S: Final = 600.0
+_TIMEOUT_S: Final = 600.0
 _POLL_S: Final = 0.1
 
 
@@ -102,7 +102,7 @@ class Fleet:
             self._changed.notify_all()
 
     async def until(self, holds: Callable[[dict[str, float]], bool]) -> None:
-        async with asyncio.timeout(_PATIENCE_S), self._changed:
+        async with asyncio.timeout(_TIMEOUT_S), self._changed:
             await self._changed.wait_for(lambda: self.ended or holds(self.told))
         assert not self.ended, "the workers' process ended"
 
@@ -203,7 +203,7 @@ async def settled(manager: Measured) -> None:
             )
         return all(each.scope.phase == STABLE for each in keys.keys)
 
-    await eventually(all_stable, _PATIENCE_S, 1.0)
+    await eventually(all_stable, _TIMEOUT_S, 1.0)
 
 
 async def measure_rotations(report: Report, manager: Measured, plan: Plan, found: Found) -> None:

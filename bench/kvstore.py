@@ -35,7 +35,7 @@ _HOSTS: Final = 10
 _TTL_S: Final = 15.0
 """As `--cluster-store-opt discovery.ttl` by default."""
 _ENDPOINTS: Final = 1000
-_PATIENCE_S: Final = 300.0
+_TIMEOUT_S: Final = 300.0
 
 
 async def measure(report: Report, kind: str, url: str, folder: Path, rounds: int, endpoints: int) -> None:
@@ -86,7 +86,7 @@ async def _many(report: Report, kind: str, hosts: Sequence[Host], endpoints: int
     await asyncio.gather(*map(some, hosts))
     for host in hosts:
         there = host.registry.picture.endpoints[network_id]
-        await host.until(lambda there=there: len(there) == endpoints, _PATIENCE_S)  # type: ignore[misc]
+        await host.until(lambda there=there: len(there) == endpoints, _TIMEOUT_S)  # type: ignore[misc]
     report.figure(f"endpoints_{endpoints}.{kind}", "s", [time.perf_counter() - start])
     report.figure(f"endpoints_{endpoints}_cpu.{kind}", "s", [time.process_time() - cpu])
 

@@ -30,7 +30,7 @@ from swarmnet.core.limits import MAX_ANSWER_BYTES
 _OPTIONS: Final = (("grpc.max_receive_message_length", MAX_ANSWER_BYTES),)
 _AT_ONCE: Final = 20
 _POLL_S: Final = 0.25
-_PATIENCE_S: Final = 600.0
+_TIMEOUT_S: Final = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Operator:
         return sum(each.running for each in answer.services)
 
     async def until_running(self, tasks: int) -> None:
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             while await self.running() != tasks:  # noqa: ASYNC110 - how a person would look
                 await asyncio.sleep(_POLL_S)
 
@@ -91,7 +91,7 @@ class Operator:
         update = control_pb2.UpdateNodeRequest(ref=node, availability=types.AVAILABILITY_DRAIN)
         await answered(self._control.UpdateNode(update, timeout=60))
         fresh: set[str] = set()
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             async for event in events:
                 task = event.task
                 if task.meta.id not in known and task.state == types.TASK_STATE_RUNNING:

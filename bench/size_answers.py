@@ -22,7 +22,7 @@ SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 _RUNS: Final = 5
 _TARGET_S: Final = 2.0
 _HELD_UP_MS: Final = 50.0
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 
 
 async def encryption(report: Report, swarms: Swarms) -> None:
@@ -58,7 +58,7 @@ async def _typed(report: Report, manager: Measured, command: str) -> float:
     status = await asyncio.to_thread(_at_terminal, (SWARMNET, *command.split()), _environment(manager))
     if status:
         report.fail(f"`swarmnet {command}` ended with status {status}")
-    return _PATIENCE_S if status else time.monotonic() - started
+    return _TIMEOUT_S if status else time.monotonic() - started
 
 
 def _at_terminal(argv: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -96,7 +96,7 @@ async def _first_picture(report: Report, manager: Measured) -> float:
         headers = f"Host: localhost:{port}\r\nAuthorization: Bearer {token}"
         writer.write(f"GET /stream HTTP/1.0\r\n{headers}\r\n\r\n".encode())
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 async for raw in reader:
                     if (
                         raw.startswith(b"data: [")
@@ -110,4 +110,4 @@ async def _first_picture(report: Report, manager: Measured) -> float:
         finally:
             writer.close()
     report.fail("the dashboard never showed the state of every tunnel")
-    return _PATIENCE_S
+    return _TIMEOUT_S

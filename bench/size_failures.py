@@ -28,7 +28,7 @@ GIVEN_UP_S: Final = SILENCE_S + FINDING_S
 """From when a manager leads: whoever does not come to it has time to find it first."""
 _WATCHED_S: Final = GIVEN_UP_S + 5.0
 """After a manager has come to lead: whoever it holds for dead is so by then."""
-_PATIENCE_S: Final = 120.0
+_TIMEOUT_S: Final = 120.0
 _QUIET_S: Final = 10.0
 _POLL_S: Final = 0.1
 
@@ -46,7 +46,7 @@ async def leader_dies(report: Report, swarms: Swarms) -> None:
             await asyncio.sleep(max(0.0, leads + report.wait_s(_WATCHED_S) - time.monotonic()))
             down, replaced = await _harmed(here, at)
         what = f"the leader of {shape.workers} workers dies"
-        if ready_s >= _PATIENCE_S:
+        if ready_s >= _TIMEOUT_S:
             report.fail(f"{what}: the workers did not become ready again")
         _report(report, f"{what}: marked down", "workers", down, 0)
         _report(report, f"{what}: tasks replaced", "tasks", replaced, 0)
@@ -68,7 +68,7 @@ async def leader_and_workers_die(report: Report, swarms: Swarms) -> None:
             listed = await answered(ask.ListServices(control.ListRequest(), timeout=10))
             return not any(each.running for each in listed.services)
 
-        took_s = await _until(given_up, leads, report.wait_s(_PATIENCE_S))
+        took_s = await _until(given_up, leads, report.wait_s(_TIMEOUT_S))
     what = f"the leader and {shape.workers} workers with {shape.images} images die"
     _report(report, f"{what}: tasks given up after the deadline", "s", max(took_s - GIVEN_UP_S, 0.0), 5.0)
 
@@ -79,7 +79,7 @@ async def managers_restart(report: Report, swarms: Swarms) -> None:
         await asyncio.gather(*(each.stop(SIGKILL) for each in here.managers))
         started, at = time.monotonic(), time.time()
         await asyncio.gather(*(each.start() for each in here.managers))
-        rested_s = min(await here.rest(report.wait_s(_QUIET_S), _PATIENCE_S) - started, _PATIENCE_S)
+        rested_s = min(await here.rest(report.wait_s(_QUIET_S), _TIMEOUT_S) - started, _TIMEOUT_S)
         cpu_s = (await here.leader()).cpu_s()
         down, replaced = await _harmed(here, at)
     what = f"all managers restart, {shape.words()}"
@@ -107,7 +107,7 @@ async def _all_ready(here: Swarm, since: float) -> float:
         workers = [each.node for each in nodes.nodes if each.node.role == types.ROLE_WORKER]
         return all(each.state == types.NODE_STATE_READY for each in workers)
 
-    return await _until(ready, since, _PATIENCE_S)
+    return await _until(ready, since, _TIMEOUT_S)
 
 
 async def _until(holds: Callable[[], Awaitable[bool]], since: float, timeout_s: float) -> float:

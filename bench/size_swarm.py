@@ -31,7 +31,7 @@ from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.server.identity import CallerRole
 
 MANAGERS: Final = 3
-PATIENCE_S: Final = 300.0
+TIMEOUT_S: Final = 300.0
 _OPTIONS: Final = (("grpc.max_receive_message_length", MAX_ANSWER_BYTES),)
 _FLEETS: Final = 2
 """Processes that share the workers, for as many processors."""
@@ -100,7 +100,7 @@ class Swarm:
                     return manager
             return None
 
-        leader = await eventually(leading, PATIENCE_S)
+        leader = await eventually(leading, TIMEOUT_S)
         assert leader is not None
         return leader
 
@@ -154,7 +154,7 @@ class Swarms:
         for manager in self._shared.managers:
             if manager not in self._shared.running():  # killed by the previous row
                 await manager.start()
-        await self._shared.rest(quiet_s, PATIENCE_S)
+        await self._shared.rest(quiet_s, TIMEOUT_S)
         yield self._shared
 
 
@@ -173,10 +173,10 @@ async def _swarm(folder: Path, shape: Shape, quiet_s: float) -> AsyncIterator[Sw
         for manager in managers[1:]:
             await manager.join(token, managers[0].bootstrap)
         swarm.fleets = await _hire(folder, made, shape, [manager.address for manager in managers])
-        await eventually(lambda: _true(swarm.all_here() is not None), PATIENCE_S, 0.1)
+        await eventually(lambda: _true(swarm.all_here() is not None), TIMEOUT_S, 0.1)
         for period_s in _HEARTBEATS_S:
             await _beat(swarm, period_s)
-        await swarm.rest(quiet_s, PATIENCE_S)
+        await swarm.rest(quiet_s, TIMEOUT_S)
         yield swarm
     finally:
         for fleet in swarm.fleets:
@@ -190,7 +190,7 @@ async def _beat(here: Swarm, period_s: float) -> None:
     """Until all workers know."""
     request = control_pb2.UpdateClusterRequest(heartbeat_period=duration(period_s))
     await answered(here.ask(await here.leader()).UpdateCluster(request, timeout=60))
-    await eventually(lambda: _true(all(each.beats_s == period_s for each in here.fleets)), PATIENCE_S, 0.1)
+    await eventually(lambda: _true(all(each.beats_s == period_s for each in here.fleets)), TIMEOUT_S, 0.1)
 
 
 async def _true(holds: bool) -> bool:
@@ -207,7 +207,7 @@ async def _restore(manager: Measured, made: Made) -> None:
             yield local_pb2.RestoreRequest(data=file[at : at + _PIECE_BYTES])
 
     async with grpc.aio.insecure_channel(manager.socket) as channel:
-        await answered(local_pb2_grpc.LocalStub(channel).Restore(requests(), timeout=PATIENCE_S))
+        await answered(local_pb2_grpc.LocalStub(channel).Restore(requests(), timeout=TIMEOUT_S))
 
 
 async def _hire(folder: Path, made: Made, shape: Shape, managers: Sequence[str]) -> list[Fleet]:

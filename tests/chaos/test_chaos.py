@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.chaos.run import chaos
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 SECONDS: Final = 0.0
 """After two rounds no other one begins."""
@@ -14,7 +14,7 @@ SEED: Final = 3
 
 
 def test_two_rounds_of_faults_lose_nothing_and_show_nobody_anything_stale(tmp_path: Path) -> None:
-    figures = chaos(SECONDS, SEED, 3, tmp_path, PATIENCE_S)
+    figures = chaos(SECONDS, SEED, 3, tmp_path, TIMEOUT_S)
     assert figures["violations"] == []
     assert figures["rounds"] == 2
     assert figures["faults"] > 0

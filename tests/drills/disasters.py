@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from tests.drills.stage import PATIENCE_S, Outcome, Stage, stage
+from tests.drills.stage import TIMEOUT_S, Outcome, Stage, stage
 from tests.e2e.labs import eventually
 
 Drill: TypeAlias = Callable[..., Outcome]
@@ -300,7 +300,7 @@ def _in_use(swarm: Stage, host: str) -> str:
         last = next(names)
         return swarm.change(host, last) and time.monotonic() > end
 
-    eventually(used, f"the swarm can be changed on {host}", PATIENCE_S)
+    eventually(used, f"the swarm can be changed on {host}", TIMEOUT_S)
     return last
 
 

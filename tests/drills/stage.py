@@ -22,7 +22,7 @@ from tests.e2e.typed import Result
 from swarmnet.cli.lab import cables
 from swarmnet.cli.lab.place import Lab
 
-PATIENCE_S: Final = 600.0  # only a drill that fails waits so long
+TIMEOUT_S: Final = 600.0  # only a drill that fails waits so long
 _SLEEP: Final = "sleep 86417"
 """What tasks do, by which their processes are counted."""
 _READY: Final = {"Ready"}
@@ -55,7 +55,7 @@ class Patient(Swarm):
                 return False
             return True
 
-        eventually(settled, f"{self.manager} answers `{command}`", PATIENCE_S)
+        eventually(settled, f"{self.manager} answers `{command}`", TIMEOUT_S)
         assert result.status == 0, result.out + result.err
         return result.out
 
@@ -119,7 +119,7 @@ class Stage:
             self.lab.start_daemon(self.lab.host(host))
 
     def shell(self, host: str, script: str) -> str:
-        ran = self.lab.run(host, ["sh", "-ec", script], timeout_s=PATIENCE_S)
+        ran = self.lab.run(host, ["sh", "-ec", script], timeout_s=TIMEOUT_S)
         assert ran.returncode == 0, f"{script}: {ran.stderr}"
         return ran.stdout
 
@@ -127,12 +127,12 @@ class Stage:
 
     def begin(self) -> None:
         """All tasks run and reach each other."""
-        eventually(lambda: self.change("m1", "net") or self._is_there("network net"), "a network", PATIENCE_S)
+        eventually(lambda: self.change("m1", "net") or self._is_there("network net"), "a network", TIMEOUT_S)
         service = f"service create -q --name web --replicas {self._count} --network net host {_SLEEP}"
         eventually(
             lambda: self.said("m1", service).status == 0 or self._is_there("service web"),
             "a service",
-            PATIENCE_S,
+            TIMEOUT_S,
         )
         self.new_keys("m1")
         self._await_tasks(Patient(self.lab))
@@ -153,7 +153,7 @@ class Stage:
             said = result.out + result.err
             return words in said
 
-        eventually(says, f"`{command}` on {host} says: {words}", PATIENCE_S)
+        eventually(says, f"`{command}` on {host} says: {words}", TIMEOUT_S)
         return said
 
     def new_keys(self, host: str) -> bool:
@@ -171,14 +171,14 @@ class Stage:
     def over(self, host: str) -> None:
         """Until the swarm is as it should be, as this manager tells."""
         names = (f"after-{number}" for number in count())  # an answer may be lost, and the change done
-        eventually(lambda: self.change(host, next(names)), f"the swarm can be changed on {host}", PATIENCE_S)
+        eventually(lambda: self.change(host, next(names)), f"the swarm can be changed on {host}", TIMEOUT_S)
         self.outcome.writable_s = round(time.monotonic() - self._began, 1)
         swarm = Patient(self.lab, host)
         self._await_tasks(swarm)
         self.outcome.tasks_s = round(time.monotonic() - self._began, 1)
         self.outcome.replaced = len(self._tasks.keys() - self._running(swarm).keys())
         self.outcome.lost = sorted(self._answered - {row["Name"] for row in swarm.rows("network ls")})
-        eventually(lambda: self._processes() == self._count, "each task runs once", PATIENCE_S)
+        eventually(lambda: self._processes() == self._count, "each task runs once", TIMEOUT_S)
         self.outcome.twice = max(self._processes() - self._count, 0)
 
     def _await_tasks(self, swarm: Swarm) -> None:
@@ -190,7 +190,7 @@ class Stage:
                 return False
             return all(swarm.reaches(tasks[0], other) for other in tasks[1:])
 
-        eventually(all_run, "all workers are ready, all tasks run and reach each other", PATIENCE_S)
+        eventually(all_run, "all workers are ready, all tasks run and reach each other", TIMEOUT_S)
 
     def _keys_in_use(self, swarm: Swarm) -> bool:
         """Whether the kernels send with the newest key: with an older one traffic is about to stop."""

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 _COMMAND: Final = (
     "chromium-headless-shell",
@@ -57,10 +57,10 @@ class Page:
         return answer["result"]
 
     def _next(self, what: str) -> Any:
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while b"\0" not in self._read:
             ready, _, _ = select.select([self._answers], [], [], max(0, until - time.monotonic()))
-            assert ready, f"no answer within {PATIENCE_S:.0f} s: {what}"
+            assert ready, f"no answer within {TIMEOUT_S:.0f} s: {what}"
             piece = os.read(self._answers, 1 << 20)
             assert piece, "the browser has ended"
             self._read += piece

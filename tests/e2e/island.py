@@ -17,7 +17,7 @@ from typing import Final
 from tests.e2e.forked import Forked, fork_manager
 from tests.e2e.pauses import pauses
 from tests.e2e.typed import Result, typed
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.daemons import Daemon, Kind
@@ -195,7 +195,7 @@ def ended(task: TaskDirectory) -> bool:
     return not task.is_alive()
 
 
-def eventually(ask: Callable[[], object], patience_s: float = PATIENCE_S) -> None:
+def eventually(ask: Callable[[], object], patience_s: float = TIMEOUT_S) -> None:
     """Ask until the answer is true and without an error of ours."""
     deadline = time.monotonic() + patience_s
     for pause_s in pauses():

@@ -13,7 +13,7 @@ from typing import Final
 
 from tests.e2e.pauses import pauses
 from tests.e2e.typed import Result, retire_soon, typed
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.place import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
@@ -132,7 +132,7 @@ def task_namespace(task: Mapping[str, str]) -> str:
     return f"/run/swarmnet/netns/t-{task['ID'][:12]}"
 
 
-def eventually(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
+def eventually(condition: Callable[[], object], what: str, patience_s: float = TIMEOUT_S) -> None:
     """Asks until it holds; fails with `what` at the deadline."""
     deadline, pause_s = time.monotonic() + patience_s, pauses()
     while not condition():

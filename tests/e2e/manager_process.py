@@ -15,8 +15,8 @@ from typing import TypeVar
 import grpc.aio
 from tests.e2e.forked import Forked, fork_manager
 from tests.e2e.pauses import pauses
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, local_pb2, local_pb2_grpc
 from swarmnet.client.client import Identity
@@ -83,28 +83,28 @@ class Manager:
     async def info(self) -> local_pb2.LocalInfo:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             return await local_pb2_grpc.LocalStub(channel).GetInfo(
-                local_pb2.GetInfoRequest(), timeout=PATIENCE_S
+                local_pb2.GetInfoRequest(), timeout=TIMEOUT_S
             )
 
     async def init(self) -> local_pb2.InitResponse:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = local_pb2_grpc.LocalStub(channel)
-            return await answered(stub.Init(local_pb2.InitRequest(), timeout=PATIENCE_S))
+            return await answered(stub.Init(local_pb2.InitRequest(), timeout=TIMEOUT_S))
 
     async def join(self, token: str, *addresses: str) -> local_pb2.JoinResponse:
         request = local_pb2.JoinRequest(token=token, addresses=addresses)
         async with grpc.aio.insecure_channel(self.socket) as channel:
-            return await answered(local_pb2_grpc.LocalStub(channel).Join(request, timeout=PATIENCE_S))
+            return await answered(local_pb2_grpc.LocalStub(channel).Join(request, timeout=TIMEOUT_S))
 
     async def leave(self, *, force: bool = False) -> None:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = local_pb2_grpc.LocalStub(channel)
-            await answered(stub.Leave(local_pb2.LeaveRequest(force=force), timeout=PATIENCE_S))
+            await answered(stub.Leave(local_pb2.LeaveRequest(force=force), timeout=TIMEOUT_S))
 
     async def tokens(self) -> control_pb2.GetJoinTokensResponse:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            return await answered(stub.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=PATIENCE_S))
+            return await answered(stub.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=TIMEOUT_S))
 
     async def operator(self) -> Identity:
         """A client's certificate, as `swarmnet swarm credentials` gets one."""
@@ -112,32 +112,32 @@ class Manager:
         request = ca_pb2.RenewCertificateRequest(csr_pem=signing_request(key).decode())
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = ca_pb2_grpc.CertificateAuthorityStub(channel)
-            answer = await answered(stub.IssueClientCertificate(request, timeout=PATIENCE_S))
+            answer = await answered(stub.IssueClientCertificate(request, timeout=TIMEOUT_S))
         root, certificate = answer.root_certificate_pem.encode(), answer.certificate_pem.encode()
         return Identity(root, certificate, private_pem(key))
 
     async def nodes(self) -> list[control_pb2.NodeView]:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            listed = await answered(stub.ListNodes(control_pb2.ListNodesRequest(), timeout=PATIENCE_S))
+            listed = await answered(stub.ListNodes(control_pb2.ListNodesRequest(), timeout=TIMEOUT_S))
             return list(listed.nodes)
 
     async def remove_node(self, node_id: str) -> None:
         request = control_pb2.RemoveNodeRequest(ref=node_id, force=True)
         async with grpc.aio.insecure_channel(self.socket) as channel:
-            await answered(control_pb2_grpc.ControlStub(channel).RemoveNode(request, timeout=PATIENCE_S))
+            await answered(control_pb2_grpc.ControlStub(channel).RemoveNode(request, timeout=TIMEOUT_S))
 
     async def create_network(self, name: str) -> str:
         """Its id."""
         request = control_pb2.CreateNetworkRequest(name=name, request_id=name)
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            return (await answered(stub.CreateNetwork(request, timeout=PATIENCE_S))).id
+            return (await answered(stub.CreateNetwork(request, timeout=TIMEOUT_S))).id
 
     async def networks(self) -> set[str]:
         async with grpc.aio.insecure_channel(self.socket) as channel:
             stub = control_pb2_grpc.ControlStub(channel)
-            listed = await answered(stub.ListNetworks(control_pb2.ListRequest(), timeout=PATIENCE_S))
+            listed = await answered(stub.ListNetworks(control_pb2.ListRequest(), timeout=TIMEOUT_S))
         return {each.name for each in listed.networks}
 
 
@@ -167,9 +167,7 @@ async def answered(call: Awaitable[T]) -> T:
         raise
 
 
-async def eventually(
-    ask: Callable[[], Awaitable[T]], within_s: float = PATIENCE_S, every_s: float = 0.0
-) -> T:
+async def eventually(ask: Callable[[], Awaitable[T]], within_s: float = TIMEOUT_S, every_s: float = 0.0) -> T:
     """What `ask` returns, once it returns something true and without an error. Who measures how long that
     takes asks every so many seconds."""
     deadline, pause_s = time.monotonic() + within_s, pauses()

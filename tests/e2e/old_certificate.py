@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2, local_pb2, raft_pb2
 from swarmnet.core.limits import MANAGER_PORT, RAFT_PORT
@@ -98,7 +98,7 @@ async def _call_once(channel: grpc.aio.Channel, path: str, request: Any, metadat
     raw, rpc = request.SerializeToString(), RPCS.get(path)
     streams = rpc is None or rpc.client_streams or rpc.server_streams
     multi: Any = channel.stream_stream(path) if streams else channel.unary_unary(path)
-    call = multi(iter([raw]) if streams else raw, metadata=metadata, timeout=PATIENCE_S)
+    call = multi(iter([raw]) if streams else raw, metadata=metadata, timeout=TIMEOUT_S)
     try:
         if not streams:
             return _told(path, await call)
@@ -129,7 +129,7 @@ async def _raft(mine: Identity, host: str) -> str:
     member = raft_pb2.RaftMember(node_id=node_id, address=f"{_NOWHERE}:2377", raft_address=f"{_NOWHERE}:2374")
     hello = raft_pb2.RaftHello(member=member).SerializeToString()
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, RAFT_PORT, ssl=context)
             writer.write(struct.pack("<I", len(hello)) + hello)
             (length,) = struct.unpack("<I", await reader.readexactly(4))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.control_pb2 import ListKeysRequest, RotateKeysRequest
 from swarmnet.cli.commands.network.rotation import current_epoch
@@ -21,14 +21,14 @@ async def see_a_rotation(manager: str, network: str, nodes: int) -> None:
     async def until(epoch: int) -> None:
         shown: list[object] = []
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while shown[-1:] != [[(nodes, epoch, "ok")]]:
                     meshes = [
                         each for each in (await views.get())["meshes"] if each["network"] == key.scope.meta.id
                     ]
                     shown.append([(len(each["nodes"]), each["epoch"], each["state"]) for each in meshes])
         except TimeoutError:
-            pytest.fail(f"epoch {epoch} is not shown within {PATIENCE_S:.0f} s: {shown}")
+            pytest.fail(f"epoch {epoch} is not shown within {TIMEOUT_S:.0f} s: {shown}")
 
     async with Client([manager]) as client:
         (key,) = (each for each in (await client.ListKeys(ListKeysRequest())).keys if each.name == network)

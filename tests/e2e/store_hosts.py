@@ -16,7 +16,7 @@ from typing import Final
 from tests.e2e.labs import SWARMNET, eventually
 from tests.kv.certificates import write_certificates
 from tests.kv.servers import command
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.channels import refusal
@@ -146,7 +146,7 @@ class Hosts:
 def _let_end(waiting: subprocess.Popen[str]) -> None:
     """Of a program that has ended: what waits for it, nsenter, has stopped if the program ever did."""
     waiting.send_signal(signal.SIGCONT)
-    waiting.communicate(timeout=PATIENCE_S)
+    waiting.communicate(timeout=TIMEOUT_S)
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.e2e.labs import SWARMNET
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 
 class Terminal:
@@ -50,7 +50,7 @@ class Terminal:
 
     def expect(self, text: str) -> None:
         """Read until it says that; what comes before is passed over."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while text.encode() not in self._seen:
             ready, _, _ = select.select([self._end], [], [], max(deadline - time.monotonic(), 0))
             more = b""
@@ -62,4 +62,4 @@ class Terminal:
 
     def status(self) -> int:
         """Once it has ended."""
-        return self._process.wait(PATIENCE_S)
+        return self._process.wait(TIMEOUT_S)

@@ -16,7 +16,7 @@ from google.protobuf.json_format import Parse
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from tests.e2e.manager_process import Manager, managers
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.client.managers import Identity, blocking_channel
 
@@ -49,11 +49,11 @@ def ask(manager: Manager, identity: Identity, command: str) -> None:
             kind = channel.unary_stream if method.server_streaming else channel.unary_unary
             call: Any = kind(f"/{service}/{name}", request_serializer=lambda each: each.SerializeToString())
             if method.server_streaming:
-                answers = call(request, timeout=PATIENCE_S)
+                answers = call(request, timeout=TIMEOUT_S)
                 answers.initial_metadata()
                 answers.cancel()
             else:
-                call(request, timeout=PATIENCE_S)
+                call(request, timeout=TIMEOUT_S)
 
 
 async def test_grpcurl(manager: Manager) -> None:

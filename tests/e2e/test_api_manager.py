@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager, answered, eventually, managers
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -307,5 +307,5 @@ async def run_manager(arguments: list[str]) -> tuple[int | None, str]:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "swarmnet.manager.main", *arguments, stderr=asyncio.subprocess.PIPE
     )
-    _, error = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+    _, error = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
     return process.returncode, error.decode()

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 from tests.e2e.labs import Swarm, eventually, running, typed_on
 from tests.e2e.test_roles import inspected, is_manager, is_worker, leader, local, nodes
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.place import Lab
 
@@ -80,7 +80,7 @@ def operator(swarm: Swarm, folder: Path, command: str) -> tuple[int, str, str]:
     settings = [f"SWARMNET_{name}={folder}/{file}.pem" for name, file in
                 (("CACERT", "ca"), ("CERT", "cert"), ("KEY", "key"))]  # fmt: skip
     argv = ["env", *settings, f"SWARMNET_HOST={address}:2377", "swarmnet", *command.split()]
-    result = swarm.lab.run("attacker", argv, timeout_s=PATIENCE_S)
+    result = swarm.lab.run("attacker", argv, timeout_s=TIMEOUT_S)
     return result.returncode, result.stdout, result.stderr
 
 
@@ -238,7 +238,7 @@ def opened(lab: Lab, old: Path, to: str, but: Mapping[str, set[str]] = ALLOWED) 
     """What the certificate got at that manager."""
     argv = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "tests.e2e.old_certificate"]
     argv += [str(old), old.name.partition("-")[2], lab.host(to).address]
-    tried = lab.run("w2", argv, timeout_s=PATIENCE_S)
+    tried = lab.run("w2", argv, timeout_s=TIMEOUT_S)
     assert tried.returncode == 0, tried.stderr
     answers = json.loads(tried.stdout)
     assert len(answers) > 60

@@ -21,7 +21,7 @@ from tests.e2e.dashboard_pictures import served
 from tests.e2e.labs import SWARMNET, Swarm, run_dir, running
 from tests.e2e.secrets_of import PASSPHRASE, secrets_of_state, state_in
 from tests.e2e.typed import typed
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.dashboard_swarm import snapshot
 
 from swarmnet.cli.dashboard.gauges import History
@@ -88,7 +88,7 @@ def dashboard(swarm: Swarm) -> Iterator[tuple[Wire, str]]:
                 yield wire, f"http://127.0.0.1:{wire.server_address[1]}/#{url.fragment}"
                 wire.shutdown()
             process.send_signal(signal.SIGINT)
-            assert process.wait(PATIENCE_S) == 130
+            assert process.wait(TIMEOUT_S) == 130
         finally:
             process.kill()
 
@@ -159,7 +159,7 @@ def test_a_browser_on_this_machine_reaches_the_dashboard_of_a_lab(swarm: Swarm) 
     ) as process:
         try:
             url = urlsplit(process.stdout.readline().strip())
-            with urlopen(f"http://{url.netloc}/", timeout=PATIENCE_S) as page:
+            with urlopen(f"http://{url.netloc}/", timeout=TIMEOUT_S) as page:
                 assert b"<title>swarmnet</title>" in page.read()
             assert "browser on the machine" in process.stderr.readline()
         finally:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import grpc.aio
 from tests.e2e.manager_process import Manager, answered, eventually, managers
-from tests.patience import PATIENCE_S
-from tests.strangers import idle
+from tests.idle_connections import idle
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1.types_pb2 import Role
@@ -20,7 +20,7 @@ async def rotate_token(manager: Manager) -> None:
     """It takes a secret out of the state, so a new data key is made."""
     request = control_pb2.RotateJoinTokenRequest(role=Role.ROLE_WORKER)
     async with grpc.aio.insecure_channel(manager.socket) as channel:
-        await answered(control_pb2_grpc.ControlStub(channel).RotateJoinToken(request, timeout=PATIENCE_S))
+        await answered(control_pb2_grpc.ControlStub(channel).RotateJoinToken(request, timeout=TIMEOUT_S))
 
 
 async def test_a_manager_leads_on_when_strangers_want_all_descriptors(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc.aio
 from tests.e2e.manager_process import Manager, answered, eventually, managers
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
@@ -37,7 +37,7 @@ async def offer_wrong_token(manager: Manager, digest: str) -> None:
     async with channel:
         request = ca_pb2.IssueCertificateRequest(token=WRONG.format(digest), hostname="stranger")
         try:
-            await answered(ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=PATIENCE_S))
+            await answered(ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=TIMEOUT_S))
         except BadToken:
             return
     raise AssertionError("it was let in")
@@ -47,7 +47,7 @@ async def attach(manager: Manager, network: str) -> None:
     async with grpc.aio.insecure_channel(manager.socket) as channel:
         request = control_pb2.AttachNetworkRequest(ref=network)
         try:
-            await answered(control_pb2_grpc.ControlStub(channel).AttachNetwork(request, timeout=PATIENCE_S))
+            await answered(control_pb2_grpc.ControlStub(channel).AttachNetwork(request, timeout=TIMEOUT_S))
         except SwarmScoped:
             return
     raise AssertionError("it was let in")
@@ -109,7 +109,7 @@ async def test_a_stream_that_broke_goes_on_where_it_was(tmp_path: Path) -> None:
             await manager.stop(signal.SIGKILL)
             await manager.start()
         everything = await eventually(lambda: kept(manager))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while len(seen) < len(everything):
                 heard.clear()
                 await heard.wait()

@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.e2e.island import Host, Island, eventually, island
 from tests.e2e.secrets_of import secrets_of_manager, secrets_of_state, state_of
 from tests.e2e.typed import retire_soon
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.searched import words_in
 
 from swarmnet.core.errors import SwarmnetError
@@ -134,7 +134,7 @@ def test_a_leader_that_is_stopped_hands_over_while_writes_go_on(shore: Island) -
         eventually(lambda: len(writer.accepted) > 20)
         assert leader.process is not None
         leader.process.send_signal(signal.SIGTERM)
-        assert leader.process.wait(PATIENCE_S) == 0
+        assert leader.process.wait(TIMEOUT_S) == 0
         before = len(writer.accepted)
         eventually(lambda: len(writer.accepted) > before + 20)
     assert writer.errors == []

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager, eventually, managers
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.client import Client
@@ -69,7 +69,7 @@ async def test_no_write_is_lost_or_made_twice_when_the_leader_is_killed(tmp_path
     async with swarm_of_three(tmp_path) as made:
         leader = made[0]
         addresses = [each.address for each in (made if at == "the leader" else reversed(made))]
-        async with Client(addresses, await leader.operator(), timeout_s=PATIENCE_S) as swarm:
+        async with Client(addresses, await leader.operator(), timeout_s=TIMEOUT_S) as swarm:
             chains = [Chain(swarm, f"chain-{number}") for number in range(WRITERS)]
             await asyncio.gather(*(each.begin() for each in chains))
             enough = asyncio.Event()
@@ -95,7 +95,7 @@ async def test_a_manager_that_is_stopped_sends_its_programs_on(tmp_path: Path) -
     """No call fails, reads and writes, while each manager in turn is stopped and started again."""
     async with swarm_of_three(tmp_path) as made:
         addresses = [each.address for each in made]
-        async with Client(addresses, await made[0].operator(), timeout_s=PATIENCE_S) as swarm:
+        async with Client(addresses, await made[0].operator(), timeout_s=TIMEOUT_S) as swarm:
             chain = Chain(swarm, "chain")
             await chain.begin()
             enough = asyncio.Event()

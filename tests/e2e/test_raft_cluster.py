@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 from tests.e2e.raft_process import RaftProcess
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import CLUSTER, Cluster, until
 
 from swarmnet.manager.ca.authority import Authority
@@ -58,7 +58,7 @@ class Swarm:
         """All managers end up with the same words in the same order, each once, with all acknowledged."""
         self.running = False
         acknowledged = set(self.acknowledged)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             logs = [await each.dump() for each in self.processes]
             same = all(each == logs[0] for each in logs)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import (
     Lines,
     Manager,
@@ -268,7 +268,7 @@ async def test_a_state_machine_that_breaks_stops_the_manager(
         )
         assert outcomes
         with pytest.raises(MemoryError):
-            await asyncio.wait_for(asyncio.shield(only.node.failed), PATIENCE_S)
+            await asyncio.wait_for(asyncio.shield(only.node.failed), TIMEOUT_S)
         assert not only.node.is_leader
 
 

@@ -12,7 +12,7 @@ from tests.e2e.island import Host, Island, eventually
 from tests.e2e.test_certificates import ALLOWED, REFUSED, ROOT
 from tests.e2e.test_copied_managers import copy, created, networks
 from tests.e2e.test_operate_managers import founded, shore, status
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 __all__ = ["shore"]
 
@@ -25,7 +25,7 @@ def accepted_at(host: Host, state_dir: Path) -> dict[str, str]:
     """Return the answers that the manager's identity in that directory gets, without the refusals."""
     command = [sys.executable, "-m", "tests.e2e.old_certificate", str(state_dir), "manager", host.address]
     tried = subprocess.run(
-        host.island.inside(command), cwd=ROOT, capture_output=True, timeout=PATIENCE_S, check=True
+        host.island.inside(command), cwd=ROOT, capture_output=True, timeout=TIMEOUT_S, check=True
     )
     answers: dict[str, str] = json.loads(tried.stdout)
     return {

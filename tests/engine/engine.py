@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.place import Lab
 
@@ -98,7 +98,7 @@ class Engine:
             input=given,
             capture_output=True,
             check=False,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
         )
 
 

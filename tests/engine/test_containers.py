@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.engine import registry
 from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -85,7 +85,7 @@ class Bench:
         )
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 await self.changes.wait()
                 self.changes.clear()
@@ -129,7 +129,7 @@ async def test_what_a_task_uses(bench: Bench) -> None:
     bench.start("sh", "-c", "sleep 600 & wait", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
     usage = TaskUsage()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while usage.threads < 2:  # the shell, and what it has started by then
             (usage,) = read_usage({TASK: await bench.containers.first_process(TASK)})
     assert usage.memory_bytes > 0

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientSession, UnixConnector
 from tests.e2e.manager_process import managers
 from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.tools.client import Docker, gateway
 
 _LARGE: Final = os.urandom(1 << 20)
@@ -88,7 +88,7 @@ async def test_a_console_as_dashboards_open_it(client: Docker) -> None:
         head = f"POST /exec/{made}/start HTTP/1.1\r\nHost: docker\r\nContent-Length: {len(body)}\r\n"
         stream = "Content-Type: application/json\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
         writer.write((head + stream).encode() + body)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
             async with http.post(f"http://docker/exec/{made}/resize?h=40&w=100") as answer:
                 assert answer.status == HTTPStatus.OK

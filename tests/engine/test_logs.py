@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.engine.test_containers import NAME, TASK, Bench, bench, engine, namespace
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -31,7 +31,7 @@ class Reader:
     async def until(self, *texts: bytes) -> list[bytes]:
         """Until there is a line of each."""
         lines: list[bytes] = []
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not {*texts} <= {*lines}:
                 lines += [each.data for each in await self.read()]
         return lines

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 from aiodocker import Docker
 from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.orchestrator.docker import networks as shown
 from swarmnet.worker.orchestrator.docker.networks import PLUGINS, Networks
@@ -51,7 +51,7 @@ async def test_docker_run_is_refused_on_a_swarm_network(
 
 
 async def _until(engine: Engine, names: set[str]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             listed = await asyncio.to_thread(
                 engine.docker, "network", "ls", "--filter", f"driver={DRIVER}", "--format", "{{.Name}}"

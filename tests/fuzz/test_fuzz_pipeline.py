@@ -13,8 +13,8 @@ import grpc.aio
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from tests.patience import PATIENCE_S
-from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_doors, said
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners, said
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.client.pipe import PIPELINE
@@ -40,8 +40,8 @@ MESSAGE = st.binary(max_size=60) | st.lists(CALL, max_size=4).map(
 @pytest.fixture
 async def channel(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
     async with (
-        open_doors(MadeUpSwarm(), tmp_path) as doors,
-        node_channel(AS_CLIENT, doors.nodes) as channel,
+        open_listeners(MadeUpSwarm(), tmp_path) as listeners,
+        node_channel(AS_CLIENT, listeners.nodes) as channel,
     ):
         yield channel
 
@@ -50,7 +50,7 @@ async def channel(tmp_path: Path) -> AsyncIterator[grpc.aio.Channel]:
 @given(messages=st.lists(MESSAGE, max_size=3))
 async def test_any_messages(messages: list[bytes], channel: grpc.aio.Channel) -> None:
     open_stream: Any = channel.stream_stream(PIPELINE)
-    stream: Any = open_stream(timeout=PATIENCE_S)
+    stream: Any = open_stream(timeout=TIMEOUT_S)
     said_ids, heard_ids = _ids(messages), Counter[int]()
     overtaken, ended = False, None
     try:

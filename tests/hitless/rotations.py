@@ -11,7 +11,7 @@ from tests.hitless.swarm import Broken, Swarm
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys import rotation
 
-PATIENCE_S: Final = 420.0
+TIMEOUT_S: Final = 420.0
 """Above the deadline after which a straggler is fenced: a rotation that takes longer is stuck."""
 _PAUSE_S: Final = 0.25
 
@@ -48,7 +48,7 @@ class Rotations:
         self._swarm.rotate()
         while not _all_rotated(before, after := self._swarm.keys()):
             self._look_at(after)
-            if time.monotonic() - self._news_at > PATIENCE_S:
+            if time.monotonic() - self._news_at > TIMEOUT_S:
                 raise Broken(f"rotations do not go on; waiting for {self._swarm.waiting_for()}")
             time.sleep(_PAUSE_S)
         self._look_at(after)

@@ -35,7 +35,7 @@ GRACE_S: Final = 1
 BLOCK: Final = 48
 """Rotations between two control stretches, in which as many datagrams are sent."""
 INJECTED: Final = 20
-_PATIENCE_S: Final = 180.0
+_TIMEOUT_S: Final = 180.0
 _KEPT_UP: Final = 0.95
 _TRIES: Final = 3
 _CHANCES: Final = 10
@@ -105,7 +105,7 @@ class Story:
             self.figure("streams", "directions", [len(plan.streams)])
             streams = Streams(self._lab, self._folder, plan)
             try:
-                streams.start(self._scale.first_rate_per_s, _PATIENCE_S)
+                streams.start(self._scale.first_rate_per_s, _TIMEOUT_S)
                 self._see_plaintext(sniffer)
                 self._calibrate(streams)
                 self._rotate_all(streams, loss, count, faulty)

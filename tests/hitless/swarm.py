@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.cli.lab.place import Host, Lab
 
-PATIENCE_S: Final = 600.0
+TIMEOUT_S: Final = 600.0
 _CALL_S: Final = 10.0
 _PAUSE_S: Final = 0.05
 _LOOK_S: Final = 0.5
@@ -46,7 +46,7 @@ class Swarm:
 
     def call(self, rpc: str, request: Any) -> Any:
         """Broken when no manager answers for minutes; grpc.RpcError for what is refused."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 return getattr(self._stubs[0], rpc)(request, timeout=_CALL_S)
@@ -124,7 +124,7 @@ def _channel(lab: Lab, host: Host) -> grpc.Channel:
     return grpc.insecure_channel(f"unix://{lab.root()}{lab.socket(host)}", options=_OPTIONS)
 
 
-def eventually(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
+def eventually(condition: Callable[[], object], what: str, patience_s: float = TIMEOUT_S) -> None:
     """Asks until it holds; Broken with `what` at the deadline."""
     deadline = time.monotonic() + patience_s
     while not condition():

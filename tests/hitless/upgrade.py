@@ -29,7 +29,7 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.host.directories import RELEASE_FILE
 
 _RATE_PER_S: Final = 100.0
-_PATIENCE_S: Final = 180.0
+_TIMEOUT_S: Final = 180.0
 _GRACE_S: Final = 1
 _HEARTBEAT_S: Final = 20
 """A worker may be away for three: all hosts of the lab share one CPU, which takes up to 20 s to start one."""
@@ -66,7 +66,7 @@ class Upgrade:
         self._stage.build()
         streams = Streams(self._lab, self._folder, self._stage.plan())
         try:
-            streams.start(_RATE_PER_S, _PATIENCE_S)
+            streams.start(_RATE_PER_S, _TIMEOUT_S)
             with streams.stretch("upgrade") as stretch:
                 self._replace_all(streams, stretch)
         finally:
@@ -97,7 +97,7 @@ class Upgrade:
             self._replace(host)
             self._replaced_s.append(time.monotonic() - begun)
             if host is self._workers[-1]:
-                eventually(lambda: self._version() == CURRENT, "the cluster version rises", _PATIENCE_S)
+                eventually(lambda: self._version() == CURRENT, "the cluster version rises", _TIMEOUT_S)
             stretch.rotations += rotations.run(len(NETWORKS))
             print(f"{host.name}: replaced, and all keys rotated", file=sys.stderr, flush=True)
 
@@ -156,7 +156,7 @@ class Upgrade:
         """The managers refuse a worker of the old release, and accept it again once it is upgraded."""
         self._stop(host)
         files = [str(self._earlier / "swarmnet-worker"), str(self._lab.logs / "downgraded.log")]
-        old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_PATIENCE_S)
+        old = self._lab.run(host.name, ["sh", "-c", _UNTIL_REFUSED, "sh", *files], timeout_s=_TIMEOUT_S)
         print(old.stdout, file=sys.stderr)
         self.figure("downgraded workers not refused", "daemons", [int(old.returncode != 0)], 0)
         self._lab.start_daemon(host)

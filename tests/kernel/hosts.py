@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, ip_address
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import remote
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
@@ -39,7 +39,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Netlink, famil
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 T = TypeVar("T")
-TIMEOUT_S = 120.0
+THREAD_TIMEOUT_S = 120.0
 NETWORK = "net1aaaaaaaaaaaaaaaaaaaaa"
 PORT = 20001
 PLAIN_PORT = 4789
@@ -147,7 +147,7 @@ class Host:
         self._entered = threading.Event()
         self._thread = threading.Thread(target=self._live, daemon=True)
         self._thread.start()
-        assert self._entered.wait(TIMEOUT_S)
+        assert self._entered.wait(THREAD_TIMEOUT_S)
         self.datapath = self.new_datapath()
         self.capability: Capability | None = None
 
@@ -174,7 +174,7 @@ class Host:
         self.start()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(TIMEOUT_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(THREAD_TIMEOUT_S)
 
     def here(self, work: Callable[[], T]) -> T:
         """Call it on the host's thread, so in the host's namespace."""
@@ -195,7 +195,7 @@ class Host:
         """A UDP socket of the host itself at its address there."""
         made = self.here(lambda: socket.socket(family_of(self.address), socket.SOCK_DGRAM))
         made.bind((self.address, port))
-        made.settimeout(PATIENCE_S)
+        made.settimeout(TIMEOUT_S)
         return made
 
     def task_socket(
@@ -211,7 +211,7 @@ class Host:
         made = self.here(make)
         made.setsockopt(socket.SOL_SOCKET, _RECEIVE_BUFFER, 1 << 24)  # what is read later is not lost
         made.bind(("0.0.0.0" if family == socket.AF_INET else "::", TASK_PORT))
-        made.settimeout(PATIENCE_S)
+        made.settimeout(TIMEOUT_S)
         return made
 
     def close(self) -> None:
@@ -219,7 +219,7 @@ class Host:
         self.datapath._encapsulation.close()  # a process, which would hold the namespace
         self.run(self.datapath.close())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(TIMEOUT_S)
+        self._thread.join(THREAD_TIMEOUT_S)
         self._loop.close()
 
 
@@ -331,5 +331,5 @@ def silent(receiver: socket.socket, seconds: float = 0.5) -> bool:
     except TimeoutError:
         return True
     finally:
-        receiver.settimeout(PATIENCE_S)
+        receiver.settimeout(TIMEOUT_S)
     return False

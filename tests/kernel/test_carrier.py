@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 from tests.kernel.hosts import Lab, task_id
 from tests.kernel.test_egress import with_way_out
 from tests.kernel.test_strangers import with_ipv6
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import task_namespace_name
 from swarmnet.core.network.datapath.egress import EGRESS
@@ -38,7 +38,7 @@ def test_also_those_that_the_kernel_would_see_to_later(lab: Lab, monkeypatch: py
         way_out = rt.find_link(own, "eth1")
         seen.append((way_out.index == way_out.peer, waiting & {name, EGRESS, "eth0", "eth1"}))
 
-    monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
+    monkeypatch.setattr(carrier, "_LONGEST_S", TIMEOUT_S)
     monkeypatch.setattr(Links, "build_task", build_and_look)
     host = lab.host("w1")
     assert host.apply(with_ipv6(with_way_out(host, slots=3))).tasks == {}
@@ -52,7 +52,7 @@ def test_a_kernel_that_is_not_hurried_is_asked_again(lab: Lab, monkeypatch: pyte
         asked.append(name)
         return asked[-3:] == [name] * 3
 
-    monkeypatch.setattr(carrier, "_LONGEST_S", PATIENCE_S)
+    monkeypatch.setattr(carrier, "_LONGEST_S", TIMEOUT_S)
     monkeypatch.setattr(rt, "is_running", at_the_third_time)
     host = lab.host("w1")
     assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, Published, Virtual, balancer
@@ -150,7 +150,7 @@ def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, se
         client.setblocking(False)
         assert client.connect_ex((WEB, 80)) == errno.EINPROGRESS
         task.put(Virtual(WEB, TASKS[1:2]))
-        server.settimeout(PATIENCE_S)
+        server.settimeout(TIMEOUT_S)
         with server.accept()[0] as accepted:
             assert accepted.getsockname()[0] == TASKS[1]
 
@@ -294,7 +294,7 @@ def test_a_connection_may_be_silent_for_weeks_also_half_closed(task: Task, serve
 
     def is_kept() -> bool:
         """Once the last packet was acknowledged, which takes a moment."""
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while left_s() < 14 * 86400 and time.monotonic() < until:
             time.sleep(0.01)
         return left_s() > 14 * 86400

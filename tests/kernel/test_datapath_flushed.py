@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, task_id, task_ip
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM
@@ -36,7 +36,7 @@ def test_the_worker_is_told_at_once_and_puts_them_back(lab: Lab) -> None:
     for what in ("state", "policy"):
         told.clear()
         one.here(lambda what=what: subprocess.run(["ip", "xfrm", what, "flush"], check=True))
-        assert told.wait(PATIENCE_S), "the kernel said nothing"
+        assert told.wait(TIMEOUT_S), "the kernel said nothing"
     one.run(one.datapath.reconcile())
     assert ({sa.id for sa, _ in xfrm.list_sas(netlink)}, set(xfrm.list_policies(netlink))) == before
     netlink.close()

@@ -29,7 +29,7 @@ from tests.kernel.hosts import (
     udp_ports,
     vxlan_datagram,
 )
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import Virtual
 from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
@@ -170,7 +170,7 @@ def raw_sockets(*places: tuple[Host, int]) -> Iterator[list[socket.socket]]:
                     return opened
 
             made.append(stack.enter_context(host.here(make)))
-            made[-1].settimeout(PATIENCE_S)
+            made[-1].settimeout(TIMEOUT_S)
         yield made
 
 

@@ -21,7 +21,7 @@ from tests.kernel.hosts import (
     task_id,
     task_ip,
 )
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.keys.epochs import Epoch
@@ -59,7 +59,7 @@ def test_the_kernel_says_when_an_sa_wears_out_and_a_rotation_helps(hosts: tuple[
         assert not any(each.exhausted for each in reports(one, two, CURRENT))
         for _ in range(3):
             exchange(a, b, task_ip(two))
-        assert worn.wait(PATIENCE_S), "the kernel said nothing"
+        assert worn.wait(TIMEOUT_S), "the kernel said nothing"
         assert all(each.exhausted for each in reports(one, two, CURRENT))
         assert exchange(a, b, task_ip(two)) == b"hello back"  # nothing stops for want of a manager
         assert all(each.exhausted for each in reports(one, two, PREPARED))

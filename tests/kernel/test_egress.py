@@ -24,7 +24,7 @@ from tests.kernel.hosts import (
     vxlan_datagram,
 )
 from tests.kernel.test_published_ports import publishing
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
 from swarmnet.core.network.datapath.egress import EGRESS
@@ -52,7 +52,7 @@ def hosts(lab: Lab) -> tuple[Host, Host, Host]:
 def server(host: Host, port: int = TASK_PORT) -> socket.socket:
     made = host.udp()
     made.bind(("", port))
-    made.settimeout(PATIENCE_S)
+    made.settimeout(TIMEOUT_S)
     return made
 
 

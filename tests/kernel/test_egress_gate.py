@@ -13,7 +13,7 @@ import pytest
 from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Host, Lab, silent, task_id
 from tests.kernel.test_egress import run
 from tests.kernel.test_published_ports import add_ipv6, publishing, reached_from, serving
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.network.datapath.balancing import HostPort
@@ -67,7 +67,7 @@ def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
 def listening(host: Host, address: str, port: int) -> socket.socket:
     made = host.here(lambda: socket.socket(family_of(address), socket.SOCK_DGRAM))
     made.bind((address, port))
-    made.settimeout(PATIENCE_S)
+    made.settimeout(TIMEOUT_S)
     return made
 
 
@@ -137,7 +137,7 @@ def test_a_worker_adds_the_gate_to_running_tasks(scene: Scene) -> None:
     worker = scene.worker
     run(worker, "sh", "-ec", f"tc qdisc del dev {EGRESS} clsact; nft delete table inet swarmnet-isolation")
     with serving(worker, 80) as server:
-        client = scene.neighbour.here(lambda: socket.create_connection((worker.address, 8080), PATIENCE_S))
+        client = scene.neighbour.here(lambda: socket.create_connection((worker.address, 8080), TIMEOUT_S))
         with client, closing(server.accept()[0]) as accepted:
             worker.restart()
             assert worker.apply(scene.wanted).tasks == {}

@@ -24,7 +24,7 @@ from tests.kernel.hosts import (
     task_ip,
     vxlan_datagram,
 )
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
@@ -155,7 +155,7 @@ def test_rules_that_others_remove_are_missed_at_once(host: Host) -> None:
             told.get(timeout=1)
         for removal in (("iptables", "-t", "nat", "-F", "PREROUTING"), ("nft", "flush", "ruleset")):
             run(host, *removal)
-            told.get(timeout=PATIENCE_S)
+            told.get(timeout=TIMEOUT_S)
             with capture_logs() as logs:
                 assert "swarmnet-ports (iptables)" in host.run(host.datapath.reconcile()).repairs[""]
         (repair,) = (each for each in logs if each["event"] == "firewall rules put back")

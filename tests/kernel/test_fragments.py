@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import TASK_PORT, Host, Lab, task_id
 from tests.kernel.test_published_ports import publishing
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import checksum
 from swarmnet.core.network.datapath.egress import EGRESS
@@ -65,7 +65,7 @@ class Way:
             for number in range(1, _FLOOD):
                 packets.sendto(self.fragment(number, length), to)
 
-    def is_open(self, patience_s: float = PATIENCE_S) -> bool:
+    def is_open(self, patience_s: float = TIMEOUT_S) -> bool:
         """Whether the host puts together a large packet, which an ordinary socket sends."""
         with self.host.here(lambda: socket.socket(family_of(self.gateway), socket.SOCK_DGRAM)) as own:
             own.bind((self.gateway, TASK_PORT))
@@ -114,7 +114,7 @@ def test_a_large_ping_by_a_raw_socket_is_answered(way: Way) -> None:
     protocol, request, reply = (socket.IPPROTO_ICMPV6, 128, 129) if six else (socket.IPPROTO_ICMP, 8, 0)
     echo = bytes([request]).ljust(4000, b"\0")
     with way.socket(family_of(way.source), socket.SOCK_RAW, protocol) as ping:
-        ping.settimeout(PATIENCE_S)
+        ping.settimeout(TIMEOUT_S)
         ping.sendto(echo[:2] + struct.pack("!H", checksum(echo)) + echo[4:], (way.gateway, 0))
         while len(answer := ping.recv(1 << 16)) < len(echo):  # neighbour discovery comes here, too
             pass

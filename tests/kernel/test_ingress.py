@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, task_id, task_ip
 from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort, Published
 from swarmnet.core.network.datapath.desired import Desired, network_name
@@ -98,7 +98,7 @@ def bound(host: Host, slot: int, address: str, port: int, kind: int) -> socket.s
         made = socket.socket(family_of(address), kind)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     made.bind((address, port))
-    made.settimeout(PATIENCE_S)
+    made.settimeout(TIMEOUT_S)
     if kind == socket.SOCK_STREAM:
         made.listen()
     return made
@@ -118,7 +118,7 @@ def reaches_shop(swarm: Swarm, host: Host, slot: int, port: int, *, expected: bo
                 if kind == socket.SOCK_DGRAM:
                     client.send(bytes(4000))
         if expected:
-            assert all(select.select([each], [], [], PATIENCE_S)[0] for each in servers)
+            assert all(select.select([each], [], [], TIMEOUT_S)[0] for each in servers)
         else:
             assert select.select(servers, [], [], 0.2)[0] == []
 
@@ -129,7 +129,7 @@ def test_only_the_mesh_reaches_a_task_and_only_on_published_ports(swarm: Swarm) 
     for host in (one, two):
         reaches_shop(swarm, host, OTHER, PRIVATE, expected=True)
     with bound(one, SHOP, task_ip(one, SHOP), TASK_PORT, socket.SOCK_STREAM) as server:
-        client = swarm.client.here(lambda: socket.create_connection((two.address, PUBLISHED), PATIENCE_S))
+        client = swarm.client.here(lambda: socket.create_connection((two.address, PUBLISHED), TIMEOUT_S))
         accepted = server.accept()[0]
     with client, accepted:
         one.restart()
@@ -156,7 +156,7 @@ def assert_published(swarm: Swarm) -> None:
             with swarm.client.lab.namespaces.entered(swarm.client.name):
                 client = socket.socket(family_of(public), socket.SOCK_DGRAM)
             with client, bound(swarm.one, SHOP, private, TASK_PORT, socket.SOCK_DGRAM) as server:
-                client.settimeout(PATIENCE_S)
+                client.settimeout(TIMEOUT_S)
                 client.sendto(bytes(1200), (public, PUBLISHED))
                 server.sendto(*server.recvfrom(5000))
                 assert len(client.recv(5000)) == 1200

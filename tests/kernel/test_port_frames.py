@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, task_id, task_ip
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath import ebpf
@@ -97,7 +97,7 @@ def test_no_task_leaves_with_anothers_address(host: Host, in_pieces: bool) -> No
     gateway = own.rpartition(".")[0] + ".1"
     with host.udp() as server:
         server.bind((gateway, TASK_PORT))
-        server.settimeout(PATIENCE_S)
+        server.settimeout(TIMEOUT_S)
         send(host, "eth1", datagram(other, gateway, mac_of(gateway)), in_pieces=in_pieces)
         assert silent(server)
         send(host, "eth1", datagram(own, gateway, mac_of(gateway)), in_pieces=in_pieces)

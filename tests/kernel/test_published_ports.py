@@ -26,7 +26,7 @@ from tests.kernel.hosts import (
     task_ip,
     udp_ports,
 )
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.balancing import HostPort, Published
@@ -354,7 +354,7 @@ def test_a_half_closed_connection_to_a_published_port_may_be_silent(hosts: tuple
         with accepted:
             client.shutdown(socket.SHUT_WR)
             assert accepted.recv(10) == b""
-            until = time.monotonic() + PATIENCE_S
+            until = time.monotonic() + TIMEOUT_S
             while (left := half_closed_s(one)) < 86400 and time.monotonic() < until:
                 time.sleep(0.01)
             assert left > 86400

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from tests.kernel.hosts import TASK_PORT, Host, desired, task_id, task_ip
 from tests.kernel.test_published_ports import add_ipv6, hosts, publishing, task_ipv6
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
 from swarmnet.core.network.datapath.desired import Desired
@@ -47,7 +47,7 @@ def forget_others(host: Host, client: Host) -> None:
     with host.underlay_socket(OWN_PORT) as own, client.underlay_socket(0) as asking:
         asking.sendto(b"?", (host.address, OWN_PORT))
         own.recv(1)
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while f"dport={OWN_PORT}" in host.here(_TABLE.read_text):
             assert time.monotonic() < until
             time.sleep(0.05)
@@ -83,7 +83,7 @@ def test_a_published_port_answers_late(hosts: tuple[Host, Host, Host]) -> None:
             outside.here(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
         )
         client_v6.bind((theirs, 5353))
-        client_v6.settimeout(PATIENCE_S)
+        client_v6.settimeout(TIMEOUT_S)
         near = opened.enter_context(one.underlay_socket(5353))
         places = ((client, one.address), (client_v6, ours), (near, one.address))
         flows = [(each, at, asked(each, (at, PORT), server)) for each, at in places]

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from tests.attack.packets import ICMPV6, ethernet, ip_packet, raw_mac
 from tests.attack.packets import IPV6 as IPV6_FRAME
 from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id, task_ip
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredTask
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
@@ -123,7 +123,7 @@ def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
         for number in range(1, _STRANGERS):
             wire.send(solicitation(str(ip_address(own) + (number << 32)), one, other))
         wire.send(solicitation(own, one, other))
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while not neighbours(host, 2):  # what came before it has been there, too
         assert time.monotonic() < until
     assert neighbours(host, 2) < 10
@@ -153,7 +153,7 @@ def test_a_large_subnet(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool
         assert exchange(asking, other, task_ip(two)) == b"hello back"
         speak_to_strangers(asking, "10.77.0.1")
         assert (neighbours(one) < _STRANGERS / 2) is bounded
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + TIMEOUT_S
         while bounded:  # there is room again once the kernel has forgotten some
             with suppress(PermissionError):
                 assert exchange(asking, other, task_ip(two)) == b"hello back"

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -18,7 +18,7 @@ from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints
 from swarmnet.worker.network.kvstore.presence import Presence
 from swarmnet.worker.network.kvstore.reaper import Reaper
 from swarmnet.worker.network.kvstore.registry import Registry
-from swarmnet.worker.network.kvstore.service import Desk
+from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 
 
@@ -43,7 +43,7 @@ class Host:
         self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
         why_plain = "" if sealing else "the test has no keys"
-        self.desk = Desk(self.registry, self.endpoints, self.keyring, self, why_plain)
+        self.desk = StoreModeService(self.registry, self.endpoints, self.keyring, self, why_plain)
         self.endpoints.resume(lambda _: True)
         self._news = asyncio.Event()
         self._jobs = [
@@ -72,7 +72,7 @@ class Host:
         """Until the others see this host."""
         await self.until(lambda: self.registry.picture.is_present(self.registry.host_id))
 
-    async def until(self, condition: Callable[[], object], within_s: float = PATIENCE_S) -> None:
+    async def until(self, condition: Callable[[], object], within_s: float = TIMEOUT_S) -> None:
         async with asyncio.timeout(within_s):
             while not condition():
                 self._news.clear()

@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 
 HOST: Final = "127.0.0.1"
 KINDS: Final = ("etcd", "zk", "consul")
@@ -99,7 +99,7 @@ def _zookeeper(tls: Path | None, folder: Path, host: str, port: int) -> list[str
     assert _ZOOKEEPER_JAR.exists(), "`make setup` installs Debian's zookeeper"
     settings = {
         "tickTime": 500,
-        "maxSessionTimeout": int(1000 * PATIENCE_S),
+        "maxSessionTimeout": int(1000 * TIMEOUT_S),
         "dataDir": folder / "data",
         "secureClientPort" if tls else "clientPort": port,
         "secureClientPortAddress" if tls else "clientPortAddress": host,
@@ -143,7 +143,7 @@ def _consul(tls: Path | None, folder: Path, host: str, port: int) -> list[str]:
 
 def _wait(process: subprocess.Popen[bytes], there: Callable[[], bool], log: Path, ready: str) -> None:
     """Until it has logged that, and is there."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while ready not in log.read_text() or not there():
         assert process.poll() is None, log.read_text()
         assert time.monotonic() < deadline, log.read_text()

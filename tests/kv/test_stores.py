@@ -19,8 +19,8 @@ from tests.kv.certificates import write_certificates
 from tests.kv.consul_stand_in import application
 from tests.kv.host import Host, create
 from tests.kv.servers import HOST, KINDS, pause, running, started
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import (
     FailedPrecondition,
@@ -50,12 +50,12 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a store may take seconds for a call, as etcd does to check a password."""
     for name in ("etcd", "consul", "zookeeper"):
-        monkeypatch.setattr(f"swarmnet.worker.network.kvstore.stores.{name}.CALL_S", PATIENCE_S)
+        monkeypatch.setattr(f"swarmnet.worker.network.kvstore.stores.{name}.CALL_S", TIMEOUT_S)
 
 
 def client(url: str) -> KeyValueStore:
     address = parse(url, ())
-    return open_store(type(address)(address.kind, address.servers, address.prefix, ttl_s=PATIENCE_S))
+    return open_store(type(address)(address.kind, address.servers, address.prefix, ttl_s=TIMEOUT_S))
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStor
     known = await store.put("watched/deep/a", b"1", expect=ABSENT)
     await store.put("watchful", b"none of it", expect=ABSENT)
     assert known is not None
-    async with asyncio.timeout(PATIENCE_S), aclosing(store.watch("watched/")) as seen:
+    async with asyncio.timeout(TIMEOUT_S), aclosing(store.watch("watched/")) as seen:
         first = await anext(seen)
         assert first.whole
         assert {key: row.value for key, row in first.entries.items() if row} == {"watched/deep/a": b"1"}
@@ -121,14 +121,14 @@ async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStor
 async def test_what_is_under_a_lease_goes_with_it_and_can_be_taken_over(url: str) -> None:
     before, after, observer = (client(url) for _ in range(3))
     try:
-        old = await before.grant(PATIENCE_S)
+        old = await before.grant(TIMEOUT_S)
         version = await before.put("present/1", b"old", expect=ABSENT, lease=old)
         assert version is not None
         assert await before.keep(old)
         new = await after.grant(SHORT_TTL_S)
         assert await after.put("present/1", b"new", expect=version, lease=new) is not None
         await before.close()
-        async with asyncio.timeout(PATIENCE_S), aclosing(observer.watch("present/")) as seen:
+        async with asyncio.timeout(TIMEOUT_S), aclosing(observer.watch("present/")) as seen:
             entry = (await anext(seen)).entries["present/1"]
             assert entry is not None
             assert entry.value == b"new"
@@ -167,7 +167,7 @@ async def test_what_a_store_would_not_take_is_refused_and_the_longest_value_fits
     with pytest.raises(ResourceExhausted, match=f"at most {limit}"):
         await store.put("large", bytes(limit + 1), expect=ABSENT)
     longest = (bytes(range(1, 251)) * 2000)[:limit]
-    version = await store.put("large", longest, expect=ABSENT, lease=await store.grant(PATIENCE_S))
+    version = await store.put("large", longest, expect=ABSENT, lease=await store.grant(TIMEOUT_S))
     assert version is not None
     assert await store.get("large") == Entry(longest, version)
 
@@ -292,7 +292,7 @@ async def test_a_watch_ends_with_an_error_when_another_server_is_asked(
         with pytest.raises(Unavailable):
             await store.get("x/a")
         mortal.process.kill()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(Unavailable, match="cannot reach the cluster store at"):
                 await watching
         await store.close()
@@ -361,7 +361,7 @@ async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
                     said = await _refusal(store, monkeypatch)
                     assert re.search(f"cannot reach the cluster store at .*{reason}", said), said
                 else:  # a Java server's first handshake takes its time
-                    monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", PATIENCE_S)
+                    monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", TIMEOUT_S)
                     assert await store.put("a", b"1", expect=ABSENT)
             finally:
                 await store.close()
@@ -370,7 +370,7 @@ async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
 
 async def _refusal(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> str:
     """Why it is not reached. It is tried for a second; for longer where that was too short to be told."""
-    for patience_s in (1.0, 5.0, PATIENCE_S):
+    for patience_s in (1.0, 5.0, TIMEOUT_S):
         monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", patience_s)
         with pytest.raises(Unavailable) as caught:
             await store.get("a")

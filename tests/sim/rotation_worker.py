@@ -92,7 +92,7 @@ class SimGossip:
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None:
         pass
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         pass
 
     def leave_network(self, network_id: str) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 import grpc
 from tests.soak.clock import Clocks
-from tests.soak.hands import PATIENCE_S, Hand, Stage, Stuck
+from tests.soak.hands import TIMEOUT_S, Hand, Stage, Stuck
 from tests.soak.journal import Check
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -175,7 +175,7 @@ class Faults(Hand):
             self._await(host, lambda info: bool(info.manager_id), "knows who leads")
 
     def _await(self, host: Host, holds: Callable[[local_pb2.LocalInfo], bool], what: str) -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         with grpc.insecure_channel(f"unix:{self.stage.lab.socket(host)}") as channel:
             while time.monotonic() < deadline:
                 try:

@@ -21,7 +21,7 @@ from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, InUse, NotFound, OutcomeUnknown, SwarmnetError, Unavailable
 
-PATIENCE_S: Final = 60.0
+TIMEOUT_S: Final = 60.0
 _AGAIN_S: Final = 0.25
 _PASSING: Final = (Unavailable, OutcomeUnknown, DeadlineExceeded)
 
@@ -74,7 +74,7 @@ class Hand:
         self.title = f"{self.name}{number or ''}"
         sockets = stage.sockets()
         self.choose.shuffle(sockets)
-        self.client = BlockingClient(sockets, timeout_s=PATIENCE_S)
+        self.client = BlockingClient(sockets, timeout_s=TIMEOUT_S)
         self._thread = threading.Thread()
 
     def act(self) -> None:
@@ -103,7 +103,7 @@ class Hand:
     def wait(self, holds: Callable[[], object], what: str, *about: str) -> float:
         """Until the managers tell that it holds; returns how long that took. Stuck after a minute."""
         begun = time.monotonic()
-        if not self.picture.until(holds, PATIENCE_S):
+        if not self.picture.until(holds, TIMEOUT_S):
             self.journal.fault(Check.WAIT, what, *about)
             raise Stuck(what)
         return time.monotonic() - begun
@@ -124,7 +124,7 @@ class Hand:
 
     def ask(self, call: BlockingCall[RequestT, AnswerT], request: RequestT, what: str) -> AnswerT:
         """Of calls that may be made twice. Stuck when no manager did it within a minute."""
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 return call(request, timeout_s=max(deadline - time.monotonic(), 0.1))
@@ -152,7 +152,7 @@ class Hand:
 
     def remove(self, call: BlockingCall[control.GetRequest, control.RemoveResponse], ref: str) -> None:
         """Also what is in use by tasks that are being stopped: as soon as they are."""
-        deadline, what = time.monotonic() + PATIENCE_S, f"{ref} is removed"
+        deadline, what = time.monotonic() + TIMEOUT_S, f"{ref} is removed"
         while True:
             try:
                 self.ask(call, control.GetRequest(ref=ref), what)

@@ -6,7 +6,7 @@ from itertools import count
 from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
-from tests.soak.hands import PATIENCE_S, Hand, Removal, Stage
+from tests.soak.hands import TIMEOUT_S, Hand, Removal, Stage
 from tests.soak.judge import FAILS
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -103,7 +103,7 @@ class Services(Hand):
         bad.CopyFrom(spec)
         bad.command[:] = _FAILS
         bad.labels[FAILS] = "update"
-        bad.update.monitor.CopyFrom(Duration(seconds=int(PATIENCE_S)))  # a busy host tells late that it ended
+        bad.update.monitor.CopyFrom(Duration(seconds=int(TIMEOUT_S)))  # a busy host tells late that it ended
         bad.update.failure_action = self.choose.choice(_ACTIONS)
         self._put(bad, "updated to what fails")
         action = bad.update.failure_action

@@ -13,7 +13,7 @@ from typing import Final, Self
 
 from google.protobuf.duration_pb2 import Duration
 from tests.soak.answerer import PORT
-from tests.soak.hands import PATIENCE_S, Hand, Stage
+from tests.soak.hands import TIMEOUT_S, Hand, Stage
 from tests.soak.journal import Check
 from tests.soak.services import spec_of
 
@@ -138,7 +138,7 @@ class Web(Hand):
                 self.settle(name)
             ways = self._ways()
             with Requests(ways) as requests:
-                if shut := requests.open(PATIENCE_S):
+                if shut := requests.open(TIMEOUT_S):
                     self.journal.fault(Check.WAIT, f"no request comes through {' and '.join(shut)}", WEB)
                 begun_s, begun = self.journal.now_s(), time.monotonic()
                 self._update()

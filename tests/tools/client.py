@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 
@@ -44,7 +44,7 @@ class Docker:
             env=self.environment(**variables),
             cwd=self.path.parent,
         )
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             out, error = await process.communicate(given)
         assert process.returncode is not None
         return process.returncode, out, error.decode()
@@ -77,7 +77,7 @@ class Docker:
                 shown += piece
                 for seen in [each for each in left if each in shown]:
                     os.write(ours, left.pop(seen))
-            assert process.wait(PATIENCE_S) == 0, shown
+            assert process.wait(TIMEOUT_S) == 0, shown
         os.close(ours)
         return shown
 
@@ -109,7 +109,7 @@ async def gateway(
     process = await asyncio.create_subprocess_exec(*argv, stdout=subprocess.PIPE, env=environment)
     assert process.stdout is not None
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await process.stdout.readline() == f"unix://{path}\n".encode()
         assert path.stat().st_mode & 0o777 == 0o600
         yield Docker(path)

@@ -6,7 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.tools.swarm import RULE, published, serve
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving
@@ -29,7 +29,7 @@ async def run(socket: Path, *argv: str | Path, **variables: str) -> str:
     process = await asyncio.create_subprocess_exec(
         *map(str, argv), env=environment, cwd=folder, stdout=-1, stderr=asyncio.subprocess.STDOUT
     )
-    async with asyncio.timeout(4 * PATIENCE_S):
+    async with asyncio.timeout(4 * TIMEOUT_S):
         out, _ = await process.communicate()
     assert process.returncode == 0, out.decode()
     return out.decode()

@@ -10,8 +10,8 @@ from typing import Any
 from urllib.error import URLError
 from urllib.request import urlopen
 
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.tools.swarm import published, serve
 from tests.unit.control_api import make_swarm
 from tests.unit.local_raft import put
@@ -19,7 +19,7 @@ from tests.unit.local_raft import put
 
 def _ask(port: int, path: str) -> Any:
     try:
-        with urlopen(f"http://127.0.0.1:{port}{path}", timeout=PATIENCE_S) as answer:
+        with urlopen(f"http://127.0.0.1:{port}{path}", timeout=TIMEOUT_S) as answer:
             return json.load(answer)
     except URLError:  # it begins, or does not know of it yet
         return None
@@ -43,7 +43,7 @@ async def test_traefik_finds_tasks_by_the_labels_of_their_service(tmp_path: Path
             os.environ["TRAEFIK"], *options, env={"HOME": str(tmp_path)}, cwd=tmp_path, stdout=-3, stderr=-3
         )
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not (service := await asyncio.to_thread(_ask, own, "/api/http/services/shop@swarm")):
                     assert process.returncode is None
                     await asyncio.sleep(0.1)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 
@@ -85,7 +85,7 @@ class Bench:
 
     async def until(self, holds: Callable[[], bool]) -> None:
         with self.store.subscribe(types.Node, types.Task) as changes:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not holds():
                     await changes.next()
 

@@ -222,7 +222,7 @@ class NoDaemon:
 
 
 @dataclass(frozen=True)
-class Doors:
+class Listeners:
     """Addresses to dial."""
 
     nodes: str
@@ -231,9 +231,9 @@ class Doors:
 
 
 @asynccontextmanager
-async def open_doors(
+async def open_listeners(
     swarm: MadeUpSwarm, folder: Path, mine: Callable[[], Identity] = lambda: AS_MANAGER
-) -> AsyncIterator[Doors]:
+) -> AsyncIterator[Listeners]:
     nodes, bootstrap = (f"127.0.0.1:{free_port()}" for _ in range(2))
     path = folder / "manager.sock"
     servers = [
@@ -254,7 +254,7 @@ async def open_doors(
     for server in servers:
         await server.start()
     try:
-        yield Doors(nodes, bootstrap, f"unix:{path}")
+        yield Listeners(nodes, bootstrap, f"unix:{path}")
     finally:
         for server in servers:
             await server.stop(None)

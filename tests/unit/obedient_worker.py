@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -59,13 +59,13 @@ class ObedientWorker:
 
     async def until(self, holds: Callable[[dispatcher.Assignment], bool]) -> dispatcher.Assignment:
         """Wait for an assignment of which that holds."""
-        async with asyncio.timeout(PATIENCE_S), self._changed:
+        async with asyncio.timeout(TIMEOUT_S), self._changed:
             await self._changed.wait_for(lambda: self.received and holds(self.latest))
         return self.latest
 
     async def question(self) -> dispatcher.Question:
         """The next one that is asked."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self._questions.get()
 
     @property
@@ -74,7 +74,7 @@ class ObedientWorker:
 
     async def ended(self) -> None:
         """Wait for the session's end; raises what it was ended with."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await self.session
 
     async def _run(self) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TypeVar
 
 import grpc.aio
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
 from swarmnet.core.errors import NotLeader
@@ -220,7 +220,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def eventually(act: Callable[[], Awaitable[T]], error: type[Exception]) -> T:
     """What `act` returns once it no longer raises `error`. TimeoutError."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + PATIENCE_S
+    deadline = loop.time() + TIMEOUT_S
     while True:
         try:
             return await act()

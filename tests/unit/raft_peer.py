@@ -8,7 +8,7 @@ import struct
 from dataclasses import dataclass
 
 from google.protobuf.message import Message
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.host.node.identity import Identity
@@ -43,7 +43,7 @@ class Peer:
     async def welcome(self) -> raft.RaftWelcome | None:
         """Whether it is, and not who is known where; None when the connection ended instead."""
         try:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 (length,) = struct.unpack("<I", await self.reader.readexactly(4))
                 welcome = raft.RaftWelcome.FromString(await self.reader.readexactly(length))
                 welcome.ClearField("known")

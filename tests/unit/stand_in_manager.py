@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import grpc.aio
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, dispatcher_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -37,7 +37,7 @@ class Stream:
 
     async def next(self, kind: str) -> Any:
         """The next message of a kind; heartbeats before it are passed over."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 message = await self.said.get()
                 assert message is not None, f"the stream ended before any {kind}"
@@ -46,7 +46,7 @@ class Stream:
                 assert field == "heartbeat", f"{field} instead of {kind}"
 
     async def ended(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while await self.said.get() is not None:
                 pass
 
@@ -108,7 +108,7 @@ class StandIn(
 
     async def stream(self) -> Stream:
         """The next session that a worker opens."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self.streams.get()
 
     def certified(self, csr_pem: str, role: CallerRole = CallerRole.WORKER) -> str:

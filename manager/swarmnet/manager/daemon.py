@@ -49,7 +49,7 @@ from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.server.forward import Swarm
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.local import LocalService
-from swarmnet.manager.server.locked_listener import LockedDoor
+from swarmnet.manager.server.locked_listener import LockedListener
 from swarmnet.manager.server.pipeline import Pipelines
 from swarmnet.manager.server.rate_limit import Attempts
 from swarmnet.manager.server.server import STOP_GRACE_S, make_socket_server
@@ -74,7 +74,7 @@ class Daemon:
         self._error = ""
         self._unusable: FailedPrecondition | None = None
         self._attempts = Attempts()
-        self._locked_door = LockedDoor(settings.raft)
+        self._locked_door = LockedListener(settings.raft)
         self._changing = asyncio.Lock()
         self._pipelines = Pipelines()
         self._socket: grpc.aio.Server | None = None

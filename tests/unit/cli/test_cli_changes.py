@@ -7,7 +7,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.fake_swarm import Host, make_host
 
 from swarmnet.api.v1 import control_pb2 as control
@@ -130,7 +130,7 @@ def test_the_removal_of_a_network_has_time_for_its_last_tasks_to_end(host: Host)
     fake = host.manager()
     for command in ("inspect", "rm"):
         host.swarmnet("network", command, "a")
-    assert fake.patience_s["GetNetwork"] < NETWORK_REMOVAL_S - PATIENCE_S < fake.patience_s["RemoveNetwork"]
+    assert fake.patience_s["GetNetwork"] < NETWORK_REMOVAL_S - TIMEOUT_S < fake.patience_s["RemoveNetwork"]
 
 
 @pytest.mark.parametrize("noun", ["network", "volume"])

@@ -12,7 +12,7 @@ from itertools import combinations
 from typing import Any, cast
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import sample_swarm
 from tests.unit.dashboard_swarm import EPOCH, crash, snapshot
 from tests.unit.sample_swarm import NOW_S
@@ -293,7 +293,7 @@ def server() -> Iterator[Server]:
 
 
 def get(server: Server, path: str, **headers: str) -> http.client.HTTPResponse:
-    connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=PATIENCE_S)
+    connection = http.client.HTTPConnection("127.0.0.1", server.server_port, timeout=TIMEOUT_S)
     connection.request("GET", path, headers=headers)
     return connection.getresponse()
 
@@ -378,7 +378,7 @@ async def test_changes_are_shown_as_the_watch_tells_and_so_is_that_nobody_answer
     reader = Reader(client, views.put_nowait, lambda: NOW_S)
 
     async def until(condition: Any) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition(await views.get()):
                 pass
 
@@ -427,7 +427,7 @@ async def test_only_the_log_of_a_task_that_was_told_of_is_asked_for() -> None:
     reader = Reader(client, views.put_nowait, lambda: NOW_S)
     running = asyncio.create_task(reader.run())
     reader.watched(True)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not (await views.get())["services"]:
             pass
     assert await reader.tail("t1new") is not None

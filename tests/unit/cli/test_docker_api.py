@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.tools.client import SWARMNET
 from tests.unit.control_api import HERE, make_swarm
 from tests.unit.docker_gateway import Docker, serving
@@ -142,7 +142,7 @@ def test_a_socket_of_systemds_is_served_and_stays(tmp_path: Path) -> None:
             assert process.stdout is not None
             said = [process.stdout.readline().decode() for _ in range(2)]
             with socket.socket(socket.AF_UNIX) as client:
-                client.settimeout(PATIENCE_S)
+                client.settimeout(TIMEOUT_S)
                 client.connect(str(theirs))
                 client.sendall(b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n")
                 assert client.recv(100).startswith(b"HTTP/1.1 200 OK")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
 from tests.unit.docker_gateway import Straight
 
@@ -88,7 +88,7 @@ class Place:
         writer.write(raw)
         if end:
             writer.write_eof()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             answer = await reader.read()
         writer.close()
         return answer
@@ -125,8 +125,8 @@ async def test_what_a_lost_client_follows_ends_at_the_engine(tmp_path: Path) -> 
         with socket.socket(socket.AF_UNIX) as client:
             client.connect(gateway_path)
             client.sendall(b"GET /containers/c/logs?follow=1 HTTP/1.1\r\n\r\n")
-            await asyncio.to_thread(select.select, [client], [], [], PATIENCE_S)
-        async with asyncio.timeout(PATIENCE_S):  # closed with something unread: that resets the connection
+            await asyncio.to_thread(select.select, [client], [], [], TIMEOUT_S)
+        async with asyncio.timeout(TIMEOUT_S):  # closed with something unread: that resets the connection
             await ended.wait()
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TypeAlias, cast
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.unit.docker_gateway import Straight
 from tests.unit.manager.control.test_clients import Swarm
 
@@ -116,7 +116,7 @@ async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_p
     (tmp_path / "new").mkdir()
     gateway = Gateway(cast("Client", Straight(made.api)), Engine(""))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
-        async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(PATIENCE_S):
+        async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(TIMEOUT_S):
             reader, writer = await ask(
                 port, old_client.root, old_client, b"GET /events HTTP/1.1\r\nHost: x\r\n\r\n"
             )
@@ -143,7 +143,7 @@ def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
     context.load_cert_chain(own.certificate, own.key)
     received, to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls, answer = context.wrap_bio(received, to_send), b""
-    with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection:
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
 
         def done(step: Callable[[], bytes | None]) -> bytes:
             while True:
@@ -219,7 +219,7 @@ async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, 
         async with (
             await asyncio.start_unix_server(engine, gateway.engine.path),
             serving(gateway, listening, server.context),
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(TIMEOUT_S),
         ):
             request = f"{what} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
             reader, writer = await ask(port, server.root, own, request)

@@ -17,7 +17,7 @@ from threading import Thread
 from urllib.request import urlopen
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.port_forwarding import Machine, _Connections, publish
 from swarmnet.core.errors import FailedPrecondition
@@ -68,7 +68,7 @@ def server(tmp_path: Path) -> Iterator[int]:
 
 
 def get(port: int, name: str) -> bytes:
-    with urlopen(f"http://127.0.0.1:{port}/{name}", timeout=PATIENCE_S) as answer:
+    with urlopen(f"http://127.0.0.1:{port}/{name}", timeout=TIMEOUT_S) as answer:
         content: bytes = answer.read()
     return content
 
@@ -93,7 +93,7 @@ def test_a_server_that_is_not_there_ends_each_connection_and_no_more(console: Pa
         nobody.bind(("127.0.0.1", 0))
         port = publish(nobody.getsockname()[1], 0, console)
         for _ in range(2):
-            with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as browser:
+            with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as browser:
                 assert browser.recv(1) == b""
 
 
@@ -132,7 +132,7 @@ def test_the_lab_may_answer_before_the_machine_has_told_it_to_the_end() -> None:
     machine = Machine(Console())
     machine._listen(0, "word")
     try:
-        with socket.create_connection(machine._listener.getsockname(), PATIENCE_S) as browser:
+        with socket.create_connection(machine._listener.getsockname(), TIMEOUT_S) as browser:
             assert browser.recv(1) == b""
     finally:
         machine._stop()
@@ -146,4 +146,4 @@ def test_the_other_side_hears_of_a_connection_that_takes_no_more() -> None:
         browser.shutdown(socket.SHUT_RD)
         connections.add(1, ours)
         connections.take(1, b"more")
-        assert said.get(timeout=PATIENCE_S) == b"1\n"
+        assert said.get(timeout=TIMEOUT_S) == b"1\n"

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
-from tests.unit.manager_listeners import AS_CLIENT, Doors, MadeUpSwarm, open_doors
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_CLIENT, Listeners, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -42,26 +42,26 @@ REMOVE = control.GetRequest(ref="c")
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first manager is the nearest one also on a machine that keeps it waiting."""
-    monkeypatch.setattr(reachability, "ALONE_S", PATIENCE_S)
-    monkeypatch.setattr(reachability, "SILENT_S", PATIENCE_S)
-    monkeypatch.setattr(managers, "_CONNECT_S", PATIENCE_S)
+    monkeypatch.setattr(reachability, "ALONE_S", TIMEOUT_S)
+    monkeypatch.setattr(reachability, "SILENT_S", TIMEOUT_S)
+    monkeypatch.setattr(managers, "_CONNECT_S", TIMEOUT_S)
 
 
 @pytest.fixture
-async def swarms(tmp_path: Path) -> AsyncIterator[list[tuple[MadeUpSwarm, Doors]]]:
+async def swarms(tmp_path: Path) -> AsyncIterator[list[tuple[MadeUpSwarm, Listeners]]]:
     """Two managers that both answer."""
     async with AsyncExitStack() as stack:
         made = []
         for name in "ab":
             (tmp_path / name).mkdir()
             swarm = MadeUpSwarm()
-            made.append((swarm, await stack.enter_async_context(open_doors(swarm, tmp_path / name))))
+            made.append((swarm, await stack.enter_async_context(open_listeners(swarm, tmp_path / name))))
         yield made
 
 
 @pytest.fixture
-async def client(swarms: list[tuple[MadeUpSwarm, Doors]]) -> AsyncIterator[Client]:
-    async with Client([doors.nodes for _, doors in swarms], IDENTITY, timeout_s=PATIENCE_S) as client:
+async def client(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> AsyncIterator[Client]:
+    async with Client([listeners.nodes for _, listeners in swarms], IDENTITY, timeout_s=TIMEOUT_S) as client:
         yield client
 
 
@@ -81,7 +81,7 @@ def test_every_unary_call_of_the_api_has_its_name_and_messages() -> None:
 
 
 async def test_all_calls_share_one_stream(
-    client: Client, swarms: list[tuple[MadeUpSwarm, Doors]], monkeypatch: pytest.MonkeyPatch
+    client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streams: list[object] = []
     serve = Pipelines.serve
@@ -103,15 +103,15 @@ async def test_the_managers_error_is_raised(client: Client) -> None:
     assert (caught.value.message, caught.value.hint) == ("network n1 not found", "Look at the list.")
 
 
-async def test_it_finds_a_manager_that_runs(swarms: list[tuple[MadeUpSwarm, Doors]]) -> None:
+async def test_it_finds_a_manager_that_runs(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
     addresses = [f"127.0.0.1:{free_port()}", swarms[0][1].nodes]
-    async with Client(addresses, IDENTITY, timeout_s=PATIENCE_S) as client:
+    async with Client(addresses, IDENTITY, timeout_s=TIMEOUT_S) as client:
         configs = await asyncio.gather(*(client.GetConfig(READ) for _ in range(10)))
     assert len(configs) == 10
 
 
 def test_without_an_event_loop_it_waits_for_no_silent_manager(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nearest, "_SILENT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(nearest, "_SILENT_S", 10 * TIMEOUT_S)
     refusing = f"127.0.0.1:{free_port()}"
     with silent_address() as silent, socket.create_server(("127.0.0.1", 0)) as server:
         there = f"127.0.0.1:{server.getsockname()[1]}"
@@ -128,13 +128,13 @@ async def test_without_any_manager_it_says_so(monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_root_on_the_managers_host_needs_no_identity(
-    swarms: list[tuple[MadeUpSwarm, Doors]],
+    swarms: list[tuple[MadeUpSwarm, Listeners]],
 ) -> None:
     async with Client([swarms[0][1].socket]) as client:
         await client.GetConfig(READ)
 
 
-async def test_others_do(swarms: list[tuple[MadeUpSwarm, Doors]]) -> None:
+async def test_others_do(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
     async with Client([swarms[0][1].nodes]) as client:
         with pytest.raises(InvalidArgument, match="no client certificate"):
             await client.GetConfig(READ)
@@ -155,7 +155,7 @@ async def test_identity_comes_from_files(tmp_path: Path) -> None:
 
 
 async def under_way(swarm: MadeUpSwarm, count: int) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             if len(swarm.answers.begun) == count:
                 return
@@ -164,7 +164,7 @@ async def under_way(swarm: MadeUpSwarm, count: int) -> None:
 
 @pytest.mark.parametrize("method", ["GetConfig", "UpdateConfig"])
 async def test_a_lost_call_that_is_safe_goes_on_at_the_next_manager(
-    method: str, client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    method: str, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
@@ -179,7 +179,7 @@ async def test_a_lost_call_that_is_safe_goes_on_at_the_next_manager(
 
 
 async def test_a_request_id_is_made_up_and_stays_the_same(
-    client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
@@ -196,7 +196,7 @@ async def test_a_request_id_is_made_up_and_stays_the_same(
 
 
 async def test_a_lost_call_that_is_not_safe_is_unknown(
-    client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
@@ -210,18 +210,18 @@ async def test_a_lost_call_that_is_not_safe_is_unknown(
 
 @pytest.mark.slow
 async def test_what_surely_did_nothing_is_asked_again(
-    client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.unrecognized = NoLeader()
-    await client.RemoveConfig(REMOVE, timeout_s=PATIENCE_S)
+    await client.RemoveConfig(REMOVE, timeout_s=TIMEOUT_S)
     assert second.answers.begun == ["c"]
 
 
 @pytest.mark.parametrize("failure", [NoLeader(), NotFound("no such config: c")])
 @pytest.mark.slow
 async def test_an_open_try_stays_open_whatever_the_next_one_says(
-    failure: SwarmnetError, client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    failure: SwarmnetError, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     await client.GetConfig(READ)  # connected from here on
@@ -242,10 +242,10 @@ async def test_time_that_is_over(
     method: str,
     error: type[SwarmnetError],
     client: Client,
-    swarms: list[tuple[MadeUpSwarm, Doors]],
+    swarms: list[tuple[MadeUpSwarm, Listeners]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipe, "_LATE_S", PATIENCE_S)  # the manager says so, however late it comes to it
+    monkeypatch.setattr(pipe, "_LATE_S", TIMEOUT_S)  # the manager says so, however late it comes to it
     await client.GetConfig(READ)  # connected from here on
     swarms[0][0].answers.gate.clear()
     call: Any = client.GetConfig if method == "GetConfig" else client.UpdateConfig
@@ -254,7 +254,7 @@ async def test_time_that_is_over(
 
 
 async def test_calls_under_way_end_when_it_is_closed(
-    client: Client, swarms: list[tuple[MadeUpSwarm, Doors]]
+    client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     swarms[0][0].answers.gate.clear()
     calling = asyncio.create_task(client.RemoveConfig(REMOVE))
@@ -266,7 +266,7 @@ async def test_calls_under_way_end_when_it_is_closed(
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
 async def test_a_watch_goes_on_at_the_next_manager(
-    kind: str, client: Client, swarms: list[tuple[MadeUpSwarm, Doors]], monkeypatch: pytest.MonkeyPatch
+    kind: str, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (first, _), (second, _) = swarms
     asked: list[int] = []
@@ -301,13 +301,13 @@ async def test_a_watch_goes_on_at_the_next_manager(
     assert kind == "blocking" or told == ["", "a", "b", "b", "c"]
 
 
-def blocking(swarms: list[tuple[MadeUpSwarm, Doors]], timeout_s: float = PATIENCE_S) -> BlockingClient:
-    return BlockingClient([doors.nodes for _, doors in swarms], IDENTITY, timeout_s)
+def blocking(swarms: list[tuple[MadeUpSwarm, Listeners]], timeout_s: float = TIMEOUT_S) -> BlockingClient:
+    return BlockingClient([listeners.nodes for _, listeners in swarms], IDENTITY, timeout_s)
 
 
 @pytest.mark.slow
 async def test_without_an_event_loop_the_same_calls_return_their_answers(
-    swarms: list[tuple[MadeUpSwarm, Doors]],
+    swarms: list[tuple[MadeUpSwarm, Listeners]],
 ) -> None:
     (first, _), (second, _) = swarms
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.deadlines import Deadlines
 from swarmnet.manager.raft.thread import StepBatch
@@ -17,7 +17,7 @@ async def test_each_key_is_told_of_once_in_order() -> None:
     for key, seconds in (("late", 0.09), ("soon", 0.03), ("never", 60.0), ("later", 0.06)):
         deadlines.add(key, seconds)
     due = sorted(["soon", "later", "late"], key=deadlines._ends_at.get)  # adding them takes time, too
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert [await over.get() for _ in range(3)] == due
     assert asyncio.get_running_loop().time() - begun >= 0.09
     assert over.empty()
@@ -29,7 +29,7 @@ async def test_the_order_holds_when_the_loop_comes_late() -> None:
     deadlines = Deadlines(over.put_nowait)
     for key, seconds in (("late", -1000), ("soon", -3000), ("later", -2000)):
         deadlines.add(key, seconds)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert [await over.get() for _ in range(3)] == ["soon", "later", "late"]
 
 
@@ -39,7 +39,7 @@ async def test_what_was_discarded_is_not_told_of() -> None:
     deadlines.add("gone", 0.01)
     deadlines.add("kept", 0.03)
     deadlines.discard("gone")
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await over.get() == "kept"
 
 
@@ -65,7 +65,7 @@ async def test_a_new_deadline_may_be_set_when_one_is_over() -> None:
     done = asyncio.Event()
     deadlines = Deadlines(again)
     deadlines.add("again", 0.0)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await done.wait()
     assert over.qsize() == 3
 

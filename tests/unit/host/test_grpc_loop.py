@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.loop import GrpcLoop
 from swarmnet.manager.main import ManagerLoop
@@ -42,7 +42,7 @@ async def answers_come_while_the_loop_is_busy(address: str, grpcs: list[socket.s
         (told,) = grpcs
         calls = [asyncio.ensure_future(echo(b"x")) for _ in range(CALLS)]
         await asyncio.sleep(0)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while unread(told) < CALLS:  # the loop does nothing else meanwhile
             assert time.monotonic() < deadline, unread(told)
         await asyncio.sleep(0)

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host import libc
 
@@ -49,7 +49,7 @@ def test_a_process_is_watched_and_ended_by_a_descriptor() -> None:
         libc.pidfd_send_signal(watched, signal.SIGKILL)
         ended = select.poll()
         ended.register(watched, select.POLLIN)
-        assert ended.poll(PATIENCE_S * 1000)
+        assert ended.poll(TIMEOUT_S * 1000)
         assert _wait(pid) == -signal.SIGKILL
         with pytest.raises(ProcessLookupError):
             libc.pidfd_send_signal(watched, signal.SIGKILL)

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import aclosing
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host import reachability
 from swarmnet.host.reachability import Port
@@ -28,7 +28,7 @@ def open_() -> Iterator[str]:
 
 
 async def found(*addresses: str) -> list[tuple[str, Port]]:
-    async with asyncio.timeout(PATIENCE_S), aclosing(reachability.in_reach(addresses)) as round_:
+    async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.in_reach(addresses)) as round_:
         return [each async for each in round_]
 
 
@@ -48,8 +48,8 @@ async def test_a_round_has_everybody_once_and_the_silent_last(
 async def test_nobody_waits_for_a_silent_one(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * PATIENCE_S)
-    async with asyncio.timeout(PATIENCE_S), aclosing(reachability.in_reach([silent, open_])) as round_:
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
+    async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.in_reach([silent, open_])) as round_:
         assert await anext(round_) == (open_, Port.WORTH_TRYING)
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, dispatcher_pb2
 from swarmnet.host import streams
@@ -54,7 +54,7 @@ async def _flood(call: Any) -> None:
 async def test_a_write_that_comes_too_late_hides_no_status(
     channel: Any, name: str, code: grpc.StatusCode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "STATUS_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(streams, "STATUS_WAIT_S", TIMEOUT_S)
     for _ in range(50):
         call = keeping_status(channel.stream_stream(f"/made.up/{name}")())
         writing = asyncio.create_task(_flood(call))
@@ -70,7 +70,7 @@ async def test_a_writer_does_not_wait_for_ever_for_answers_to_be_read(
 ) -> None:
     monkeypatch.setattr(streams, "STATUS_WAIT_S", 0.01)
     call = keeping_status(channel.stream_stream("/made.up/_end")())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await _flood(call)
     assert call.done()
 

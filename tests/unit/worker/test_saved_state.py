@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, running
 from tests.unit.worker.test_worker_local import Host, join
 
@@ -83,10 +83,10 @@ def _running(work: asyncio.Task[None]) -> Iterator[None]:
 async def test_it_is_noticed_when_the_page_says_so_and_not_when_the_clock_was_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(saved_state, "_LOOK_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(saved_state, "_LOOK_S", 10 * TIMEOUT_S)
     node, clock = Node(), VmClock()
     with _running(asyncio.create_task(saved_state.follow(clock, node.put_back))):
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             for _ in range(2):
                 await clock.change(_page(1))
             assert node.times == 0
@@ -126,7 +126,7 @@ async def test_it_is_noticed_where_nobody_can_wait_for_it_and_told_again_until_a
     _show(page, _page(1, notifies=notifies))
     node = Node(failures=2)
     with _running(asyncio.create_task(saved_state.watch(node.put_back))):
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await looked.wait()
             _show(page, _page(2, notifies=notifies))
             await node.done.wait()

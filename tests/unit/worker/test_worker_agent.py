@@ -11,7 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -112,7 +112,7 @@ class Gossip:
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None:
         self.published[network_id] = list(endpoints)
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         self.boots += 1
 
     def leave_network(self, network_id: str) -> None:
@@ -182,7 +182,7 @@ class Bench:
 
     async def rests(self) -> None:
         """Until the agent has nothing to do at once."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while self.agent._retry_s:  # noqa: ASYNC110 - it tells nobody
                 await asyncio.sleep(0.001)
 
@@ -193,7 +193,7 @@ class Bench:
         return await self.next_report()
 
     async def next_report(self) -> tuple[dict[str, dispatcher.TaskStatus], dispatcher.KeyReport]:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self.reports.get()
 
 
@@ -456,7 +456,7 @@ async def test_a_stop_that_became_due_during_a_pass_is_due_now(
 ) -> None:
     """Whatever the pass did so long: the next one comes at once, and not when the kernel is listed again."""
     monkeypatch.setattr(agent_module, "FAREWELL_S", 0.001)
-    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
 
     def take_long(networks: Mapping[str, object], _: dispatcher.KeyReport) -> None:
@@ -464,7 +464,7 @@ async def test_a_stop_that_became_due_during_a_pass_is_due_now(
 
     monkeypatch.setattr(bench.agent, "_report", take_long)
     bench.agent.assign(assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN)))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not bench.tasks.stopped:  # noqa: ASYNC110 - the executor tells nobody
             await asyncio.sleep(0.001)
 
@@ -473,14 +473,14 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "FAREWELL_S", 0.001)
-    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * TIMEOUT_S)
     other = "o" * 25
     both = [task(NET, superseded=True), task(NET, meta=types.Meta(id=other))]
     await bench.after(assigned(*both))
     for assigned_task in both:
         assigned_task.task.desired_state = types.TASK_STATE_SHUTDOWN
     bench.agent.assign(assigned(*both))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not bench.tasks.stopped:  # noqa: ASYNC110 - the executor tells nobody
             await asyncio.sleep(0.001)
     assert bench.tasks.stopped == [other]
@@ -490,7 +490,7 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
 async def test_a_task_whose_successor_is_not_heard_of_yet_is_still_its_services_target(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, superseded: bool
 ) -> None:
-    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
     leaving = assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN, superseded=superseded))
     leaving.networks[0].services.add(id="s" * 16 + TASK[-9:], name="web")
@@ -505,8 +505,8 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
 ) -> None:
     """New connections do not go on to a task that has probably gone until its endpoint is forgotten, too."""
     monkeypatch.setattr(remote_endpoints, "DOUBT_S", 0.001)
-    monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * PATIENCE_S)
-    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * TIMEOUT_S)
     service = "s" * 25
     named = assigned(task(NET))
     named.networks[0].services.add(id=service, name="web")
@@ -520,7 +520,7 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
     monkeypatch.setattr(bench.agent, "_report", take_long)
     bench.gossip.heard = ()
     bench.agent.wake()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while bench.views[TASK].find("web"):  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.001)
     assert bench.kernel.desired[-1].networks[0].endpoints == heard

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.worker import command, host_address
@@ -46,11 +46,11 @@ class Host:
         self.has |= {address: link for link, address in come.items()}
         self.read.clear()
         self.home.look()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await self.read.wait()
 
     async def trouble(self, holds: Callable[[str], object]) -> str:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not holds(said := await self.troubles.get()):
                 pass
         return said
@@ -89,7 +89,7 @@ async def test_another_address_of_the_interface_is_taken_at_once(host: Host) -> 
     await host.change(OLD)
     assert host.moves.empty(), "what is shared between hosts was there before, and may go any time"
     await host.change(eth0=NEW)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         moved = await host.moves.get()
     assert (moved.advertise, moved.data_path, moved.data_path_advertise) == (NEW, NEW, NEW)
     assert (moved.gossip_advertise, moved.gossip_listen) == (f"{NEW}:7946", "0.0.0.0:7946")
@@ -110,7 +110,7 @@ async def test_without_one_there_the_worker_goes_by_what_a_new_one_would_find(
     assert OLD in await host.trouble(bool)
     host.default = ELSEWHERE
     host.home.look()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert (await host.moves.get()).advertise == ELSEWHERE
     await host.trouble(lambda said: not said)
 

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import until
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, assignment, running
 from tests.unit.worker.test_worker_agent import Gossip, Kernel
@@ -218,7 +218,7 @@ async def test_what_managers_refuse_a_node_with_for_good_is_the_joins_answer(
 
     async with host.up() as stub:
         accepting = asyncio.create_task(accept())
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (await info(stub)).state != "active":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
         accepting.cancel()
@@ -336,7 +336,7 @@ async def test_a_removed_worker_forgets_everything_and_says_why(host: Host, mana
         stream.assign(assignment(manager))
         await call
         stream.remove("an operator removed it")
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (said := await info(stub)).state != "error":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
         assert said.error.startswith("removed from the swarm: an operator removed it; `swarmnet swarm join`")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from tests.e2e import forensics
 from tests.e2e.forensics import Known, found
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.memory import wiping_environment
 from swarmnet.worker import memory
@@ -118,7 +118,7 @@ async def test_what_is_dropped_together_is_swept_once_and_soon(monkeypatch: pyte
     sweeper = memory.Sweeper(lambda: swept.put_nowait(1))
     for _ in range(3):
         sweeper.soon()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             sweeper.soon()
             await swept.get()
         assert swept.empty()

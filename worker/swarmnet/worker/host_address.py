@@ -25,7 +25,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 log = structlog.get_logger()
 
 FLAG: Final = "--advertise-addr"
-PATIENCE_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 """An address may be taken away and given again at once, as when DHCP renews it."""
 _PERIOD_S: Final = 30.0
 _GROUPS: Final = 0x10 | 0x100
@@ -144,7 +144,7 @@ class Home:
     async def _find(self) -> None:
         """Returns when the address is there again, or the host has another one."""
         loop = asyncio.get_running_loop()
-        patient_until = loop.time() + PATIENCE_S
+        patient_until = loop.time() + TIMEOUT_S
         while lacking := self._lacks(now := read_addresses()):
             left_s = patient_until - loop.time()
             if fresh := self._successor(now, any_will_do=left_s <= 0):

@@ -306,7 +306,7 @@ class Membership:
 
     async def _put_back(self) -> None:
         """What the managers would have this node do, if they knew already."""
-        self._gossip.begin_anew()
+        self._gossip.restart()
         await self._agent.replace_keys()
         self.session.renew()
 

@@ -50,7 +50,7 @@ _HEADERS: Final = {
 }
 _SIGN_OF_LIFE_S: Final = 10.0
 """A line is sent at least so often, by which either side notices that the other one has gone."""
-_PATIENCE_S: Final = 20.0
+_TIMEOUT_S: Final = 20.0
 
 
 class Server(ThreadingHTTPServer):
@@ -81,7 +81,7 @@ class Server(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     server: Server
-    timeout = _PATIENCE_S
+    timeout = _TIMEOUT_S
     server_version = "swarmnet"
     sys_version = ""
 

@@ -16,7 +16,7 @@ from swarmnet.core.text.plain import plain
 _LINES: Final = 40
 _LONGEST: Final = 2000
 """The most characters of a line."""
-_PATIENCE_S: Final = 15.0
+_TIMEOUT_S: Final = 15.0
 _COLOURS: Final = re.compile("\x1b\\[[0-9;:]*m")
 
 
@@ -30,13 +30,13 @@ async def tail(client: Client, task_id: str) -> Tail:
     """The last lines of a task. Whatever goes wrong is in the answer."""
     reading = _Reading()
     try:
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             async for piece in client.ServiceLogs(control.ServiceLogsRequest(ref=task_id, tail=_LINES)):
                 reading.take(piece)
     except SwarmnetError as error:
         reading.why.append(error.message)
     except TimeoutError:
-        reading.why.append(f"no answer within {_PATIENCE_S:.0f} s")
+        reading.why.append(f"no answer within {_TIMEOUT_S:.0f} s")
     return {"lines": reading.lines(), "why": "; ".join(reading.why)}
 
 

@@ -21,7 +21,7 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
 
 _PIECE_BYTES: Final = 1 << 16
 _ROLES: Final = "swarmnet-"
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 """The longest wait for the head of a request."""
 
 
@@ -64,7 +64,7 @@ class _Door(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._waiting = asyncio.get_running_loop().call_later(_PATIENCE_S, transport.abort)
+        self._waiting = asyncio.get_running_loop().call_later(_TIMEOUT_S, transport.abort)
         certificate = transport.get_extra_info("peercert")
         if not _may_enter(certificate):
             transport.abort()

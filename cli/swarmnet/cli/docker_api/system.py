@@ -27,7 +27,7 @@ from swarmnet.core.errors import SwarmnetError, Unavailable
 
 ROUTES: Final = web.RouteTableDef()
 _FRESH: Final = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
-_PATIENCE_S: Final = 3.0
+_TIMEOUT_S: Final = 3.0
 """How long managers have time to answer, as they may be electing a leader. Nobody waits longer to hear that
 there is none."""
 
@@ -79,8 +79,8 @@ async def _swarm(gateway: Gateway) -> Document:
         if (worker := await asyncio.to_thread(_only_worker, gateway.run_dir)) is not None:
             return worker_info(worker)
         cluster, nodes = await asyncio.gather(
-            gateway.swarm.GetCluster(control.GetClusterRequest(), timeout_s=_PATIENCE_S),
-            gateway.swarm.ListNodes(control.ListNodesRequest(), timeout_s=_PATIENCE_S),
+            gateway.swarm.GetCluster(control.GetClusterRequest(), timeout_s=_TIMEOUT_S),
+            gateway.swarm.ListNodes(control.ListNodesRequest(), timeout_s=_TIMEOUT_S),
         )
     except SwarmnetError as error:
         return no_swarm_info(error)

@@ -31,7 +31,7 @@ CONSOLE: Final = 3
 """The number of the console, of which the lab has /dev/tty3."""
 _LOOPBACK: Final = "127.0.0.1"
 _PIECE_BYTES: Final = 3000
-_PATIENCE_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 """How long a browser may take nothing, before its connection is given up: the others wait behind it."""
 
 
@@ -49,7 +49,7 @@ class _Connections:
 
     def add(self, number: int, connection: socket.socket, *, new: bool = False) -> None:
         """`new`: the other side is told, once its answer finds the connection here."""
-        connection.settimeout(_PATIENCE_S)
+        connection.settimeout(_TIMEOUT_S)
         self._sockets[number] = connection
         if new:
             with suppress(OSError):  # it has ended, which its reader sees
@@ -154,7 +154,7 @@ def _ask(lines: BinaryIO, connections: _Connections, wanted: int) -> int:
     word = secrets.token_hex(8)
     connections.say()  # ends the line of a process that was killed
     connections.say("listen", wanted, word)
-    if select.select([lines], (), (), _PATIENCE_S)[0]:
+    if select.select([lines], (), (), _TIMEOUT_S)[0]:
         for line in lines:  # also what was meant for an earlier process
             match line.decode(errors="replace").split():
                 case ["at", taken, told] if told == word:

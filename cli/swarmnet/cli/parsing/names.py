@@ -17,7 +17,7 @@ from swarmnet.core.errors import SwarmnetError
 
 Completer: TypeAlias = Callable[[click.Context, click.Parameter, str], list[str]]
 
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 """How long the managers have time to answer: whoever pressed Tab waits."""
 
 
@@ -40,7 +40,7 @@ def _completer(list_: Callable[[Session], Iterable[str]], suffix: str = "") -> C
 def _ask(session: Session, rpc: str, request: str = "ListRequest") -> Any:
     from swarmnet.api.v1 import control_pb2
 
-    return getattr(session.manager, rpc)(getattr(control_pb2, request)(), timeout_s=_PATIENCE_S)
+    return getattr(session.manager, rpc)(getattr(control_pb2, request)(), timeout_s=_TIMEOUT_S)
 
 
 def _services(session: Session) -> list[str]:

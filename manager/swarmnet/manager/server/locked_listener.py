@@ -21,7 +21,7 @@ _AT_ONCE: Final = 64
 _HELLO_S: Final = 3.0
 
 
-class LockedDoor:
+class LockedListener:
     """Closed until `open`; both may be called again."""
 
     def __init__(self, address: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
 from tests.unit.docker_gateway import Straight, serving
@@ -179,7 +179,7 @@ async def test_the_dashboard_is_given_no_secret_field(swarm: Store, monkeypatch:
     dashboard = reader.Reader(client_of(swarm), snapshots.put_nowait)
     running = asyncio.create_task(dashboard.run())
     dashboard.watched(True)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not (snapshot := await snapshots.get()).tasks:
             pass
     running.cancel()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.cli.test_cli_connection import Relay
 
 from swarmnet.client import managers
@@ -37,7 +37,7 @@ async def test_a_manager_that_hangs_is_left_before_its_workers_are_taken_for_dea
     relay = Relay(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
     await server.start()
     faster = [(name, value // _FASTER if name in times else value) for name, value in options]
-    async with grpc.aio.insecure_channel(relay.address, faster) as channel, asyncio.timeout(PATIENCE_S):
+    async with grpc.aio.insecure_channel(relay.address, faster) as channel, asyncio.timeout(TIMEOUT_S):
         call = channel.unary_stream("/it/Follow")(b"")
         assert await call.read() == b"begun"
         relay.dead.set()

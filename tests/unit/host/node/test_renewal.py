@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import CLUSTER, StandIn, running
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -65,7 +65,7 @@ def renewal(manager: StandIn, files: IdentityFiles | ManagerFiles, clock: Clock)
 async def kept(renewal: Renewal) -> AsyncIterator[None]:
     job = asyncio.create_task(renewal.run())
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             yield
     finally:
         job.cancel()

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.host import own_address
@@ -31,7 +31,7 @@ async def test_an_address_is_lost_when_two_looks_miss_it(monkeypatch: pytest.Mon
     listeners = [f"0.0.0.0:{port}" for port in (2377, 2378, 2374)]
     settings = Settings(Path(), Path(), *listeners, "192.0.2.1", address_detected=True)
     following = asyncio.create_task(address_change.follow_host(settings, moved.put_nowait))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert (await moved.get()).address == "192.0.2.2:2377"
     following.cancel()
     assert (next(looks, "all"), next(addresses, "all")) == ("all", "all")

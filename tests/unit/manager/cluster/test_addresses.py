@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.raft_cluster import cluster
 
@@ -49,7 +49,7 @@ async def test_raft_follows_the_state_when_a_manager_moves() -> None:
 
     await write("m1", types.ROLE_MANAGER, "a:2377")
     following = asyncio.create_task(follow_addresses(store, told))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await told.agreed.get() == {"m1": "a:2377"}
         await write("w1", types.ROLE_WORKER, "w:7946")
         await write("m1", types.ROLE_MANAGER, "b:2377")

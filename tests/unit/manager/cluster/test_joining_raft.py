@@ -6,8 +6,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import silent_address
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER, StandIn
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
@@ -25,7 +25,7 @@ class Leader(raft_pb2_grpc.RaftServicer):
 
 
 async def test_it_waits_for_no_manager_whose_host_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
     asked, connect = [], init_and_join.node_channel
 
     def noted(mine: Any, address: str) -> grpc.aio.Channel:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -29,7 +29,7 @@ async def test_the_leader_tells_it_once_with_the_managers_name() -> None:
         notices.note("node-m2", DUPLICATE, "192.0.2.9:2374")
     notices.note("gone", OUTDATED, "192.0.2.3:2374")
     running = asyncio.create_task(notices.run())
-    double, outdated = await asyncio.wait_for(told.get(), PATIENCE_S)
+    double, outdated = await asyncio.wait_for(told.get(), TIMEOUT_S)
     running.cancel()
     assert (double.type, double.action, double.count) == (types.EVENT_TYPE_NODE, "duplicate", 2)
     assert (double.subjects[0].name, double.attributes["address"]) == ("m2", "192.0.2.9:2374")

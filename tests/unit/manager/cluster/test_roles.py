@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -205,7 +205,7 @@ async def test_the_loop_goes_on_after_what_could_not_be_done_and_ends_with_the_l
     members.ids.append("node-m3")
     local.put(store.state, manager("m3", 3))
     _wish(store, "m1", WORKER)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await running
     assert members.removed == ["node-m2"]
 
@@ -216,7 +216,7 @@ def _wish(store: Store, name: str, role: types.Role.ValueType) -> None:
 
 async def _until(store: Store, holds: Callable[[], bool]) -> None:
     with store.subscribe(types.Node) as changes:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not holds():
                 await changes.next()
 
@@ -261,7 +261,7 @@ async def test_workers_that_come_and_go_give_the_role_manager_nothing_to_do(
 
     monkeypatch.setattr(roles, "reconcile", counted)
     running = asyncio.create_task(roles.run())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await looks.get()
         for name in ("w2", "w3"):
             down = _down(node(store, name))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, cast
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
     MadeUpManagers,
@@ -146,7 +146,7 @@ async def test_a_network_goes_when_its_last_task_has_ended(
     put(swarm.state, task)
     with pytest.raises(InUse, match="in use by task t1"):
         await api.RemoveNetwork(control.GetRequest(ref="plain"), NO_CONTEXT)
-    removing = asyncio.create_task(api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(PATIENCE_S)))
+    removing = asyncio.create_task(api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(TIMEOUT_S)))
     await asyncio.sleep(0)
     assert not removing.done()
 
@@ -166,7 +166,7 @@ async def test_who_cannot_wait_for_a_networks_last_task_hears_of_it_in_time(
     spec = types.ServiceSpec(name="gone", networks=["net-plain"])
     task = types.Task(meta=types.Meta(id="t1"), spec=spec, node_id="node-w1", state=types.TASK_STATE_RUNNING)
     put(swarm.state, task)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(InUse, match="in use by task t1"):
             await api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(0.05))
 
@@ -184,9 +184,9 @@ async def test_nobody_waits_for_a_network_that_a_command_runs_on(api: Control, s
     )
     put(swarm.state, ending)
     put(swarm.state, held)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         with pytest.raises(InUse, match="in use by task t2"):
-            await api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(10 * PATIENCE_S))
+            await api.RemoveNetwork(control.GetRequest(ref="plain"), Waiting(10 * TIMEOUT_S))
 
 
 async def test_a_removal_that_waits_takes_no_later_network_of_that_name(

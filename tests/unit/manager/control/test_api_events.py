@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import MadeUpManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import LocalRaft, fill, network, put
 
@@ -97,5 +97,5 @@ async def test_a_stream_with_an_end_to_come_ends_then(api: Control, swarm: Store
     last = list(swarm.state.all(types.Event))[-1].meta.id
     until = swarm.now()
     until.FromNanoseconds(until.ToNanoseconds() + 50_000_000)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await all_of(api, after=last, follow=True, until=until) == []

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 from google.protobuf.duration_pb2 import Duration
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.local_raft import LocalRaft, fill
 from tests.unit.manager_listeners import CLUSTER
 
@@ -38,7 +38,7 @@ class Loops:
         self.changed.set()
 
     async def reached(self, *history: str) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while self.history != list(history):
                 self.changed.clear()
                 await self.changed.wait()

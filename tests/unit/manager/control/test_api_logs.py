@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import MadeUpManagers, WatchContext, make_api, make_swarm
 from tests.unit.local_raft import put, service
 
@@ -136,7 +136,7 @@ async def test_who_follows_does_not_wait_for_a_node_that_is_silent(monkeypatch: 
     request = control.ServiceLogsRequest(ref="web", follow=True)
     pieces = make_api(swarm, MadeUpManagers(), ask).ServiceLogs(request, WatchContext())  # type: ignore[arg-type]
     found: list[int] = []
-    async with aclosing(pieces), asyncio.timeout(PATIENCE_S):
+    async with aclosing(pieces), asyncio.timeout(TIMEOUT_S):
         while len(found) < 6:
             found += [line.at.seconds for line in (await anext(pieces)).lines]
             if len(found) == 5:
@@ -157,7 +157,7 @@ async def test_who_follows_has_all_tasks_looked_through_once(
         request,
         WatchContext(),  # type: ignore[arg-type]
     )
-    async with aclosing(pieces), asyncio.timeout(PATIENCE_S):
+    async with aclosing(pieces), asyncio.timeout(TIMEOUT_S):
         assert len((await anext(pieces)).lines) == 2
         monkeypatch.setattr(State, "all", lambda *_: pytest.fail("it looks through them again"))
         assert len((await anext(pieces)).lines) == 1

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -69,7 +69,7 @@ class Scene:
         return self.store.state.get(types.Task, answer.task_id)
 
     async def gone(self) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with self.store.subscribe(types.Task) as changes:
                 while self.store.state.all(types.Task):
                     await changes.next()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import Bench, assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -79,7 +79,7 @@ async def test_what_an_older_session_still_says_of_keys_does_not_count(bench: Be
     heard = asyncio.Event()
     bench.service.acks.on_change = heard.set
     second.acknowledge()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await heard.wait()
     assert bench.service.acks.of(GOSSIP_SCOPE)["node-w1"].sending == 1
 
@@ -115,7 +115,7 @@ async def test_a_key_report_counts_for_scopes_that_exist(bench: Bench) -> None:
             ]
         )
     )
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await heard.wait()
     assert bench.service.acks.of(GOSSIP_SCOPE)["node-w1"].sending == 1
     assert bench.service.acks.of("nonsense") == {}

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from ipaddress import ip_address
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import Bench, new_worker, running
 from tests.unit.obedient_worker import ObedientWorker
@@ -253,7 +253,7 @@ async def test_changes_of_nodes_do_not_pile_up_while_nobody_registers(
 
     monkeypatch.setattr(DataPathAddresses, "catch_up", noted)
     await bench.edit(types.Node, "node-w2", lambda n: n.labels.update(a="b"))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await taken.wait()
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import running
 from tests.unit.manager.server.test_api_forward import Pair, pair
 from tests.unit.manager_listeners import AS_CLIENT, AS_WORKER, WORKER
@@ -69,7 +69,7 @@ class Swarm:
         pair.leader.answers.ExecSession = self.talk  # type: ignore[attr-defined]
         pair.leader.answers.ServeExec = self.serve  # type: ignore[attr-defined]
         self.worker = WorkerSessions(
-            lambda: pair.follower_doors.nodes, partial(node_channel, AS_WORKER), self.start
+            lambda: pair.follower_listeners.nodes, partial(node_channel, AS_WORKER), self.start
         )
 
     async def ask(
@@ -93,7 +93,7 @@ class Swarm:
                 yield message
 
     def operator(self) -> grpc.aio.Channel:
-        return node_channel(AS_CLIENT, self.pair.follower_doors.nodes)
+        return node_channel(AS_CLIENT, self.pair.follower_listeners.nodes)
 
 
 @pytest.fixture
@@ -123,14 +123,14 @@ async def test_input_output_and_status_go_through(swarm: Swarm) -> None:
         await call.write(ExecInput(end=True))
         assert (await call.read()).exit_code == 7
         assert await call.read() is grpc.aio.EOF
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await swarm.program.closed.wait()
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
 async def test_an_operator_who_vanishes_ends_the_programs_input(swarm: Swarm, *, hangs_up: bool) -> None:
     swarm.program.hangs_up = hangs_up
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async with swarm.operator() as channel:
             call = await begin(channel)
             await call.write(ExecInput(data=b"one"))
@@ -144,7 +144,7 @@ async def test_a_worker_that_dies_ends_the_call(swarm: Swarm) -> None:
         await call.write(ExecInput(data=b"one"))
         await call.read()
         await swarm.worker.close()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with suppress(grpc.aio.AioRpcError):
                 assert await call.read() is grpc.aio.EOF
             assert "the connection to the task's node broke" in await call.details()
@@ -162,7 +162,7 @@ async def test_nothing_goes_to_or_comes_from_a_node_that_is_no_worker_any_more(
         swarm.workers.clear()
         if said == b"one":
             await call.write(ExecInput(data=b"two"))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with suppress(grpc.aio.AioRpcError):
                 while (output := await call.read()) is not grpc.aio.EOF:
                     assert output.out != b"two"
@@ -203,7 +203,7 @@ async def test_a_program_that_nobody_reads_from_has_to_wait(swarm: Swarm) -> Non
         call = await begin(channel)
         await call.write(ExecInput(data=b"flood"))
         before = 0
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not before or before != swarm.program.written:
                 before = swarm.program.written
                 await asyncio.sleep(0.5)

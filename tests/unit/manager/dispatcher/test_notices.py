@@ -7,7 +7,7 @@ import tracemalloc
 from collections.abc import AsyncIterator, Sequence
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -27,7 +27,7 @@ class Desk:
         await self.told.put(list(events))
 
     async def next(self) -> list[types.Event]:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return await self.told.get()
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from itertools import pairwise
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
 
@@ -25,7 +25,7 @@ NODES = [f"node-w{n}" for n in range(1, 101)]
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node takes one turn also on a machine that keeps the test waiting."""
-    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", PATIENCE_S)
+    monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", TIMEOUT_S)
 
 
 class _Session(WorkerSession):
@@ -80,7 +80,7 @@ async def test_a_task_does_not_wait_until_all_have_heard_of_new_peers(
         2 * count: over.set,
     }
     running = asyncio.create_task(bench.pusher.run())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await over.wait()
     running.cancel()
     assert sorted(bench.pushed[:count]) == sorted(NODES)
@@ -93,7 +93,7 @@ async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
     parts: int, sessions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher_pusher, "_PUSHED_PARTS", parts)
-    monkeypatch.setattr(dispatcher_pusher, "SLICE_S", PATIENCE_S)  # however quickly it is put together
+    monkeypatch.setattr(dispatcher_pusher, "SLICE_S", TIMEOUT_S)  # however quickly it is put together
     bench, over = Bench(), asyncio.Event()
     turns: list[int] = []
 
@@ -103,7 +103,7 @@ async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
             await asyncio.sleep(0)
         over.set()
 
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         running = [asyncio.create_task(each) for each in (count(), bench.pusher.run())]
         await over.wait()
     for task in running:
@@ -115,7 +115,7 @@ async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
     """Together they held up a new leader for longer than any of them does."""
     bench, over = Bench(), asyncio.Event()
     bench.when = {len(NODES): over.set}
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async with bench.store.turns._free:
             running = asyncio.create_task(bench.pusher.run())
             for _ in NODES:

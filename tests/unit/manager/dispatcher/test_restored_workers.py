@@ -8,7 +8,7 @@ import weakref
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.dispatcher_bench import Bench, assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -105,6 +105,6 @@ async def test_what_is_known_of_a_node_goes_with_it_also_if_it_was_silent(
     await worker.ended()
     assert "node-w1" in bench.service._restored_workers._latest
     await bench.change(lambda transaction: transaction.remove(bench.node(1)))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await gone.wait()
     assert "node-w1" not in bench.service._restored_workers._latest

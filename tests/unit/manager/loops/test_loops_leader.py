@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.obedient_worker import ObedientWorker
 
@@ -57,7 +57,7 @@ class Passes:
         return self.due
 
     async def reach(self, count: int) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while self.count < count:
                 self._passed.clear()
                 await self._passed.wait()
@@ -107,7 +107,7 @@ async def test_loops_that_start_together_let_the_event_loop_turn_between_their_p
 
     for number in range(5):
         running(Loop(f"{number}", store, (types.Node,), lambda *_: planned.append(turns[0])))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await count()
     assert len(set(planned)) == 5
 
@@ -128,7 +128,7 @@ async def test_a_clock_that_is_set_back_while_a_loop_waits_does_not_keep_it_wait
     await passes.reach(1)
     wall[0] -= 3600
     passes.due = None
-    async with asyncio.timeout(PATIENCE_S / 4):
+    async with asyncio.timeout(TIMEOUT_S / 4):
         await passes.reach(2)
 
 
@@ -158,7 +158,7 @@ async def test_a_loop_survives_errors_of_its_plan_and_of_raft(running: Run) -> N
 
     with store.subscribe(types.Node) as changes:
         running(Loop("test", store, (types.Node,), plan, lambda: local.NOW))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await changes.next()
     assert errors == raft.failures == []
 
@@ -167,7 +167,7 @@ async def test_a_loop_ends_when_another_manager_leads(running: Run) -> None:
     store, _ = make_store()
     passes = Passes()
     passes.errors = [NotLeader("m2 leads")]
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await running(Loop("test", store, (types.Node,), passes.plan, lambda: local.NOW))
     assert passes.count == 1
 
@@ -193,7 +193,7 @@ class Mortal:
 async def test_what_dies_is_started_again() -> None:
     mortal = Mortal()
     keeper = asyncio.create_task(keep_running(mortal, pause_s=0))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await mortal.third.wait()
     keeper.cancel()
     await asyncio.gather(keeper, return_exceptions=True)
@@ -242,7 +242,7 @@ class Swarm:
 
     async def until(self, holds: Callable[[], bool]) -> None:
         with self.store.subscribe(*KINDS) as changes:
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not holds():
                     await changes.next()
 

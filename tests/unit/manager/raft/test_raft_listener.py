@@ -6,9 +6,9 @@ import asyncio
 from collections import Counter
 from itertools import islice
 
-from tests.patience import PATIENCE_S
+from tests.idle_connections import idle
 from tests.ports import free_port
-from tests.strangers import idle
+from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import AS_MANAGER, MANAGER
 
 from swarmnet.manager.raft.transport.connection import Connection
@@ -34,7 +34,7 @@ async def test_one_silent_host_does_not_keep_a_manager_out() -> None:
     security = PeerSecurity(lambda: AS_MANAGER)
     listener = Listener(f"127.0.0.1:{port}", passed, security.server, refused)
     try:
-        async with idle(f"127.0.0.1:{port}", 64) as closed, asyncio.timeout(PATIENCE_S):
+        async with idle(f"127.0.0.1:{port}", 64) as closed, asyncio.timeout(TIMEOUT_S):
             for ending in islice(asyncio.as_completed(closed), 48):
                 await ending
             _, writer = await asyncio.open_connection(

@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
+from tests.timeouts import TIMEOUT_S
 from tests.unit.raft_cluster import CLUSTER, certificate, name_of
 from tests.unit.raft_peer import Peer
 
@@ -32,7 +32,7 @@ from swarmnet.manager.raft.transport.link import Absence
 from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.server.identity import CallerRole
-from swarmnet.manager.server.locked_listener import LockedDoor
+from swarmnet.manager.server.locked_listener import LockedListener
 from swarmnet.manager.server.peer_tls import PeerSecurity
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class Heard:
         self._loop.call_soon_threadsafe(self.told.put_nowait, what)
 
     async def next(self) -> tuple[object, ...]:
-        return await asyncio.wait_for(self.told.get(), PATIENCE_S)
+        return await asyncio.wait_for(self.told.get(), TIMEOUT_S)
 
 
 @asynccontextmanager
@@ -412,7 +412,7 @@ async def test_what_is_lost_is_sent_again_at_a_steady_pace() -> None:
 
 async def seen_from_here(other: Member, wanted: Absence) -> None:
     """TimeoutError unless that is why it is away."""
-    async with wire_of(HERE, other) as (here, _), asyncio.timeout(PATIENCE_S):
+    async with wire_of(HERE, other) as (here, _), asyncio.timeout(TIMEOUT_S):
         while here.absence(other.node_id) is not wanted:  # noqa: ASYNC110 - a failed try tells nobody
             await asyncio.sleep(0.01)
 
@@ -432,7 +432,7 @@ async def test_why_a_manager_is_away_is_seen_from_here() -> None:
 
 async def test_a_locked_manager_says_so_and_frees_the_port_when_it_is_unlocked() -> None:
     locked = member(PEER, free_port())
-    door = LockedDoor(locked.raft_address)
+    door = LockedListener(locked.raft_address)
     for _ in range(2):
         await door.open()
         await seen_from_here(locked, Absence.LOCKED)

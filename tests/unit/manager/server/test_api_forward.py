@@ -16,8 +16,8 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.unit.local_raft import LocalRaft
 from tests.unit.manager_listeners import (
     AS_CLIENT,
@@ -26,9 +26,9 @@ from tests.unit.manager_listeners import (
     CLIENT,
     MANAGER,
     WORKER,
-    Doors,
+    Listeners,
     MadeUpSwarm,
-    open_doors,
+    open_listeners,
     said,
 )
 
@@ -61,8 +61,8 @@ class Pair:
 
     leader: MadeUpSwarm
     follower: MadeUpSwarm
-    leader_doors: Doors
-    follower_doors: Doors
+    leader_listeners: Listeners
+    follower_listeners: Listeners
 
 
 @pytest.fixture
@@ -71,15 +71,15 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
     async with AsyncExitStack() as stack:
-        at_leader = await stack.enter_async_context(open_doors(leader, tmp_path / "a"))
-        at_follower = await stack.enter_async_context(open_doors(follower, tmp_path / "b"))
+        at_leader = await stack.enter_async_context(open_listeners(leader, tmp_path / "a"))
+        at_follower = await stack.enter_async_context(open_listeners(follower, tmp_path / "b"))
         follower.channel = await stack.enter_async_context(node_channel(AS_MANAGER, at_leader.nodes))
         yield Pair(leader, follower, at_leader, at_follower)
 
 
 async def get_cluster(pair: Pair) -> control_pb2.GetClusterResponse:
-    async with node_channel(AS_CLIENT, pair.follower_doors.nodes) as channel:
-        return await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=PATIENCE_S)
+    async with node_channel(AS_CLIENT, pair.follower_listeners.nodes) as channel:
+        return await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
 
 
 async def test_the_leader_hears_the_first_caller(pair: Pair) -> None:
@@ -97,7 +97,7 @@ async def test_the_leaders_span_is_in_the_followers_and_that_in_the_callers(
     provider.add_span_processor(SimpleSpanProcessor(told))
     monkeypatch.setattr(TRACING, "tracer", provider.get_tracer("test"))
     mine = f"00-{'a' * 32}-{'b' * 16}-01"
-    async with node_channel(AS_MANAGER, pair.follower_doors.nodes) as channel:
+    async with node_channel(AS_MANAGER, pair.follower_listeners.nodes) as channel:
         call: Any = channel.unary_unary(f"/swarmnet.api.v1.{path}")
         with suppress(grpc.aio.AioRpcError):
             await call(b"", metadata=((TRACEPARENT, mine),))
@@ -112,7 +112,7 @@ async def test_the_leaders_span_is_in_the_followers_and_that_in_the_callers(
 
 
 async def test_the_operator_on_the_unix_socket_is_forwarded_too(pair: Pair) -> None:
-    async with grpc.aio.insecure_channel(pair.follower_doors.socket) as channel:
+    async with grpc.aio.insecure_channel(pair.follower_listeners.socket) as channel:
         await control_pb2_grpc.ControlStub(channel).GetCluster(GET)
     assert [each.role for each in pair.leader.answers.callers] == [CallerRole.CLIENT]
 
@@ -143,7 +143,7 @@ async def test_a_call_waits_for_the_election(pair: Pair) -> None:
 
 
 async def test_a_channel_closed_because_its_manager_lost_the_lead_is_no_error(pair: Pair) -> None:
-    open_channel, closed = pair.follower.channel, node_channel(AS_MANAGER, pair.leader_doors.nodes)
+    open_channel, closed = pair.follower.channel, node_channel(AS_MANAGER, pair.leader_listeners.nodes)
     await closed.close()
     pair.follower.channel = closed
     asking = asyncio.create_task(get_cluster(pair))
@@ -154,15 +154,15 @@ async def test_a_channel_closed_because_its_manager_lost_the_lead_is_no_error(pa
 
 
 @asynccontextmanager
-async def pipe_to(doors: Doors) -> AsyncIterator[Pipe]:
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+async def pipe_to(listeners: Listeners) -> AsyncIterator[Pipe]:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         pipe = Pipe(channel)
         yield pipe
         await pipe.close(0.0)
 
 
 async def begun(swarm: MadeUpSwarm, *refs: str) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             if set(swarm.answers.begun) == set(refs):
                 return
@@ -180,7 +180,7 @@ async def test_all_calls_go_to_the_leader_over_one_stream(
         await serve(pipelines, stream)
 
     monkeypatch.setattr(Pipelines, "serve", counted)
-    async with pipe_to(pair.follower_doors) as one, pipe_to(pair.follower_doors) as other:
+    async with pipe_to(pair.follower_listeners) as one, pipe_to(pair.follower_listeners) as other:
         for pipe in (one, other):
             await asyncio.gather(*(pipe.call("GetCluster", b"") for _ in range(10)))
     await get_cluster(pair)
@@ -191,7 +191,7 @@ async def test_all_calls_go_to_the_leader_over_one_stream(
 
 async def test_a_pipelined_call_waits_for_the_election_too(pair: Pair) -> None:
     channel, pair.follower.channel = pair.follower.channel, None
-    async with pipe_to(pair.follower_doors) as pipe:
+    async with pipe_to(pair.follower_listeners) as pipe:
         asking = asyncio.create_task(pipe.call("GetCluster", b""))
         done, _ = await asyncio.wait([asking], timeout=0.2)
         assert not done
@@ -203,8 +203,8 @@ async def test_a_leader_lost_in_the_middle_leaves_the_outcome_of_a_write_unknown
     """A read is asked again."""
     pair.leader.answers.gate.clear()
     async with (
-        pipe_to(pair.follower_doors) as pipe,
-        node_channel(AS_MANAGER, pair.leader_doors.nodes) as again,
+        pipe_to(pair.follower_listeners) as pipe,
+        node_channel(AS_MANAGER, pair.leader_listeners.nodes) as again,
     ):
         write = asyncio.create_task(pipe.call("UpdateConfig", b"\x0a\x01w"))
         read = asyncio.create_task(pipe.call("GetConfig", b"\x0a\x01r"))
@@ -247,7 +247,7 @@ async def test_what_was_forwarded_is_not_forwarded_again(pair: Pair, tmp_path: P
     third = MadeUpSwarm()
     (tmp_path / "c").mkdir()
     async with (
-        open_doors(third, tmp_path / "c") as at_third,
+        open_listeners(third, tmp_path / "c") as at_third,
         node_channel(AS_MANAGER, at_third.nodes) as to_third,
     ):
         pair.leader.leading, pair.leader.channel = False, to_third
@@ -261,14 +261,14 @@ async def test_what_was_forwarded_is_not_forwarded_again(pair: Pair, tmp_path: P
 
 
 async def test_a_watch_comes_through(pair: Pair) -> None:
-    async with node_channel(AS_CLIENT, pair.follower_doors.nodes) as channel:
+    async with node_channel(AS_CLIENT, pair.follower_listeners.nodes) as channel:
         call = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest())
         await call.initial_metadata()
         assert [event.network.name async for event in call] == ["first", "second"]
 
 
 async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
-    async with node_channel(AS_WORKER, pair.follower_doors.nodes) as channel:
+    async with node_channel(AS_WORKER, pair.follower_listeners.nodes) as channel:
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         for name in ("one", "two"):
             await call.write(dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello(hostname=name)))
@@ -283,7 +283,7 @@ async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
 async def test_a_worker_hears_that_its_stream_is_taken_before_the_leader_has_a_word(
     pair: Pair, at: str
 ) -> None:
-    async with node_channel(AS_WORKER, getattr(pair, at).nodes) as channel, asyncio.timeout(PATIENCE_S):
+    async with node_channel(AS_WORKER, getattr(pair, at).nodes) as channel, asyncio.timeout(TIMEOUT_S):
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         await call.initial_metadata()
         await call.write(dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello(hostname="one")))
@@ -312,8 +312,8 @@ async def test_a_leader_lost_in_the_middle_ends_the_call_as_unavailable(tmp_path
     leader, follower = MadeUpSwarm(), MadeUpSwarm(leading=False)
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
-    async with open_doors(follower, tmp_path / "b") as at_follower:
-        async with open_doors(leader, tmp_path / "a") as at_leader:
+    async with open_listeners(follower, tmp_path / "b") as at_follower:
+        async with open_listeners(leader, tmp_path / "a") as at_leader:
             follower.channel = node_channel(AS_MANAGER, at_leader.nodes)
             channel = node_channel(AS_WORKER, at_follower.nodes)
             call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
@@ -336,7 +336,7 @@ async def test_a_stream_ends_with_the_manager_that_forwards_it(pair: Pair, chang
     for node_id in (MANAGER, WORKER):
         await _put(store, types.Node(meta=types.Meta(id=node_id), role=types.ROLE_WORKER))
     looking = asyncio.create_task(pair.leader.streams.run(store))
-    async with node_channel(AS_WORKER, pair.follower_doors.nodes) as channel, asyncio.timeout(PATIENCE_S):
+    async with node_channel(AS_WORKER, pair.follower_listeners.nodes) as channel, asyncio.timeout(TIMEOUT_S):
         call = dispatcher_pb2_grpc.DispatcherStub(channel).Session()
         hello = dispatcher_pb2.WorkerMessage(hello=dispatcher_pb2.Hello(hostname="one"))
         await call.write(hello)

@@ -16,8 +16,8 @@ import pytest
 from cryptography import x509
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from tests.patience import PATIENCE_S
 from tests.ports import free_port
+from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -27,10 +27,10 @@ from tests.unit.manager_listeners import (
     MANAGER,
     ROOT,
     WORKER,
-    Doors,
+    Listeners,
     MadeUpSwarm,
     certificate,
-    open_doors,
+    open_listeners,
     said,
 )
 
@@ -68,16 +68,16 @@ def swarm() -> MadeUpSwarm:
 
 
 @pytest.fixture
-async def doors(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Doors]:
-    async with open_doors(swarm, tmp_path) as doors:
-        yield doors
+async def listeners(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Listeners]:
+    async with open_listeners(swarm, tmp_path) as listeners:
+        yield listeners
 
 
 async def refused(channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...] = ()) -> SwarmnetError:
     """The error that GetCluster ends with."""
     async with channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, metadata=metadata, timeout=PATIENCE_S)
+            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, metadata=metadata, timeout=TIMEOUT_S)
     error = said(caught.value)
     assert error is not None, caught.value
     assert caught.value.code().name == error.status
@@ -85,9 +85,11 @@ async def refused(channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ..
 
 
 @pytest.mark.parametrize("name", ["web.1, ", "größe%, "])
-async def test_an_error_that_names_thousands_arrives(doors: Doors, swarm: MadeUpSwarm, name: str) -> None:
+async def test_an_error_that_names_thousands_arrives(
+    listeners: Listeners, swarm: MadeUpSwarm, name: str
+) -> None:
     swarm.answers.failures.append(InUse(f"in use by {name * 5000}and the last", hint="Remove them."))
-    error = await refused(node_channel(AS_CLIENT, doors.nodes))
+    error = await refused(node_channel(AS_CLIENT, listeners.nodes))
     assert (type(error), error.hint) == (InUse, "Remove them.")
     assert error.message.startswith(f"in use by {name}")
     assert error.message.endswith("and the last")
@@ -110,15 +112,15 @@ def test_who_only_reads_may_call_what_changes_nothing_and_shows_no_secret() -> N
         assert rpc.roles.reader is (for_operators or rpc.name in FOR_READERS), rpc.path
 
 
-async def test_who_only_reads_sees_no_value_that_is_marked(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_who_only_reads_sees_no_value_that_is_marked(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     """Environments and configs may have passwords in them."""
     swarm.answers.listed_bytes = 9
     for mine, size in ((AS_CLIENT, 9), (certificate(CallerRole.READER, CLIENT), 0)):
-        async with node_channel(mine, doors.nodes) as channel:
+        async with node_channel(mine, listeners.nodes) as channel:
             control = control_pb2_grpc.ControlStub(channel)
             answer = await control.ListConfigs(control_pb2.ListRequest())
             assert [len(each.data) for each in answer.configs] == [size]
-    error = await refused_removal(node_channel(certificate(CallerRole.READER, CLIENT), doors.nodes))
+    error = await refused_removal(node_channel(certificate(CallerRole.READER, CLIENT), listeners.nodes))
     assert isinstance(error, PermissionDenied)
     assert swarm.answers.begun == []
 
@@ -130,24 +132,26 @@ async def refused_removal(channel: grpc.aio.Channel) -> SwarmnetError | None:
     return said(caught.value)
 
 
-async def test_the_certificate_is_the_identity(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_the_certificate_is_the_identity(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     for mine in (AS_CLIENT, AS_MANAGER):
-        async with node_channel(mine, doors.nodes) as channel:
+        async with node_channel(mine, listeners.nodes) as channel:
             await control_pb2_grpc.ControlStub(channel).GetCluster(GET)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT), Caller(MANAGER, CallerRole.MANAGER)]
 
 
-async def test_a_worker_may_not_call_the_control_api(doors: Doors, swarm: MadeUpSwarm) -> None:
-    error = await refused(node_channel(AS_WORKER, doors.nodes))
+async def test_a_worker_may_not_call_the_control_api(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    error = await refused(node_channel(AS_WORKER, listeners.nodes))
     assert isinstance(error, PermissionDenied)
     assert "swarmnet-worker may not call /swarmnet.api.v1.Control/GetCluster" in error.message
     assert "swarmnet-client" in error.hint
     assert swarm.answers.callers == []
 
 
-async def test_root_on_this_host_is_an_operator(doors: Doors, swarm: MadeUpSwarm, tmp_path: Path) -> None:
+async def test_root_on_this_host_is_an_operator(
+    listeners: Listeners, swarm: MadeUpSwarm, tmp_path: Path
+) -> None:
     assert stat.S_IMODE((tmp_path / "manager.sock").stat().st_mode) == 0o600
-    async with grpc.aio.insecure_channel(doors.socket) as channel:
+    async with grpc.aio.insecure_channel(listeners.socket) as channel:
         await control_pb2_grpc.ControlStub(channel).GetCluster(GET)
         info = await local_pb2_grpc.LocalStub(channel).GetInfo(local_pb2.GetInfoRequest())
     assert info.state == "swarmnet-client"
@@ -162,27 +166,27 @@ BAD_CERTIFICATES = {
 
 
 @pytest.mark.parametrize("kind", BAD_CERTIFICATES)
-async def test_tls_itself_refuses_a_certificate(kind: str, doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_tls_itself_refuses_a_certificate(kind: str, listeners: Listeners, swarm: MadeUpSwarm) -> None:
     bad = BAD_CERTIFICATES[kind]
     mine = Identity(bad.certificate_pem, bad.key, ROOT.root_pem)
-    async with node_channel(mine, doors.nodes) as channel:
+    async with node_channel(mine, listeners.nodes) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=PATIENCE_S)
+            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert swarm.answers.callers == []
 
 
-async def test_without_a_certificate_there_is_no_call(doors: Doors, swarm: MadeUpSwarm) -> None:
-    async with bootstrap_channel(ROOT.root_pem, doors.nodes) as channel:
+async def test_without_a_certificate_there_is_no_call(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    async with bootstrap_channel(ROOT.root_pem, listeners.nodes) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=PATIENCE_S)
+            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert swarm.answers.callers == []
 
 
-async def test_a_certificate_that_names_another_cluster_is_refused(doors: Doors) -> None:
+async def test_a_certificate_that_names_another_cluster_is_refused(listeners: Listeners) -> None:
     stray = certificate(CallerRole.CLIENT, CLIENT, cluster_id="x" * 25)
-    error = await refused(node_channel(stray, doors.nodes))
+    error = await refused(node_channel(stray, listeners.nodes))
     assert isinstance(error, Unauthenticated)
 
 
@@ -207,31 +211,31 @@ def test_tls_below_1_3_is_refused(version: list[bytes]) -> None:
             admit(path, OldPeer())
 
 
-async def test_a_manager_speaks_for_another_caller(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_a_manager_speaks_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     metadata = ((FORWARDED_NODE, CLIENT), (FORWARDED_ROLE, "swarmnet-client"))
-    async with node_channel(AS_MANAGER, doors.nodes) as channel:
+    async with node_channel(AS_MANAGER, listeners.nodes) as channel:
         await control_pb2_grpc.ControlStub(channel).GetCluster(GET, metadata=metadata)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT, via=MANAGER)]
 
 
 @pytest.mark.parametrize("mine", [AS_CLIENT, AS_WORKER])
-async def test_nobody_else_speaks_for_another_caller(mine: Identity, doors: Doors) -> None:
+async def test_nobody_else_speaks_for_another_caller(mine: Identity, listeners: Listeners) -> None:
     metadata = ((FORWARDED_NODE, CLIENT), (FORWARDED_ROLE, "swarmnet-client"))
-    error = await refused(node_channel(mine, doors.nodes), metadata)
+    error = await refused(node_channel(mine, listeners.nodes), metadata)
     assert isinstance(error, PermissionDenied)
     assert "only managers forward" in error.message
 
 
-async def test_a_forwarded_worker_stays_a_worker(doors: Doors) -> None:
+async def test_a_forwarded_worker_stays_a_worker(listeners: Listeners) -> None:
     metadata = ((FORWARDED_NODE, WORKER), (FORWARDED_ROLE, "swarmnet-worker"))
-    assert isinstance(await refused(node_channel(AS_MANAGER, doors.nodes), metadata), PermissionDenied)
+    assert isinstance(await refused(node_channel(AS_MANAGER, listeners.nodes), metadata), PermissionDenied)
 
 
 async def test_a_renewed_certificate_is_presented_without_a_restart(tmp_path: Path) -> None:
     held = [AS_MANAGER]
-    async with open_doors(MadeUpSwarm(), tmp_path, lambda: held[-1]) as doors:
+    async with open_listeners(MadeUpSwarm(), tmp_path, lambda: held[-1]) as listeners:
         for _ in range(2):
-            for address in (doors.nodes, doors.bootstrap):
+            for address in (listeners.nodes, listeners.bootstrap):
                 assert await presented(address) == x509.load_pem_x509_certificate(held[-1].certificate_pem)
             held.append(certificate(CallerRole.MANAGER, MANAGER))
 
@@ -242,33 +246,33 @@ async def presented(address: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(pem.encode())
 
 
-async def test_the_bootstrap_port_gives_the_root_and_nothing_else(doors: Doors) -> None:
-    async with bootstrap_channel(ROOT.root_pem, doors.bootstrap) as channel:
+async def test_the_bootstrap_port_gives_the_root_and_nothing_else(listeners: Listeners) -> None:
+    async with bootstrap_channel(ROOT.root_pem, listeners.bootstrap) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         answer = await stub.GetRootCertificate(ca_pb2.GetRootCertificateRequest())
         assert answer.root_certificate_pem.encode() == ROOT.root_pem
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=PATIENCE_S)
+            await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_the_bootstrap_port_reads_no_long_message(doors: Doors) -> None:
+async def test_the_bootstrap_port_reads_no_long_message(listeners: Listeners) -> None:
     request = ca_pb2.IssueCertificateRequest(token="x" * 70_000)
-    async with bootstrap_channel(ROOT.root_pem, doors.bootstrap) as channel:
+    async with bootstrap_channel(ROOT.root_pem, listeners.bootstrap) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=PATIENCE_S)
+            await ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(request, timeout=TIMEOUT_S)
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_bootstrap_at_the_nodes_port_is_for_managers(doors: Doors) -> None:
-    async with node_channel(AS_WORKER, doors.nodes) as channel:
+async def test_bootstrap_at_the_nodes_port_is_for_managers(listeners: Listeners) -> None:
+    async with node_channel(AS_WORKER, listeners.nodes) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await ca_pb2_grpc.BootstrapStub(channel).IssueCertificate(ca_pb2.IssueCertificateRequest())
     assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_errors_carry_reason_and_hint(doors: Doors) -> None:
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+async def test_errors_carry_reason_and_hint(listeners: Listeners) -> None:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await control_pb2_grpc.ControlStub(channel).GetNetwork(control_pb2.GetRequest(ref="n1"))
     error = said(caught.value)
@@ -277,15 +281,17 @@ async def test_errors_carry_reason_and_hint(doors: Doors) -> None:
     assert (error.message, error.hint) == ("network n1 not found", "Look at the list.")
 
 
-async def test_a_defect_shows_nothing_of_itself(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_a_defect_shows_nothing_of_itself(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     swarm.answers.failures.append(RuntimeError("the secret is 42"))
-    error = await refused(node_channel(AS_CLIENT, doors.nodes))
+    error = await refused(node_channel(AS_CLIENT, listeners.nodes))
     assert error.reason == "INTERNAL"
     assert "42" not in str(error)
 
 
-async def test_a_request_that_is_no_message_is_refused_and_counted(doors: Doors, swarm: MadeUpSwarm) -> None:
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+async def test_a_request_that_is_no_message_is_refused_and_counted(
+    listeners: Listeners, swarm: MadeUpSwarm
+) -> None:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         call: Any = channel.unary_unary("/swarmnet.api.v1.Control/GetNetwork")
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await call(b"\xff\xff\xff")
@@ -293,8 +299,8 @@ async def test_a_request_that_is_no_message_is_refused_and_counted(doors: Doors,
     assert swarm.refused == {"INVALID_ARGUMENT": 1}
 
 
-async def test_junk_at_the_open_ports_harms_nobody(doors: Doors, swarm: MadeUpSwarm) -> None:
-    for address in (doors.nodes, doors.bootstrap):
+async def test_junk_at_the_open_ports_harms_nobody(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    for address in (listeners.nodes, listeners.bootstrap):
         host, port = address.split(":")
         for junk in (
             b"\x00" * 4096,
@@ -306,14 +312,14 @@ async def test_junk_at_the_open_ports_harms_nobody(doors: Doors, swarm: MadeUpSw
             writer.write(junk)
             await writer.drain()
             writer.transport.abort()
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
-        await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=PATIENCE_S)
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
+        await control_pb2_grpc.ControlStub(channel).GetCluster(GET, timeout=TIMEOUT_S)
     assert len(swarm.answers.callers) == 1
 
 
-async def test_health_answers_at_the_socket_and_to_any_certificate(doors: Doors) -> None:
+async def test_health_answers_at_the_socket_and_to_any_certificate(listeners: Listeners) -> None:
     request = health_pb2.HealthCheckRequest()
-    for channel in (grpc.aio.insecure_channel(doors.socket), node_channel(AS_WORKER, doors.nodes)):
+    for channel in (grpc.aio.insecure_channel(listeners.socket), node_channel(AS_WORKER, listeners.nodes)):
         async with channel:
             stub: Any = health_pb2_grpc.HealthStub(channel)
             answer = await stub.Check(request)
@@ -325,14 +331,14 @@ def reflection_stub(channel: Any) -> Any:
     return reflection_pb2_grpc.ServerReflectionStub(channel)
 
 
-async def test_reflection_lists_the_services_to_operators(doors: Doors) -> None:
+async def test_reflection_lists_the_services_to_operators(listeners: Listeners) -> None:
     request = reflection_pb2.ServerReflectionRequest(list_services="")
-    async with grpc.aio.insecure_channel(doors.socket) as channel:
+    async with grpc.aio.insecure_channel(listeners.socket) as channel:
         stub = reflection_stub(channel)
         (answer,) = [each async for each in stub.ServerReflectionInfo(iter([request]))]
     names = {each.name for each in answer.list_services_response.service}
     assert {"swarmnet.api.v1.Control", "swarmnet.api.v1.Local", "grpc.health.v1.Health"} <= names
-    async with node_channel(AS_WORKER, doors.nodes) as channel:
+    async with node_channel(AS_WORKER, listeners.nodes) as channel:
         stub = reflection_stub(channel)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             [each async for each in stub.ServerReflectionInfo(iter([request]))]
@@ -353,11 +359,11 @@ def test_one_address_cannot_keep_the_bootstrap_port_busy() -> None:
 
 @pytest.mark.parametrize("path", ["health", "reflection", "raft status"])
 async def test_who_is_of_the_swarm_no_more_is_not_answered_by_anybody(
-    path: str, doors: Doors, swarm: MadeUpSwarm
+    path: str, listeners: Listeners, swarm: MadeUpSwarm
 ) -> None:
     """What needs no leader is refused by the state that is here."""
     swarm.unknown.add(MANAGER)
-    async with node_channel(AS_MANAGER, doors.nodes) as channel:
+    async with node_channel(AS_MANAGER, listeners.nodes) as channel:
         health: Any = health_pb2_grpc.HealthStub(channel)
         calls: dict[str, Any] = {
             "health": lambda: health.Check(health_pb2.HealthCheckRequest()),
@@ -388,9 +394,9 @@ async def _listed(channel: Any) -> None:
     ],
 )
 async def test_a_client_is_told_to_renew_when_its_certificate_is_half_over(
-    mine: Identity, doors: Doors, *, told: bool
+    mine: Identity, listeners: Listeners, *, told: bool
 ) -> None:
-    assert await told_to_renew(mine, doors.nodes) is told
+    assert await told_to_renew(mine, listeners.nodes) is told
 
 
 async def told_to_renew(mine: Identity, address: str) -> bool:
@@ -406,11 +412,11 @@ async def test_a_client_is_told_to_renew_when_another_root_issues(tmp_path: Path
     mine = certificate(CallerRole.MANAGER, MANAGER, root=new)
     chain = mine.certificate_pem + ROOT.certify(new.root_pem, datetime.now(UTC))
     rotating = Identity(chain, mine.key, new.root_pem + ROOT.root_pem)
-    async with open_doors(MadeUpSwarm(), tmp_path, lambda: rotating) as doors:
-        assert await told_to_renew(AS_CLIENT, doors.nodes)
+    async with open_listeners(MadeUpSwarm(), tmp_path, lambda: rotating) as listeners:
+        assert await told_to_renew(AS_CLIENT, listeners.nodes)
         renewed = certificate(CallerRole.CLIENT, CLIENT, root=new)
         both = Identity(renewed.certificate_pem, renewed.key, rotating.root_pem)
-        assert not await told_to_renew(both, doors.nodes)
+        assert not await told_to_renew(both, listeners.nodes)
 
 
 async def test_a_server_that_was_never_started_gives_its_port_back() -> None:

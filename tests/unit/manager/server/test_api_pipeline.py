@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.manager_listeners import (
     AS_CLIENT,
     AS_MANAGER,
@@ -19,9 +19,9 @@ from tests.unit.manager_listeners import (
     CLIENT,
     MANAGER,
     WORKER,
-    Doors,
+    Listeners,
     MadeUpSwarm,
-    open_doors,
+    open_listeners,
     said,
 )
 
@@ -64,22 +64,22 @@ def swarm() -> MadeUpSwarm:
 
 
 @pytest.fixture
-async def doors(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Doors]:
-    async with open_doors(swarm, tmp_path) as doors:
-        yield doors
+async def listeners(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Listeners]:
+    async with open_listeners(swarm, tmp_path) as listeners:
+        yield listeners
 
 
 @asynccontextmanager
-async def pipe_to(doors: Doors, mine: Identity = AS_CLIENT) -> AsyncIterator[Pipe]:
-    async with node_channel(mine, doors.nodes) as channel:
+async def pipe_to(listeners: Listeners, mine: Identity = AS_CLIENT) -> AsyncIterator[Pipe]:
+    async with node_channel(mine, listeners.nodes) as channel:
         pipe = Pipe(channel)
         yield pipe
         await pipe.close(0.0)
 
 
 @pytest.fixture
-async def pipe(doors: Doors) -> AsyncIterator[Pipe]:
-    async with pipe_to(doors) as pipe:
+async def pipe(listeners: Listeners) -> AsyncIterator[Pipe]:
+    async with pipe_to(listeners) as pipe:
         yield pipe
 
 
@@ -103,8 +103,8 @@ class Stream:
 
 
 @pytest.fixture
-async def stream(doors: Doors) -> AsyncIterator[Stream]:
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+async def stream(listeners: Listeners) -> AsyncIterator[Stream]:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         yield Stream(channel)
 
 
@@ -113,7 +113,7 @@ def asked(number: int, method: str, request: bytes, timeout_ms: int = 0) -> cont
 
 
 async def until(true: Callable[[], bool]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             if true():
                 return
@@ -155,23 +155,23 @@ async def test_answers_come_in_the_order_they_are_done(stream: Stream, swarm: Ma
     assert [each.id for each in await stream.hear()] == [1]
 
 
-async def test_the_certificate_is_the_identity_of_each_call(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_the_certificate_is_the_identity_of_each_call(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     for mine in (AS_CLIENT, AS_MANAGER):
-        async with pipe_to(doors, mine) as pipe:
+        async with pipe_to(listeners, mine) as pipe:
             await pipe.call("GetCluster", GET_CLUSTER)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT), Caller(MANAGER, CallerRole.MANAGER)]
 
 
-async def test_root_on_this_host_has_it_too(doors: Doors, swarm: MadeUpSwarm) -> None:
-    async with grpc.aio.insecure_channel(doors.socket) as channel:
+async def test_root_on_this_host_has_it_too(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    async with grpc.aio.insecure_channel(listeners.socket) as channel:
         pipe = Pipe(channel)
         await pipe.call("GetCluster", GET_CLUSTER)
         await pipe.close()
     assert [each.role for each in swarm.answers.callers] == [CallerRole.CLIENT]
 
 
-async def test_a_worker_gets_no_stream(doors: Doors, swarm: MadeUpSwarm) -> None:
-    async with pipe_to(doors, AS_WORKER) as pipe:
+async def test_a_worker_gets_no_stream(listeners: Listeners, swarm: MadeUpSwarm) -> None:
+    async with pipe_to(listeners, AS_WORKER) as pipe:
         error = await refused(pipe.call("GetCluster", GET_CLUSTER))
     assert isinstance(error, PermissionDenied)
     assert "swarmnet-worker may not call" in error.message
@@ -179,26 +179,26 @@ async def test_a_worker_gets_no_stream(doors: Doors, swarm: MadeUpSwarm) -> None
 
 
 async def test_who_gets_no_stream_is_told_although_it_says_nothing(
-    doors: Doors, monkeypatch: pytest.MonkeyPatch
+    listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(interceptor, "_FIRST_S", 0.01)
-    async with node_channel(AS_WORKER, doors.nodes) as channel:
+    async with node_channel(AS_WORKER, listeners.nodes) as channel:
         code, error = await Stream(channel).ends_with()
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert isinstance(error, PermissionDenied)
 
 
-async def test_each_call_is_held_against_its_own_roles(doors: Doors) -> None:
-    async with pipe_to(doors, AS_MANAGER) as pipe:
+async def test_each_call_is_held_against_its_own_roles(listeners: Listeners) -> None:
+    async with pipe_to(listeners, AS_MANAGER) as pipe:
         await pipe.call("GetCluster", GET_CLUSTER)
         error = await refused(pipe.call("GetConfig", get("c1")))
         assert isinstance(error, PermissionDenied)
         assert "swarmnet-manager may not call /swarmnet.api.v1.Control/GetConfig" in error.message
 
 
-async def test_a_manager_speaks_for_another_caller(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_a_manager_speaks_for_another_caller(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     whom = control.PipelineCaller(node_id=CLIENT, role="swarmnet-client")
-    async with pipe_to(doors, AS_MANAGER) as pipe:
+    async with pipe_to(listeners, AS_MANAGER) as pipe:
         await pipe.call("GetConfig", get("c1"), forwarded=whom)
     assert swarm.answers.callers == [Caller(CLIENT, CallerRole.CLIENT, via=MANAGER)]
 
@@ -208,10 +208,10 @@ async def test_a_manager_speaks_for_another_caller(doors: Doors, swarm: MadeUpSw
     [(AS_CLIENT, MANAGER, "swarmnet-manager"), (AS_MANAGER, WORKER, "swarmnet-worker")],
 )
 async def test_nobody_speaks_for_whom_he_may_not(
-    doors: Doors, mine: Identity, node_id: str, role: str
+    listeners: Listeners, mine: Identity, node_id: str, role: str
 ) -> None:
     whom = control.PipelineCaller(node_id=node_id, role=role)
-    async with pipe_to(doors, mine) as pipe:
+    async with pipe_to(listeners, mine) as pipe:
         error = await refused(pipe.call("GetCluster", GET_CLUSTER, forwarded=whom))
     assert isinstance(error, PermissionDenied)
 
@@ -380,9 +380,9 @@ async def test_who_does_not_listen_is_not_served_on(
     await saying
 
 
-async def test_who_goes_away_waits_for_nothing(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_who_goes_away_waits_for_nothing(listeners: Listeners, swarm: MadeUpSwarm) -> None:
     swarm.answers.gate.clear()
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         stream = Stream(channel)
         await stream.say(asked(1, "UpdateConfig", update("c1")), asked(2, "GetConfig", get("c2")))
         await until(lambda: len(swarm.answers.begun) == 2)
@@ -424,9 +424,11 @@ async def test_a_stop_lets_calls_end(stream: Stream, swarm: MadeUpSwarm) -> None
     await ending
 
 
-async def test_a_manager_that_is_gone_leaves_the_outcome_unknown(doors: Doors, swarm: MadeUpSwarm) -> None:
+async def test_a_manager_that_is_gone_leaves_the_outcome_unknown(
+    listeners: Listeners, swarm: MadeUpSwarm
+) -> None:
     swarm.answers.gate.clear()
-    async with node_channel(AS_CLIENT, doors.nodes) as channel:
+    async with node_channel(AS_CLIENT, listeners.nodes) as channel:
         pipe = Pipe(channel)
         call = asyncio.create_task(pipe.call("UpdateConfig", update("c1")))
         await until(lambda: swarm.answers.begun == ["c1"])

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
-from tests.unit.manager_listeners import AS_MANAGER, ROOT, MadeUpSwarm, open_doors
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_MANAGER, ROOT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
@@ -32,13 +32,13 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
 
 
 async def test_managers_reach_each_other_past_a_proxy(proxy: socket.socket, tmp_path: Path) -> None:
-    async with open_doors(MadeUpSwarm(), tmp_path) as doors:
-        async with node_channel(AS_MANAGER, doors.nodes) as channel:
+    async with open_listeners(MadeUpSwarm(), tmp_path) as listeners:
+        async with node_channel(AS_MANAGER, listeners.nodes) as channel:
             control = control_pb2_grpc.ControlStub(channel)
-            await control.GetCluster(control_pb2.GetClusterRequest(), timeout=PATIENCE_S)
-        async with bootstrap_channel(ROOT.root_pem, doors.bootstrap) as channel:
+            await control.GetCluster(control_pb2.GetClusterRequest(), timeout=TIMEOUT_S)
+        async with bootstrap_channel(ROOT.root_pem, listeners.bootstrap) as channel:
             bootstrap = ca_pb2_grpc.BootstrapStub(channel)
-            await bootstrap.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=PATIENCE_S)
+            await bootstrap.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=TIMEOUT_S)
     with pytest.raises(BlockingIOError):
         proxy.accept()
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
-from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MadeUpSwarm, open_doors, said
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MadeUpSwarm, open_listeners, said
 
 from swarmnet.api.v1 import dispatcher_pb2, dispatcher_pb2_grpc
 from swarmnet.core.errors import Unavailable
@@ -36,7 +36,10 @@ async def forwarded(tmp_path: Path) -> AsyncIterator[Forwarded]:
     leader, follower = MadeUpSwarm(), MadeUpSwarm(leading=False)
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
-    async with open_doors(leader, tmp_path / "a") as there, open_doors(follower, tmp_path / "b") as here:
+    async with (
+        open_listeners(leader, tmp_path / "a") as there,
+        open_listeners(follower, tmp_path / "b") as here,
+    ):
         follower.channel = node_channel(AS_MANAGER, there.nodes)
         async with node_channel(AS_WORKER, here.nodes) as channel:
             yield Forwarded(leader, follower, channel)
@@ -48,7 +51,7 @@ async def test_a_workers_session_ends(forwarded: Forwarded) -> None:
     await call.read()
     await forwarded.lose_the_leader()
     with pytest.raises(grpc.aio.AioRpcError) as ended:
-        async with asyncio.timeout(PATIENCE_S / 4):
+        async with asyncio.timeout(TIMEOUT_S / 4):
             await call.read()
     assert isinstance(said(ended.value), Unavailable)
 
@@ -62,7 +65,7 @@ async def test_a_call_with_one_answer_ends(forwarded: Forwarded) -> None:
 
     forwarded.leader.answers.RenewCertificate = never  # type: ignore[method-assign]
     renew: Any = forwarded.channel.unary_unary("/swarmnet.api.v1.CertificateAuthority/RenewCertificate")
-    call = asyncio.ensure_future(renew(b"", timeout=PATIENCE_S / 4))
+    call = asyncio.ensure_future(renew(b"", timeout=TIMEOUT_S / 4))
     await asked.wait()
     await forwarded.lose_the_leader()
     with pytest.raises(grpc.aio.AioRpcError) as ended:

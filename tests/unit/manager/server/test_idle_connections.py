@@ -9,9 +9,9 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
-from tests.strangers import idle
-from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_doors
+from tests.idle_connections import idle
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.host.node.channel import node_channel
@@ -24,16 +24,19 @@ DESCRIPTORS = 164  # of which the manager keeps 100
 
 async def get_cluster(channel: grpc.aio.Channel) -> None:
     control = control_pb2_grpc.ControlStub(channel)
-    await control.GetCluster(control_pb2.GetClusterRequest(), timeout=PATIENCE_S)
+    await control.GetCluster(control_pb2.GetClusterRequest(), timeout=TIMEOUT_S)
 
 
 @pytest.mark.parametrize("port", ["nodes", "bootstrap"])
 @pytest.mark.slow
 async def test_operators_are_served_and_silence_ends(port: str, tmp_path: Path) -> None:
-    async with open_doors(MadeUpSwarm(), tmp_path) as doors, idle(getattr(doors, port), 300) as closed:
-        async with node_channel(AS_CLIENT, doors.nodes) as channel:
+    async with (
+        open_listeners(MadeUpSwarm(), tmp_path) as listeners,
+        idle(getattr(listeners, port), 300) as closed,
+    ):
+        async with node_channel(AS_CLIENT, listeners.nodes) as channel:
             await get_cluster(channel)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*closed)
 
 
@@ -42,12 +45,15 @@ async def test_a_port_takes_its_share_of_descriptors(
     port: str, share: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (DESCRIPTORS, DESCRIPTORS))
-    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * PATIENCE_S)))
+    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * TIMEOUT_S)))
     monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
-    async with open_doors(MadeUpSwarm(), tmp_path) as doors, idle(getattr(doors, port), 2 * share) as closed:
-        for ending in islice(asyncio.as_completed(closed, timeout=PATIENCE_S), share):
+    async with (
+        open_listeners(MadeUpSwarm(), tmp_path) as listeners,
+        idle(getattr(listeners, port), 2 * share) as closed,
+    ):
+        for ending in islice(asyncio.as_completed(closed, timeout=TIMEOUT_S), share):
             await ending
-        async with grpc.aio.insecure_channel(doors.socket) as channel:
+        async with grpc.aio.insecure_channel(listeners.socket) as channel:
             await get_cluster(channel)
         assert sum(each.done() for each in closed) == share
 
@@ -57,12 +63,15 @@ async def test_a_port_takes_its_share_of_descriptors(
 async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
     port: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * PATIENCE_S)))
+    patient = (*SERVER_OPTIONS, ("grpc.server_handshake_timeout_ms", int(10_000 * TIMEOUT_S)))
     monkeypatch.setattr("swarmnet.manager.server.server.SERVER_OPTIONS", patient)
     swarm, most = MadeUpSwarm(), 50
-    async with open_doors(swarm, tmp_path) as doors, node_channel(AS_CLIENT, doors.nodes) as channel:
+    async with (
+        open_listeners(swarm, tmp_path) as listeners,
+        node_channel(AS_CLIENT, listeners.nodes) as channel,
+    ):
         await get_cluster(channel)
-        address = getattr(doors, port)
+        address = getattr(listeners, port)
         crowds = Crowds(frozenset({int(address.rpartition(":")[2])}), most)
         for peer in swarm.met:
             crowds.meet(peer)
@@ -70,7 +79,7 @@ async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
             await crowds.look()
             assert not any(each.done() for each in crowd)
             async with idle(address, 1) as late:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     # gRPC takes its time to accept the late one, and to close the others.
                     while sum(each.done() for each in crowd) <= most:
                         await crowds.look()

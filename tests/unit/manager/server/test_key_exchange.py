@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from tests.patience import PATIENCE_S
-from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MANAGER, ROOT, MadeUpSwarm, open_doors
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_MANAGER, AS_WORKER, MANAGER, ROOT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.doctor import swarm_health
@@ -35,17 +35,17 @@ async def tapped(port: int) -> AsyncIterator[tuple[int, bytearray]]:
         writers.extend((writer, to_server))
         await asyncio.gather(copy(reader, to_server, bytearray()), copy(from_server, writer, sent))
 
-    async with await asyncio.start_server(relay, "127.0.0.1", 0) as server, asyncio.timeout(PATIENCE_S):
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as server, asyncio.timeout(TIMEOUT_S):
         yield server.sockets[0].getsockname()[1], sent
         for writer in writers:
             writer.transport.abort()
 
 
 async def test_both_grpc_ports_negotiate_the_hybrid_group(tmp_path: Path) -> None:
-    async with open_doors(MadeUpSwarm(), tmp_path) as doors:
+    async with open_listeners(MadeUpSwarm(), tmp_path) as listeners:
         for address, dial in (
-            (doors.nodes, lambda to: node_channel(AS_WORKER, to)),
-            (doors.bootstrap, lambda to: bootstrap_channel(ROOT.root_pem, to)),
+            (listeners.nodes, lambda to: node_channel(AS_WORKER, to)),
+            (listeners.bootstrap, lambda to: bootstrap_channel(ROOT.root_pem, to)),
         ):
             async with (
                 tapped(int(address.split(":")[1])) as (port, sent),

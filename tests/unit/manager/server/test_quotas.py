@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.manager.server.test_api_pipeline import get, pipe_to, until
-from tests.unit.manager_listeners import AS_WORKER, Doors, MadeUpSwarm, certificate, open_doors
+from tests.unit.manager_listeners import AS_WORKER, Listeners, MadeUpSwarm, certificate, open_listeners
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
@@ -30,20 +30,20 @@ def swarm() -> MadeUpSwarm:
 
 
 @pytest.fixture
-async def doors(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Doors]:
-    async with open_doors(swarm, tmp_path) as doors, asyncio.timeout(PATIENCE_S):
-        yield doors
+async def listeners(swarm: MadeUpSwarm, tmp_path: Path) -> AsyncIterator[Listeners]:
+    async with open_listeners(swarm, tmp_path) as listeners, asyncio.timeout(TIMEOUT_S):
+        yield listeners
 
 
 async def test_a_readers_calls_take_turns_and_do_not_delay_other_callers(
-    doors: Doors, swarm: MadeUpSwarm
+    listeners: Listeners, swarm: MadeUpSwarm
 ) -> None:
     answers, count = swarm.answers, 2 * CALLER_RUNNING_CALLS
     answers.gate.clear()
     async with (
-        pipe_to(doors, AS_READER) as pipe,
-        node_channel(AS_READER, doors.nodes) as channel,
-        pipe_to(doors, AS_OTHER_READER) as other,
+        pipe_to(listeners, AS_READER) as pipe,
+        node_channel(AS_READER, listeners.nodes) as channel,
+        pipe_to(listeners, AS_OTHER_READER) as other,
     ):
         stub = control_pb2_grpc.ControlStub(channel)
         calls = asyncio.gather(
@@ -59,15 +59,15 @@ async def test_a_readers_calls_take_turns_and_do_not_delay_other_callers(
     assert answers.begun.count("greedy") == 2 * count
 
 
-async def test_a_workers_streams_are_limited_until_one_ends(doors: Doors) -> None:
-    async with node_channel(AS_WORKER, doors.nodes) as channel:
+async def test_a_workers_streams_are_limited_until_one_ends(listeners: Listeners) -> None:
+    async with node_channel(AS_WORKER, listeners.nodes) as channel:
         stub = dispatcher_pb2_grpc.DispatcherStub(channel)
         streams = [stub.Session() for _ in range(WORKER_STREAMS)]
         for stream in streams:
             await stream.write(dispatcher_pb2.WorkerMessage())
             await stream.read()
         with pytest.raises(ResourceExhausted, match="open streams"):
-            await answer_of(stub.Session(iter([dispatcher_pb2.WorkerMessage()])).read(), doors.nodes)
+            await answer_of(stub.Session(iter([dispatcher_pb2.WorkerMessage()])).read(), listeners.nodes)
         await streams[0].done_writing()
         await streams[0].code()
         assert len([each async for each in stub.Session(iter([dispatcher_pb2.WorkerMessage()]))]) == 1

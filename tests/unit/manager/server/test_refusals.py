@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import (
     NO_CONTEXT,
     MadeUpManagers,
@@ -52,7 +52,7 @@ class Desk:
         await self.told.put((list(events), request_id))
 
     async def next(self) -> list[types.Event]:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return (await self.told.get())[0]
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.local_raft import LocalRaft
 from tests.unit.manager_listeners import (
     AS_CLIENT,
@@ -18,7 +18,7 @@ from tests.unit.manager_listeners import (
     CLIENT,
     Answers,
     MadeUpSwarm,
-    open_doors,
+    open_listeners,
     said,
 )
 
@@ -63,11 +63,11 @@ async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterato
     for name in ("a", "b"):
         (folder / name).mkdir()
     async with (
-        open_doors(leader, folder / "a") as at_leader,
-        open_doors(follower, folder / "b") as at_follower,
+        open_listeners(leader, folder / "a") as at_leader,
+        open_listeners(follower, folder / "b") as at_follower,
         node_channel(AS_MANAGER, at_leader.nodes) as follower.channel,
         node_channel(AS_CLIENT, (at_leader if through == "leader" else at_follower).nodes) as channel,
-        asyncio.timeout(PATIENCE_S),
+        asyncio.timeout(TIMEOUT_S),
     ):
         call = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest(after=int(slowly)))
         await call.read()

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.host.node.channel import bootstrap_channel, node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
@@ -63,7 +63,7 @@ class Echo(grpc.GenericRpcHandler):
 
 async def echo(channel: grpc.aio.Channel) -> bytes:
     multi: Any = channel.unary_unary("/any/Thing")
-    return bytes(await multi(b"hello", timeout=PATIENCE_S))
+    return bytes(await multi(b"hello", timeout=TIMEOUT_S))
 
 
 async def grpc_works(server: Identity, client: Identity) -> bool:

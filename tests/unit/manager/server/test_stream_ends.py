@@ -12,8 +12,8 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
-from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_doors, said
+from tests.timeouts import TIMEOUT_S
+from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners, said
 from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
@@ -28,9 +28,9 @@ EVENT = control_pb2.WatchEvent(index=1)
 
 async def watch_to_its_end(swarm: MadeUpSwarm, folder: Path) -> None:
     async with (
-        open_doors(swarm, folder) as doors,
-        node_channel(AS_CLIENT, doors.nodes) as channel,
-        asyncio.timeout(PATIENCE_S),
+        open_listeners(swarm, folder) as listeners,
+        node_channel(AS_CLIENT, listeners.nodes) as channel,
+        asyncio.timeout(TIMEOUT_S),
     ):
         async for _ in control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest()):
             pass
@@ -116,6 +116,9 @@ async def test_a_call_that_failed_keeps_nothing_alive(
         yield await fail(request, context)
 
     monkeypatch.setattr(swarm.answers, rpc, watch if rpc == "Watch" else fail)
-    async with open_doors(swarm, tmp_path) as doors, node_channel(AS_CLIENT, doors.nodes) as channel:
+    async with (
+        open_listeners(swarm, tmp_path) as listeners,
+        node_channel(AS_CLIENT, listeners.nodes) as channel,
+    ):
         assert "broke" in await channel.unary_stream(f"/{CONTROL}/{rpc}")(b"").details()
         await until(lambda: gc.collect() >= 0 and not held)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from itertools import cycle
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.datapath_cases import desired, network
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -68,7 +68,7 @@ class Bench:
         return self.carries.get(destination, largest)
 
     async def next_measured(self) -> str:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return (await self.measured.get())[1]
 
 
@@ -85,7 +85,7 @@ async def test_a_new_peer_is_looked_at_once(bench: Bench) -> None:
     bench.carries["10.133.0.3"] = 1400
     bench.paths.look(desired(network(1, peers=(2, 3))))
     assert {await bench.next_measured(), await bench.next_measured()} == {"10.133.0.2", "10.133.0.3"}
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         told = await bench.told.get()
     assert (told.action, told.peer_node_id) == ("path", "node3")
     assert "packets of 1500 bytes do not reach 10.133.0.3, of 1400 they do" in told.reason
@@ -101,7 +101,7 @@ async def test_all_are_looked_at_again_and_what_changed_is_told(
     bench.paths.look(desired(network(1, peers=(2,))))
     await bench.next_measured()
     bench.carries["10.133.0.2"] = 1400
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert "do not reach" in (await bench.told.get()).reason
         bench.carries.clear()
         assert "again" in (await bench.told.get()).reason
@@ -112,7 +112,7 @@ async def test_new_peers_do_not_put_off_the_others(bench: Bench, monkeypatch: py
     monkeypatch.setattr(paths_module, "AGAIN_S", 0.01)
     bench.paths.look(desired(network(1, peers=(2,))))
     await bench.next_measured()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for newest in cycle(range(3, 200)):
             bench.paths.look(desired(network(1, peers=(2, newest))))
             if await bench.next_measured() == "10.133.0.2":

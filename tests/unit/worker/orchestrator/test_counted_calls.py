@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from tests.attack.escapes import IO_SETUP
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _until_dead, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -135,7 +135,7 @@ async def test_commands_wait_while_init_has_another_user(bench: Bench) -> None:
     folder = os.open(taskdir.directory(bench.state_dir, TASK).path, os.O_RDONLY)
     fcntl.flock(folder, fcntl.LOCK_EX)
     command = asyncio.create_task(bench.executor.execute(TASK, ["echo", "in"]))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while _waiting(os.fstat(folder).st_ino) < 2:  # noqa: ASYNC110 - the kernel tells nobody
             await asyncio.sleep(0.01)
     os.close(folder)

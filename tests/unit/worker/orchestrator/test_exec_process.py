@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -39,13 +39,13 @@ class Talk:
         await self.program.take(ExecInput(data=text.encode()))
 
     async def hears(self, text: str) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while text.encode() not in self.written["out"]:
                 self._new.clear()
                 await self._new.wait()
 
     async def status(self) -> int:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             return int(await self.running)
 
 
@@ -183,7 +183,7 @@ async def test_a_terminal_that_is_left_hangs_up_and_pipes_do_not(bench: Bench) -
         await talk.hears("begun")
         assert not talk.program.leave()
         process = talk.program._process
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await process.wait() == 9
     async with talking(bench, "sh", "-c", "cat; exit 5", stdin=True) as talk:
         assert talk.program.leave()

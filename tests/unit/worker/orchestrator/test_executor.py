@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
@@ -79,7 +79,7 @@ class Bench:
         self.executor.start(replace(spec, hostname=hostname, asked=asking, blobs=blobs or {}))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 await self.changes.wait()
                 self.changes.clear()
@@ -309,13 +309,13 @@ async def test_an_image_may_have_a_link_for_tmp(bench: Bench, mini: Path, to: st
 
 
 async def _written(bench: Bench, text: str) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while bench.log() != text:  # noqa: ASYNC110 - a file says nothing
             await asyncio.sleep(0.01)
 
 
 async def _until_dead(directory: taskdir.TaskDirectory) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while directory.is_alive():  # noqa: ASYNC110 - nor does a lock
             await asyncio.sleep(0.01)
 
@@ -603,7 +603,7 @@ async def test_a_check_that_writes_without_end_is_given_up_in_time(bench: Bench)
 async def test_another_worker_waits_for_the_health_of_what_it_adopts(bench: Bench, flag: Flag) -> None:
     check = health(flag.check, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while taskdir.directory(bench.state_dir, TASK).status().state != "starting":  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     await bench.executor.close()

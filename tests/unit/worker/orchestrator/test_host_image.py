@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -146,7 +146,7 @@ def test_names_stay_the_tasks_when_its_host_replaces_resolv_conf(tmp_path: Path,
         try:
             assert seen.read_text() == "own"
             subprocess.run(["sh", "-c", replace], cwd=tmp_path, check=True)
-            end = time.monotonic() + PATIENCE_S
+            end = time.monotonic() + TIMEOUT_S
             while not (seen.is_file() and seen.read_text() == "own"):
                 assert time.monotonic() < end
                 time.sleep(0.001)

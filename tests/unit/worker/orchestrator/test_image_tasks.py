@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layer, Layout, file, folder
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
 
@@ -46,7 +46,7 @@ async def test_an_image_says_who_its_tasks_are_what_they_may_and_how_they_stop(
     layout.finish(layout.layer(_layer(mini)), layout.layer(names), config=config)
     bench.start(image="web", cap_add=["SETUID"])
     await bench.reached(types.TASK_STATE_RUNNING)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not bench.log().endswith("up\n"):  # noqa: ASYNC110 - a file says nothing
             await asyncio.sleep(0.01)
     bench.executor.stop(TASK)
@@ -103,7 +103,7 @@ async def test_images_are_seen_while_the_worker_runs(bench: Bench, monkeypatch: 
     layout.path.rename(store / "web")
     await bench.until(lambda: both.images == (HOST, "web"))
     (unpacked / "left").mkdir(parents=True)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while os.listdir(unpacked):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     (store / "web").rename(store / ".web")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from tests.e2e.manager_process import Manager
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -151,7 +151,7 @@ async def test_a_task_that_calls_itself_a_manager_hides_nothing(bench: Bench, us
     mounts = [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run")]
     bench.start("python3", "-c", script, "swarmnet-manager", "--state-dir=/etc", mounts=mounts)
     await bench.reached(types.TASK_STATE_RUNNING)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not bench.log():  # noqa: ASYNC110 - a file says nothing
             await asyncio.sleep(0.01)
     assert Path("/etc") not in private.directories([])

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import BLOBS, FILES, TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -95,7 +95,7 @@ async def test_a_fork_is_as_a_shim_with_an_interpreter_of_its_own(bench: Bench) 
 async def test_the_server_keeps_nothing_of_a_task_or_the_worker(bench: Bench) -> None:
     await _run(bench)
     (server,) = _ours("fork_server")
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while _descriptors(server).keys() != {"0", "1", "2", str(SOCKET_FD)}:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert os.readlink(f"/proc/{server}/cwd") == "/"

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.power import Power
+from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import PASSWORD, TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -107,7 +107,7 @@ async def test_the_same_for_a_task_that_is_adopted(bench: Bench, monkeypatch: py
     assert await _adopted(bench) == types.TASK_STATE_FAILED
     assert "KeyError('surprise')" in bench.status().message
     directory = taskdir.directory(bench.state_dir, TASK)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while directory.is_alive():  # noqa: ASYNC110 - a lock says nothing
             await asyncio.sleep(0.01)
 
@@ -137,7 +137,7 @@ async def test_files_that_cannot_be_removed_do_not_keep_a_task(
     await bench.reached(types.TASK_STATE_COMPLETE)
     with monkeypatch.context() as patch:
         patch.setattr(TaskDirectory, "remove", refuse)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await bench.executor.forget_all()
     assert not bench.executor.statuses()
 
@@ -152,7 +152,7 @@ class Disk:
     def slowed(self, function: Callable[..., object]) -> Callable[..., object]:
         def slow(*arguments: object) -> object:
             self.asked.set()
-            assert self.answers.wait(PATIENCE_S)
+            assert self.answers.wait(TIMEOUT_S)
             return function(*arguments)
 
         return slow
@@ -165,12 +165,12 @@ async def test_a_start_that_hangs_is_given_up_when_the_task_is_not_wanted(
     disk, went_on = Disk(), tmp_path.parent / "went-on"
     monkeypatch.setattr(bench.executor, "_begin", disk.slowed(bench.executor._begin))
     bench.start("touch", str(went_on), grace_s=0)
-    await asyncio.to_thread(disk.asked.wait, PATIENCE_S)
-    async with asyncio.timeout(PATIENCE_S):
+    await asyncio.to_thread(disk.asked.wait, TIMEOUT_S)
+    async with asyncio.timeout(TIMEOUT_S):
         await bench.executor.forget_all()
     disk.answers.set()
     directory = taskdir.directory(bench.state_dir, TASK)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await bench.executor._jobs.finish()
     assert not directory.path.exists()
     assert not went_on.exists()
@@ -192,8 +192,8 @@ async def test_a_start_that_takes_long_says_what_it_waits_for(
 async def test_work_that_hangs_holds_up_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_TURN_S", 0.05)
     beside, hang = Threads(at_once=2), threading.Event()
-    stuck = [asyncio.create_task(beside.run(hang.wait, PATIENCE_S)) for _ in range(6)]
-    async with asyncio.timeout(PATIENCE_S / 2):
+    stuck = [asyncio.create_task(beside.run(hang.wait, TIMEOUT_S)) for _ in range(6)]
+    async with asyncio.timeout(TIMEOUT_S / 2):
         assert await beside.run(sum, (1, 2)) == 3
         with pytest.raises(ZeroDivisionError):
             await beside.run(divmod, 1, 0)

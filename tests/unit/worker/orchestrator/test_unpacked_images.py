@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layout, file
 
 from swarmnet.worker.orchestrator.images import oci, unpacked_images, unpacking
@@ -105,7 +105,7 @@ async def test_what_nobody_waits_for_any_more_is_given_up(bench: Bench) -> None:
         await asyncio.sleep(0.001)
     only.cancel()
     await asyncio.wait((only,))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while any(each.startswith(".new-") for each in bench.there()):  # noqa: ASYNC110
             await asyncio.sleep(0.001)
     assert is_whole(await bench.prepare("web"))
@@ -129,7 +129,7 @@ async def test_killed_at_any_instant_it_leaves_a_whole_tree_or_none(bench: Bench
 
 
 def _until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < end
 

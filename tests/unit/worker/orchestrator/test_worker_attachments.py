@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
@@ -96,7 +96,7 @@ class Scene:
         self.statuses.clear()
 
     async def given_back(self) -> list[str]:
-        await asyncio.wait_for(self.managers.heard.wait(), PATIENCE_S)
+        await asyncio.wait_for(self.managers.heard.wait(), TIMEOUT_S)
         return self.managers.detached
 
 

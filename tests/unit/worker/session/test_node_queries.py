@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import encryption_pb2 as encryption
@@ -47,7 +47,7 @@ async def test_what_never_ends_leaves_room_for_other_questions(monkeypatch: pyte
     monkeypatch.setattr(node_queries, "QUESTION_TIMEOUT_S", 0.01)
     kernel: Any = None
     question = dispatcher.Question(id=7, usage=UsageQuestion(task_ids=["t"]))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         answer = await node_queries.answer(question, kernel, node_queries.Others(*[hang] * 9))
     assert answer == dispatcher.Answer(id=7, error="this node did not find the answer within 0.01 s")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import CLUSTER, WORKER, StandIn, Stream, assignment, running
 from tests.unit.worker.test_worker_local import Host, info, refused
 
@@ -111,7 +111,7 @@ async def joined(stub: local_pb2_grpc.LocalAsyncStub, manager: StandIn) -> Strea
 
 
 async def next_capabilities(stream: Stream) -> types.NodeCapabilities:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while True:
             message = await stream.said.get()
             assert message is not None
@@ -151,7 +151,7 @@ async def test_its_identity_goes_to_the_manager_daemon_when_the_managers_say_so(
     async with host.up() as stub, daemon.up(host.config.manager_socket):
         stream = await joined(stub, manager)
         stream.assign(assignment(manager, become_manager=True))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             given = await daemon.taken.get()
         assert (given.node_id, given.role) == (WORKER, MANAGER)
         assert given.root_pem == manager.root.root_pem
@@ -162,11 +162,11 @@ async def test_its_identity_goes_to_the_manager_daemon_when_the_managers_say_so(
 
         promoted = dispatcher.Removed(reason="this node is a manager now", promoted=True)
         stream.answers.put_nowait(dispatcher.ManagerMessage(removed=promoted))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (said := await info(stub)).state != "inactive":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
         assert (said.error, said.node_id) == ("", "")
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while host.kernel.calls[-2:] != ["remove_all", "close"]:  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
         assert host.kernel.kept_ledger  # once demoted, it has the same id, and so the same keys
@@ -180,12 +180,12 @@ async def test_it_tries_again_until_the_managers_give_the_certificate(host: Host
     async with host.up() as stub, daemon.up(host.config.manager_socket):
         stream = await joined(stub, manager)
         stream.assign(assignment(manager, become_manager=True))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             for _ in range(3):
                 await manager.renewed.acquire()
         assert (await info(stub)).error == "node is not to be a manager"
         manager.renewal_error = None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await daemon.taken.get()
 
 
@@ -195,7 +195,7 @@ async def test_a_wish_that_was_taken_back_is_not_carried_out(host: Host, manager
     async with host.up() as stub, daemon.up(host.config.manager_socket):
         stream = await joined(stub, manager)
         stream.assign(assignment(manager, become_manager=True))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await daemon.prepared.wait()
         stream.assign(assignment(manager))
         daemon.state = "active"  # which it tells: by then it has seen the assignment too

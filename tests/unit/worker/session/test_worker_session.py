@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 from tests.e2e.manager_process import eventually
-from tests.patience import PATIENCE_S
 from tests.ports import free_port, silent_address
+from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import StandIn, Stream, assignment, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -180,7 +180,7 @@ async def test_what_is_looked_up_for_a_stream_that_ended_is_given_up(
         stream.ask(dispatcher.Question(id=2))
         await stream.next("hello")
         stream.close()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await given_up.wait()
 
 
@@ -202,7 +202,7 @@ async def test_however_long_no_manager_answers_the_worker_goes_on_trying(
     worker.session._connect = refuse
     async with worker.running() as job:
         waiting = asyncio.create_task(enough.wait())
-        done, _ = await asyncio.wait((job, waiting), timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait((job, waiting), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         assert done == {waiting}
 
 
@@ -226,7 +226,7 @@ async def test_who_got_no_answer_waits_longer_until_there_is_one(
 ) -> None:
     """Else a crowd would keep busy managers from answering any of it, for ever."""
     worker, waits = Worker(tmp_path, manager), []
-    async with worker.running(), asyncio.timeout(PATIENCE_S):
+    async with worker.running(), asyncio.timeout(TIMEOUT_S):
         for _ in range(6):
             await manager.stream()
             wait_s, limit = await limits.get()
@@ -251,7 +251,7 @@ async def test_after_a_round_without_any_manager_the_next_one_has_time_to_start(
     async def failure() -> str:
         return worker.session.last_error
 
-    async with worker.running(), asyncio.timeout(PATIENCE_S):
+    async with worker.running(), asyncio.timeout(TIMEOUT_S):
         assert "connection refused" in await eventually(failure)
         worker.managers.replace_addresses([manager.address])
         assert (await limits.get())[0] == 20
@@ -262,13 +262,13 @@ async def test_a_stream_that_a_manager_has_taken_waits_for_its_turn_and_not_for_
 ) -> None:
     manager.says_taken = True
     worker, began = Worker(tmp_path, manager), asyncio.get_running_loop().time()
-    async with worker.running(), asyncio.timeout(PATIENCE_S):
+    async with worker.running(), asyncio.timeout(TIMEOUT_S):
         stream, (_, limit) = await manager.stream(), await limits.get()
 
         async def end() -> float | None:
             return limit.when()
 
-        assert await eventually(end, PATIENCE_S / 2) >= began + session_module.LONGEST_ANSWER_S
+        assert await eventually(end, TIMEOUT_S / 2) >= began + session_module.LONGEST_ANSWER_S
         stream.assign(assignment(manager))
         await worker.got.get()
         assert limit.when() is None
@@ -362,7 +362,7 @@ async def _first_stream(*managers: StandIn) -> Stream:
 async def test_managers_whose_hosts_are_silent_hold_up_nobody(
     manager: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
     worker = Worker(tmp_path, manager)
     with silent_address() as one, silent_address() as other:
         dark = [dispatcher.ManagerAddress(node_id=each, address=each) for each in (one, other)]
@@ -392,7 +392,7 @@ async def test_a_round_leaves_out_no_manager_and_asks_none_twice(
         ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         addresses = {f"127.0.0.1:{each.getsockname()[1]}" for each in ports}
         worker.managers.replace(dispatcher.ManagerAddress(node_id=each, address=each) for each in addresses)
-        async with worker.running(), asyncio.timeout(PATIENCE_S):
+        async with worker.running(), asyncio.timeout(TIMEOUT_S):
             await enough.wait()
     assert [set(asked[n : n + count]) for n in range(0, rounds * count, count)] == rounds * [addresses]
 
@@ -511,7 +511,7 @@ async def test_a_manager_of_another_swarm_is_not_believed(manager: StandIn, tmp_
     worker = Worker(tmp_path, StandIn(), manager)
     worker.managers.replace(assignment(manager).managers)
     async with worker.running():
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not worker.session.last_error:  # noqa: ASYNC110 - a refused handshake tells nobody
                 await asyncio.sleep(0.01)
         assert manager.streams.empty()
@@ -566,7 +566,7 @@ async def test_a_worker_whose_managers_all_moved_is_told_one(manager: StandIn, t
     worker = Worker(tmp_path, manager)
     worker.managers.replace_addresses(["127.0.0.1:1", "127.0.0.1:2"])
     async with worker.running():
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not worker.session.last_error:  # noqa: ASYNC110 - a refused connection tells nobody
                 await asyncio.sleep(0.01)
         assert "swarmnet swarm reconnect ADDRESS" in worker.session.last_error

@@ -36,7 +36,7 @@ _LOOK_S: Final = 5.0
 """How often to look for images that were put into the store, or taken from it."""
 _SWEEP_S: Final = 60.0
 """How often to remove what was unpacked of those that are gone."""
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 """A worker starts without the images of a store that does not answer by then."""
 
 
@@ -117,7 +117,7 @@ class Executors:
         first = asyncio.Event()
         self._jobs.start(self._watch_store(first))
         with suppress(TimeoutError):
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 await first.wait()
         for each in self._all:
             await each.adopt()

@@ -18,7 +18,7 @@ from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.worker.network.netlink.netlink import family_of
 
 T = TypeVar("T")
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 _AT_ONCE: Final = 256
 _ANSWER_BYTES: Final = 4096
 _RESOLVER: Final = (RESOLVER_ADDRESS, 53)
@@ -43,7 +43,7 @@ async def _try(tasks: Tasks, hop: health.Hop) -> health.Hop:
     tried = health.Hop()
     tried.CopyFrom(hop)
     try:
-        async with asyncio.timeout(_PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             if hop.kind == health.HOP_KIND_NAME:
                 tried.error = await _look_up(tasks, hop)
             else:

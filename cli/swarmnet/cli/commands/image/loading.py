@@ -11,7 +11,7 @@ from swarmnet.api.v1.control_pb2 import LoadImageRequest, NodeImageLoad
 from swarmnet.api.v1.images_pb2 import ImagePortion
 from swarmnet.cli.connection.manager import Manager
 
-PATIENCE_S: Final = 30.0
+TIMEOUT_S: Final = 30.0
 """How long a node may give no answer: it may have lost its manager, and finds another one."""
 PAUSE_S: Final = 1.0
 _CALL_S: Final = 120.0
@@ -51,7 +51,7 @@ class Loading:
 
     def _deliver(self) -> None:
         """Sends the portion until every node has it, or is given up."""
-        waiting = dict.fromkeys(self._left, time.monotonic() + PATIENCE_S)
+        waiting = dict.fromkeys(self._left, time.monotonic() + TIMEOUT_S)
         while waiting:
             answers = self._send(self._portion, sorted(waiting))
             for answer in answers:
@@ -61,7 +61,7 @@ class Loading:
                 elif self._has_it(answer):
                     del waiting[answer.node_id]
                 elif not answer.unheard:  # its disk is slow, which it waited for
-                    waiting[answer.node_id] = time.monotonic() + PATIENCE_S
+                    waiting[answer.node_id] = time.monotonic() + TIMEOUT_S
             if any(each.unheard for each in answers) and waiting:
                 time.sleep(PAUSE_S)
 

@@ -8,13 +8,13 @@ from typing import Final
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.kvstore.cache import Picture
+from swarmnet.core.network.kvstore.cache import StoreCache
 
 _NO_MANAGER: Final = b"store"
 
 
 def assignment(
-    picture: Picture,
+    picture: StoreCache,
     host: shared.SharedHost,
     endpoints: Iterable[shared.SharedEndpoint],
     keys: Iterable[dispatcher.ScopeKeys],
@@ -44,7 +44,7 @@ def _task(endpoint: shared.SharedEndpoint) -> dispatcher.AssignedTask:
 
 
 def _network(
-    picture: Picture,
+    picture: StoreCache,
     network: types.Network,
     host: shared.SharedHost,
     endpoints: Iterable[shared.SharedEndpoint],

@@ -34,7 +34,7 @@ Row: TypeAlias = tuple[bytes, int]
 M = TypeVar("M", bound=Message)
 
 
-class Picture:
+class StoreCache:
     """Keys are those below ROOT. Attributes are not to be changed from outside."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ _PAUSE_S: Final = 0.25
 """The pause between two rounds without news, for clients that follow."""
 _AT_ONCE: Final = 16
 """Nodes that are asked at once."""
-_PATIENCE_S: Final = 1.0
+_TIMEOUT_S: Final = 1.0
 """Clients that follow do not wait longer for a node: others have news."""
 _PIECE_BYTES: Final = 1 << 20
 """Once a piece has this size it is sent: lines of several nodes are in order within one piece."""
@@ -35,7 +35,7 @@ class LogNoun(Noun):
     ) -> AsyncGenerator[control.ServiceLogsPiece, None]:
         refs = [] if request.all else [self._whole(each) for each in request.refs or [request.ref]]
         await context.send_initial_metadata(())
-        asking = _Asking(self._context.ask, _PATIENCE_S if request.follow else None)
+        asking = _Asking(self._context.ask, _TIMEOUT_S if request.follow else None)
         try:
             async with aclosing(self._pieces(request, refs, asking)) as pieces:
                 async for piece in pieces:

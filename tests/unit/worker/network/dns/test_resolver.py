@@ -13,7 +13,7 @@ from pathlib import Path
 import dns.message
 import dns.rcode
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -63,7 +63,7 @@ class Host:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
             client.connect(("127.0.0.1", self.port))
             client.send(dns.message.make_query(name, "A").to_wire())
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 return dns.message.from_wire(await loop.sock_recv(client, 4096))
 
     async def address(self, name: str) -> str:
@@ -101,7 +101,7 @@ async def test_nobody_waits_for_the_disk(host: Host, monkeypatch: pytest.MonkeyP
     disk = threading.Event()
 
     def slow(path: Path, views: Mapping[str, View]) -> None:
-        assert disk.wait(PATIENCE_S)
+        assert disk.wait(TIMEOUT_S)
         save(path, views)
 
     await host.resolvers.serve({TASK: view()})
@@ -110,7 +110,7 @@ async def test_nobody_waits_for_the_disk(host: Host, monkeypatch: pytest.MonkeyP
     host.resolvers = host.process()
     await host.resolvers.resume()
     try:
-        async with asyncio.timeout(PATIENCE_S / 2):
+        async with asyncio.timeout(TIMEOUT_S / 2):
             await host.resolvers.serve({TASK: view(OTHER)})
             assert await host.address("web") == "10.0.1.3"
             await host.resolvers.serve({})

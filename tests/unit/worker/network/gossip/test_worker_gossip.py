@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
 from tests.sim.cluster import MANAGERS_KEY, NETWORK, scope_epochs, signed
+from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.endpoints import public_key
@@ -39,7 +39,7 @@ class Changes:
         self._event.set()
 
     async def until(self, holds: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not holds():
                 await self._event.wait()
                 self._event.clear()
@@ -146,7 +146,7 @@ async def test_junk_by_tcp_gets_a_closed_connection(trio: Trio, junk: bytes, cou
     reader, writer = await asyncio.open_connection(*split_address(trio.addresses["b"]))
     writer.write(junk)
     writer.write_eof()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert len(await reader.read()) == CHALLENGE_BYTES
     assert trio.nodes["b"].counters()[counter] == 1
     writer.close()
@@ -155,7 +155,7 @@ async def test_junk_by_tcp_gets_a_closed_connection(trio: Trio, junk: bytes, cou
 async def test_a_silent_connection_is_closed_in_time(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(syncs, "SYNC_TIMEOUT_S", 0.05)
     reader, writer = await asyncio.open_connection(*split_address(trio.addresses["b"]))
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert len(await reader.read()) == CHALLENGE_BYTES
     writer.close()
 
@@ -164,7 +164,7 @@ async def test_closing_the_listener_closes_a_connection_that_was_just_accepted()
     """A socket left to the garbage collector causes a ResourceWarning, which fails the test."""
     address = split_address(free_address())
     listener = syncs.Listener(*address, lambda *_: None, Counter())
-    with socket.create_connection(address, PATIENCE_S) as client:
+    with socket.create_connection(address, TIMEOUT_S) as client:
         listener._accept()
         await listener.close()
         del listener
@@ -177,7 +177,7 @@ async def test_one_host_cannot_take_all_connections(trio: Trio) -> None:
     target = split_address(trio.addresses["b"])
     held = [await asyncio.open_connection(*target) for _ in range(MAX_CONNECTIONS_PER_HOST)]
     reader, writer = await asyncio.open_connection(*target)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert await reader.read() == b""
     for _, connection in [*held, (reader, writer)]:
         connection.close()
@@ -198,7 +198,7 @@ async def test_a_connection_without_a_free_descriptor_waits_and_keeps_nobody_bus
         for _ in range(100):
             await asyncio.sleep(0)
         assert 0 < len(tries) < 20
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         assert len(await reader.readexactly(CHALLENGE_BYTES)) == CHALLENGE_BYTES
     writer.close()
 

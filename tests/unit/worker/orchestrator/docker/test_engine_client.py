@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit import raft_cluster
 from tests.unit.engine_stand_in import StandIn
 
@@ -48,7 +48,7 @@ async def test_a_container_that_died_while_its_engine_was_upgraded_is_not_taken_
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
 
     async def until(state: types.TaskState.ValueType) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while client.statuses()["t"].state != state:
                 await changed.wait()
                 changed.clear()
@@ -70,7 +70,7 @@ async def test_a_container_whose_state_its_engine_cannot_read_is_lost(
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
-    async with engine.serving(), asyncio.timeout(PATIENCE_S):
+    async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         engine.unreadable = True
         await client.adopt()
         while client.statuses()["t"].state != types.TASK_STATE_FAILED:
@@ -94,7 +94,7 @@ async def test_a_task_that_comes_while_its_engine_is_upgraded_waits_for_it(
             await changed.wait()
             changed.clear()
 
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         async with engine.serving():
             await client.adopt()
         client.start(TaskSpec("t", "web.1", "web.1", "web", holder.IMAGE, (), (), 1, Path("/proc/1/ns/net")))
@@ -114,7 +114,7 @@ async def test_a_task_says_that_it_waits_for_its_engine(
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
 
     async def until(task_id: str, message: str) -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while client.statuses()[task_id].message != message:
                 await changed.wait()
                 changed.clear()
@@ -143,7 +143,7 @@ async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
     async with engine.serving():
         await client.adopt()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(DeadlineExceeded, match="did not start it"):
                 await client.begin_exec("t", ExecSpec(command=["sh"]))
     await client.close()
@@ -155,7 +155,7 @@ async def test_an_engine_that_hangs_keeps_nobody_from_what_else_the_host_has(
 ) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
-    async with engine.serving(), asyncio.timeout(PATIENCE_S):
+    async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
         monkeypatch.setattr(containers, "_ANSWER_S", 0.1)
         engine.hangs = True
@@ -167,7 +167,7 @@ async def test_tasks_that_are_waited_for_do_not_keep_others_from_the_engine(engi
     client = Engine(engine.url)
     async with engine.serving():
         waits = [asyncio.create_task(client.containers.container(f"{n}").wait()) for n in range(150)]
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while engine.waiting < len(waits):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             await client.containers.list()
@@ -195,7 +195,7 @@ async def test_a_place_is_given_up_also_when_the_engine_never_says_that_it_was_l
     client = Engine(engine.url)
     async with engine.serving():
         left = asyncio.create_task(engine_attachments.until_left(client, "t"))
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not engine.waiting:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             engine.containers.clear()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from aiohttp import ClientError
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.engine_stand_in import StandIn, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
@@ -39,7 +39,7 @@ class Reader:
         self.more = True
 
     async def ask(
-        self, *, ended: bool = False, most: int = MOST, wait_s: float = PATIENCE_S
+        self, *, ended: bool = False, most: int = MOST, wait_s: float = TIMEOUT_S
     ) -> list[types.LogLine]:
         until = asyncio.get_running_loop().time() + wait_s
         answer = await self._logs.read("c", self.next, 0, ended=ended, limits=Limits(most, until))
@@ -125,7 +125,7 @@ async def test_an_endless_log_is_read_only_as_far_as_it_is_asked_for(engine: Sta
     assert engine.sent_bytes - got < 2 << 20, "what is in the buffers of both sides"
     assert engine.open == 1
     client.close()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while engine.open:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
@@ -180,7 +180,7 @@ async def test_an_answer_that_is_forgotten_is_closed(
     engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())
     reader = Reader(client)
     first = await reader.ask()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while engine.open:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from aiohttp import ClientSession, UnixConnector
 from structlog.testing import capture_logs
-from tests.patience import PATIENCE_S
+from tests.timeouts import TIMEOUT_S
 from tests.unit.engine_stand_in import StandIn
 
 from swarmnet.worker.orchestrator.docker import networks
@@ -28,7 +28,7 @@ async def test_a_node_does_without_a_socket(tmp_path: Path, monkeypatch: pytest.
     async with engine.serving():
         with capture_logs() as logs:
             running = asyncio.create_task(door.run())
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while len(logs) < 2:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         assert not running.done()
@@ -61,7 +61,7 @@ async def test_who_uses_a_network_that_is_being_made_hears_its_name(
     door = Networks(engine, "swarm")
     door.show(frozenset({"front"}))
     running = asyncio.create_task(door.run())
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await engine.begun.wait()
         async with ClientSession(connector=UnixConnector(str(tmp_path / "swarm.sock"))) as client:
             asked = asyncio.create_task(

@@ -12,7 +12,7 @@ from typing import Final
 from swarmnet.core.limits import RESOLVER_ADDRESS
 
 _PORT: Final = 53
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 """The limit for each resolver; whoever asks waits five seconds, by default."""
 _MOST_RESOLVERS: Final = 3
 _ID_BYTES: Final = 2
@@ -63,7 +63,7 @@ class Outside:
         refusal = b""
         for resolver in resolvers or self._resolvers():
             try:
-                async with asyncio.timeout(_PATIENCE_S):
+                async with asyncio.timeout(_TIMEOUT_S):
                     answer = await exchange(resolver, query)
             except (OSError, EOFError, TimeoutError):
                 continue

@@ -146,7 +146,7 @@ class Gossip:
         self._core.leave_network(network_id, self._now())
         self._transmit()
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """This host was put back to an earlier moment: it takes another boot, as after a restart."""
         self._core.rebind(secrets.randbits(32), self._now())
         self._transmit()

@@ -36,7 +36,7 @@ from swarmnet.worker.network.kvstore.local_endpoints import PAUSE_S, LocalEndpoi
 from swarmnet.worker.network.kvstore.presence import Presence
 from swarmnet.worker.network.kvstore.reaper import Reaper
 from swarmnet.worker.network.kvstore.registry import Registry
-from swarmnet.worker.network.kvstore.service import Desk
+from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 from swarmnet.worker.orchestrator.attachments import Attachments
@@ -87,7 +87,9 @@ class SharedMember:
         datapath.worn = self._agent.wake
         datapath.flushed = self._agent.mend
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
-        self.desk = Desk(self.registry, self.endpoints, self._keyring, self, _why_plain(config, address))
+        self.desk = StoreModeService(
+            self.registry, self.endpoints, self._keyring, self, _why_plain(config, address)
+        )
         self._attachments = Attachments(
             config.state_dir,
             self._ask,

@@ -24,7 +24,7 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import Conflict, FailedPrecondition, ResourceExhausted, SwarmnetError
 from swarmnet.core.ids import make_id
-from swarmnet.core.network.kvstore.cache import NETWORKS, ROOT, Picture, Row
+from swarmnet.core.network.kvstore.cache import NETWORKS, ROOT, Row, StoreCache
 from swarmnet.host.files import replace_file
 from swarmnet.worker.network.kvstore.stores.store import ABSENT, KeyValueStore, Seen
 
@@ -49,7 +49,7 @@ class Registry:
         self._root = f"{prefix}/{ROOT}" if prefix else ROOT
         self._memory = memory
         self._changed = changed
-        self.picture = Picture()
+        self.picture = StoreCache()
         self.host_id = ""
         self.connected = asyncio.Event()
         """Set while the picture is that of the store."""
@@ -153,9 +153,9 @@ class Registry:
         found = await self._store.scan(self._root + prefix)
         return {key.removeprefix(self._root): row for key, row in found.items()}
 
-    async def look(self, prefix: str) -> Picture:
+    async def look(self, prefix: str) -> StoreCache:
         """The part of the store below the prefix as it is now, without what makes no sense."""
-        there = Picture()
+        there = StoreCache()
         there.see(await self.scan(prefix), self.now())
         return there
 

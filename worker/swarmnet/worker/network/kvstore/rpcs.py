@@ -10,13 +10,13 @@ import grpc
 from google.protobuf.message import Message
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.worker.network.kvstore.service import Desk
+from swarmnet.worker.network.kvstore.service import StoreModeService
 
 _SERVICE: Final = "swarmnet.api.v1.Control"
 Request = TypeVar("Request", bound=Message)
 
 
-def network_rpcs(desk: Callable[[], Desk]) -> grpc.GenericRpcHandler:
+def network_rpcs(desk: Callable[[], StoreModeService]) -> grpc.GenericRpcHandler:
     """Answers these RPCs by the names that managers have for them; leaves all others to the next handler."""
     return grpc.method_handlers_generic_handler(
         _SERVICE,

@@ -36,7 +36,7 @@ class Lender(Protocol):
     async def lend(self, task_id: str, pid: int) -> None: ...
 
 
-class Desk:
+class StoreModeService:
     """Each answer is of the store as it is then; Unavailable while it cannot be reached."""
 
     def __init__(

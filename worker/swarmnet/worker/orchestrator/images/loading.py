@@ -26,7 +26,7 @@ from swarmnet.worker.threads import Threads
 PORTION_BYTES: Final = 1 << 20
 _PREFIX: Final = ".loading-"
 _AT_ONCE: Final = 4
-_PATIENCE_S: Final = 3.5
+_TIMEOUT_S: Final = 3.5
 """How long an answer waits for the disk, twice at most: whoever asks through the managers has
 QUESTION_TIMEOUT_S."""
 _SILENCE_S: Final = 60.0
@@ -152,7 +152,7 @@ class _Load:
     async def _settled(self) -> bool:
         """Whether the step is over, after some patience."""
         if self._step is not None:
-            await asyncio.wait({self._step}, timeout=_PATIENCE_S)
+            await asyncio.wait({self._step}, timeout=_TIMEOUT_S)
         return self._step is None or self._step.done()
 
     async def _write(self, data: bytes) -> None:

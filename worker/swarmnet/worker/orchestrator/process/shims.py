@@ -25,7 +25,7 @@ from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOC
 from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
 
 log = structlog.get_logger()
-_PATIENCE_S: Final = 10.0
+_TIMEOUT_S: Final = 10.0
 """A fork server that takes longer is stopped, or starved."""
 _PID_BYTES: Final = 16
 KILL_MARGIN_S: Final = 5.0
@@ -134,7 +134,7 @@ class ForkServer:
         self._guard = threading.Lock()
         self._status: int | None = None
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_PATIENCE_S)
+        self._socket.settimeout(_TIMEOUT_S)
         with theirs:
             self._pid = _spawn([*command, "." * padding], {SOCKET_FD: theirs.fileno()})
 
@@ -146,7 +146,7 @@ class ForkServer:
         os.close(done)
         answer = select.poll()
         answer.register(ready, select.POLLIN)
-        if not answer.poll(_PATIENCE_S * 1000):
+        if not answer.poll(_TIMEOUT_S * 1000):
             self.end()  # the shim may be there all the same: it answers, then
         if pid := os.read(ready, _PID_BYTES):
             return int(pid), ready
