@@ -83,7 +83,7 @@ def test_all_nodes_have_a_portion_before_the_next_one_and_a_failure_stops_no_oth
 ) -> None:
     """w1 loses its manager once, w2 has no room after the first portion, w3 is down, w4 never answers."""
     stores, silent = defaultdict(Store), ["w1"]
-    monkeypatch.setattr(loading, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(loading, "TIMEOUT_S", 0.2)
 
     def load(request: control.LoadImageRequest) -> control.LoadImageResponse:
         answer = control.LoadImageResponse()

@@ -105,7 +105,7 @@ async def test_an_address_that_comes_back_has_changed_nothing(host: Host) -> Non
 async def test_without_one_there_the_worker_goes_by_what_a_new_one_would_find(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_address, "PATIENCE_S", 0)
+    monkeypatch.setattr(host_address, "TIMEOUT_S", 0)
     await host.change(OLD)
     assert OLD in await host.trouble(bool)
     host.default = ELSEWHERE
@@ -116,7 +116,7 @@ async def test_without_one_there_the_worker_goes_by_what_a_new_one_would_find(
 
 
 async def test_a_named_address_is_kept_and_missed(named: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_address, "PATIENCE_S", 0)
+    monkeypatch.setattr(host_address, "TIMEOUT_S", 0)
     named.default = NEW
     await named.change(OLD, eth0=NEW)
     said = await named.trouble(bool)

@@ -121,7 +121,7 @@ async def test_a_task_that_had_no_turn_is_asked_again() -> None:
 
 
 async def test_who_follows_does_not_wait_for_a_node_that_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "_PATIENCE_S", 0.01)
+    monkeypatch.setattr(logs, "_TIMEOUT_S", 0.01)
     swarm, nodes, silent = make_swarm(), Nodes(a=[1, 2, 3, 4, 5], b=[6]), asyncio.Event()
     for name, node in (("a", "node-w1"), ("b", "node-w3")):
         task = types.Task(meta=types.Meta(id=name), service_id="svc-web", node_id=node)

@@ -279,7 +279,7 @@ async def test_a_workers_stream_comes_through_both_ways(pair: Pair) -> None:
     assert pair.leader.answers.callers == [Caller(WORKER, CallerRole.WORKER, via=MANAGER)]
 
 
-@pytest.mark.parametrize("at", ["leader_doors", "follower_doors"])
+@pytest.mark.parametrize("at", ["leader_listeners", "follower_listeners"])
 async def test_a_worker_hears_that_its_stream_is_taken_before_the_leader_has_a_word(
     pair: Pair, at: str
 ) -> None:

@@ -123,7 +123,7 @@ async def test_a_task_starts_though_the_server_was_killed_or_hangs(
     await _run(bench)
     (server,) = _ours("fork_server")
     os.kill(server, number)
-    monkeypatch.setattr(shims, "_PATIENCE_S", 0.1)
+    monkeypatch.setattr(shims, "_TIMEOUT_S", 0.1)
     shim = await _run(bench)
     assert _ours("shim") == [shim]
     assert _ours("fork_server") == []
