@@ -18,7 +18,7 @@ from typing import Final, Literal
 from tests.kernel.hosts import Host, Lab
 
 from swarmnet.core.limits import ESP_ICV_BITS, ESP_REPLAY_WINDOW_PACKETS, PLAIN_VXLAN_PORT
-from swarmnet.core.network.datapath.layout import task_mtu
+from swarmnet.core.network.datapath.layout import endpoint_mtu
 
 Shape = Literal["bridged", "direct"]
 _PORT: Final = 20001
@@ -70,7 +70,7 @@ def make_tunnel(lab: Lab, hosts: tuple[Host, Host], shape: Shape, *, encrypted: 
 
 
 def _mtu(*, encrypted: bool) -> int:
-    return task_mtu(1500, encrypted=encrypted)
+    return endpoint_mtu(1500, encrypted=encrypted)
 
 
 def _vxlan(own: Host, other: Host, *, encrypted: bool) -> Iterator[str]:

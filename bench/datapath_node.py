@@ -285,7 +285,7 @@ async def measure(folder: Path, peer_count: int, endpoints: int) -> dict[str, li
     capability = await node.datapath.start()
     if not capability.esp:
         sys.exit(f"no encryption here: {capability.reason}")
-    await node.datapath.open_way_out()  # as a worker does before it has tasks
+    await node.datapath.prepare_egress()  # as a worker does before it has tasks
     await node.gossip.start()
     node.gossip.set_epochs(current(managers, GOSSIP_SCOPE))
     server = await join(node.gossip, others, peers, table(managers, peers, endpoints))

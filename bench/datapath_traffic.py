@@ -25,7 +25,7 @@ import structlog
 from bench.datapath_handmade import make_tunnel
 from tests.kernel.hosts import Lab, desired, task_id, task_ip
 
-from swarmnet.core.network.datapath.layout import task_mtu
+from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 OURS: Final = "swarmnet"
@@ -59,7 +59,7 @@ def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Place, Pla
         OURS: tuple(
             (Namespaces(path.parent), path.name, task_ip(host))
             for host in (one, two)
-            for path in (host.datapath.task_namespace(task_id(host)),)
+            for path in (host.datapath.sandbox_namespace(task_id(host)),)
         )
     }
     for shape in ("bridged", "direct"):
@@ -136,7 +136,7 @@ def datagrams(ends: tuple[Place, Place], stack: ExitStack, size: int) -> tuple[F
 
 
 def measure(rounds: int, *, encrypted: bool) -> dict[str, dict[str, list[float]]]:
-    size = task_mtu(1500, encrypted=encrypted) - 28
+    size = endpoint_mtu(1500, encrypted=encrypted) - 28
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         lab = Lab(Path(folder))
         stack.callback(lab.close)

@@ -133,5 +133,5 @@ def _tell(scene: Scene, host: Host) -> None:
     assert managers.meet(host.name, 1, hello) == 0
     managers.heard(host.name, 1, dispatcher.WorkerMessage())
     number = managers.meet(host.name, 2, hello)
-    assert host.run(host.datapath.doubt(number))
+    assert host.run(host.datapath.handle_rollback(number))
     host.apply(scene.wanted(host))

@@ -13,7 +13,7 @@ from tests.attack import attacks, earlier
 from tests.attack.row import NOT_MEASURED, Row, Wanted
 from tests.attack.scene import A, B, Net, P, Scene
 
-from swarmnet.core.network.datapath.desired import network_name, task_namespace_name
+from swarmnet.core.network.datapath.desired import network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 
 
@@ -26,13 +26,13 @@ def flush(scene: Scene, *commands: str) -> None:
 
 def in_network(scene: Scene, net: Net, command: str) -> None:
     """In the network's namespace on w1."""
-    path = scene.w1.datapath.task_namespace("").with_name(network_name(net.id))
+    path = scene.w1.datapath.sandbox_namespace("").with_name(network_name(net.id))
     subprocess.run(["nsenter", f"--net={path}", *command.split()], check=True, capture_output=True)
 
 
 def port(scene: Scene, net: Net) -> str:
     """Of the network's task on w1."""
-    return task_namespace_name(net.task_id(scene.w1.number))
+    return sandbox_name(net.task_id(scene.w1.number))
 
 
 _FLUSHES: Final = {

@@ -29,9 +29,9 @@ from swarmnet.cli.lab.demo.wire import is_vxlan_port
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
+    LocalEndpoint,
     Peer,
-    TaskAttachment,
     network_name,
 )
 from swarmnet.core.network.datapath.layout import VXLAN
@@ -252,10 +252,10 @@ class Scene:
         return Ear(self._exits.enter_context(made), at_task(net.ip(host.number, slot)))
 
     def in_task(self, net: Net, host: Host, slot: int, make: Callable[[], T]) -> T:
-        return self._within(host, host.datapath.task_namespace(net.task_id(host.number, slot)), make)
+        return self._within(host, host.datapath.sandbox_namespace(net.task_id(host.number, slot)), make)
 
     def in_network(self, net: Net, host: Host, make: Callable[[], T]) -> T:
-        return self._within(host, host.datapath.task_namespace("").with_name(network_name(net.id)), make)
+        return self._within(host, host.datapath.sandbox_namespace("").with_name(network_name(net.id)), make)
 
     @staticmethod
     def _within(host: Host, path: Path, make: Callable[[], T]) -> T:
@@ -293,10 +293,10 @@ class Scene:
         return Desired(host.name, host.number, host.address, networks, tasks, self.encap, pair_key=key)
 
     @staticmethod
-    def _task(net: Net, host: Host, slot: int) -> DesiredTask:
+    def _task(net: Net, host: Host, slot: int) -> DesiredSandbox:
         ip = net.ip(host.number, slot)
-        place = TaskAttachment(net.id, (f"{ip}/24",), mac_of(ip))
-        return DesiredTask(net.task_id(host.number, slot), (place,), egress=slot == HOSTILE_SLOT)
+        place = LocalEndpoint(net.id, (f"{ip}/24",), mac_of(ip))
+        return DesiredSandbox(net.task_id(host.number, slot), (place,), egress=slot == HOSTILE_SLOT)
 
     def _network(self, net: Net, host: Host, live: tuple[tuple[int, Role], ...]) -> DesiredNetwork:
         peers = [each for each in self._hosts(net) if each is not host]

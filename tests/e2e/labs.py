@@ -93,7 +93,7 @@ class Swarm:
         return [row for row in rows if row["CurrentState"].startswith("Running")]
 
     def in_task(self, task: Mapping[str, str], argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
-        return self.lab.run(task["Node"], argv, namespace=task_namespace(task))
+        return self.lab.run(task["Node"], argv, namespace=sandbox_namespace(task))
 
     def as_task(self, task: Mapping[str, str], argv: Sequence[str]) -> subprocess.CompletedProcess[str]:
         """With the task's own files, names and network."""
@@ -128,7 +128,7 @@ def address(task: Mapping[str, str]) -> str:
     return task["Addresses"].split("/")[0]
 
 
-def task_namespace(task: Mapping[str, str]) -> str:
+def sandbox_namespace(task: Mapping[str, str]) -> str:
     return f"/run/swarmnet/netns/t-{task['ID'][:12]}"
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from itertools import permutations
 
 import pytest
-from tests.e2e.labs import Swarm, address, eventually, task_namespace, typed_on
+from tests.e2e.labs import Swarm, address, eventually, sandbox_namespace, typed_on
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 
@@ -31,7 +31,7 @@ def pinger(swarm: Swarm, rate_per_s: int) -> Pinger:
     """From the first task of web to the second."""
     first, second = swarm.running_tasks("web")[:2]
     host = swarm.lab.host(first["Node"])
-    namespace = swarm.lab.network_namespace(host, task_namespace(first))
+    namespace = swarm.lab.network_namespace(host, sandbox_namespace(first))
     return Pinger(namespace, address(second), rate_per_s)
 
 

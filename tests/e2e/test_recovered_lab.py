@@ -9,7 +9,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.e2e.labs import Swarm, address, eventually, running, task_namespace, typed_on
+from tests.e2e.labs import Swarm, address, eventually, running, sandbox_namespace, typed_on
 
 from swarmnet.cli.lab.demo.pinger import Pinger
 
@@ -55,7 +55,7 @@ def check_goes_on(swarm: Swarm, before: list[Mapping[str, str]]) -> None:
     eventually(lambda: uses_the_new_keys(swarm), "the keys were replaced everywhere")
     eventually(lambda: swarm.reaches(*before), "the tasks reach each other again")
     one, other = before
-    namespace = swarm.lab.network_namespace(swarm.lab.host(one["Node"]), task_namespace(one))
+    namespace = swarm.lab.network_namespace(swarm.lab.host(one["Node"]), sandbox_namespace(one))
     with Pinger(namespace, address(other), 100) as pings:
         swarm.ask("key rotate")
     assert pings.sent > 0

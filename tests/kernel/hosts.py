@@ -23,9 +23,9 @@ from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
+    LocalEndpoint,
     Peer,
-    TaskAttachment,
 )
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret
@@ -202,7 +202,7 @@ class Host:
         self, task_id: str, *, kind: int = socket.SOCK_DGRAM, family: int = socket.AF_INET
     ) -> socket.socket:
         """A socket of the task, UDP over IPv4 unless said otherwise."""
-        path = self.datapath.task_namespace(task_id)
+        path = self.datapath.sandbox_namespace(task_id)
 
         def make() -> socket.socket:
             with Namespaces(path.parent).entered(path.name):
@@ -252,9 +252,9 @@ def desired(
         endpoints=ends,
     )
     tasks = tuple(
-        DesiredTask(
+        DesiredSandbox(
             task_id(host, slot),
-            (TaskAttachment(NETWORK, (f"{task_ip(host, slot)}/24",), mac_of(task_ip(host, slot))),),
+            (LocalEndpoint(NETWORK, (f"{task_ip(host, slot)}/24",), mac_of(task_ip(host, slot))),),
         )
         for slot in range(1, slots + 1)
     )

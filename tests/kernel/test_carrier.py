@@ -9,7 +9,7 @@ from tests.kernel.test_egress import with_way_out
 from tests.kernel.test_strangers import with_ipv6
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.overlay import carrier
@@ -56,7 +56,7 @@ def test_a_kernel_that_is_not_hurried_is_asked_again(lab: Lab, monkeypatch: pyte
     monkeypatch.setattr(rt, "is_running", at_the_third_time)
     host = lab.host("w1")
     assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}
-    port = task_namespace_name(task_id(host))
+    port = sandbox_name(task_id(host))
     assert asked[::3] == [port, port, EGRESS, "eth0", "eth1"]
 
 

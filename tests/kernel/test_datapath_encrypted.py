@@ -36,7 +36,7 @@ from tests.kernel.hosts import (
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.datapath.layout import Layout, layout, task_mtu
+from swarmnet.core.network.datapath.layout import Layout, endpoint_mtu, layout
 from swarmnet.core.network.datapath.plan import Step, plan
 from swarmnet.core.network.datapath.xfrm import peer_policy
 from swarmnet.core.network.endpoints import mac_of
@@ -167,7 +167,7 @@ def test_the_largest_packet_of_a_task_fits_into_one_of_the_underlay(
     lab: Lab, pair: Pair, tasks: Tasks
 ) -> None:
     one, two = pair
-    largest = bytes(task_mtu(1500, encrypted=True) - 28)
+    largest = bytes(endpoint_mtu(1500, encrypted=True) - 28)
     exchange(*tasks, task_ip(two))
     with lab.capture(one) as frames:
         tasks[0].sendto(largest, (task_ip(two), TASK_PORT))
@@ -258,7 +258,7 @@ def test_whatever_step_is_left_out_nothing_is_said_or_heard_in_clear(
         left_out[:] = [missing]
         one.apply(wish)
         with lab.capture(one) as frames, ExitStack() as stack:
-            if one.datapath.task_namespace(task_id(one)).exists():
+            if one.datapath.sandbox_namespace(task_id(one)).exists():
                 task = stack.enter_context(one.task_socket(task_id(one)))
                 with suppress(OSError):  # it has no interface
                     task.sendto(b"secret", (task_ip(two), TASK_PORT))

@@ -29,7 +29,7 @@ def listener(host: Host) -> socket.socket:
 def test_the_worker_is_told_at_once_and_puts_them_back(lab: Lab) -> None:
     one, two = lab.host("w1"), lab.host("w2")
     told = threading.Event()
-    one.datapath.flushed = told.set
+    one.datapath.on_flush = told.set
     one.apply(desired(one, two))
     netlink = one.xfrm()
     before = {sa.id for sa, _ in xfrm.list_sas(netlink)}, set(xfrm.list_policies(netlink))

@@ -224,7 +224,7 @@ def test_packets_of_the_largest_size_pass_whole(lab: Lab, change: Change) -> Non
 
 
 def task_link_mtu(host: Host) -> int:
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
     lab_namespaces = type(host.lab.namespaces)(path.parent)
     mtu = rt.list_links(lab_namespaces.netlink(path.name))["eth0"].mtu
     lab_namespaces.close()

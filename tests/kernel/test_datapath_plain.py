@@ -32,7 +32,7 @@ from tests.kernel.hosts import (
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import Virtual
-from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.layout import VXLAN
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.datapath.datapath import Capability
@@ -96,13 +96,13 @@ def test_a_virtual_address_leads_to_the_services_tasks_on_all_hosts(pair: tuple[
 
 
 def _server(host: Host) -> socket.socket:
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         return socket.create_server(("0.0.0.0", 80))
 
 
 def _client(host: Host, address: str) -> socket.socket:
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         return socket.create_connection((address, 80), 5)
 
@@ -161,7 +161,7 @@ def raw_sockets(*places: tuple[Host, int]) -> Iterator[list[socket.socket]]:
     with ExitStack() as stack:
         made = []
         for host, slot in places:
-            path = host.datapath.task_namespace(task_id(host, slot))
+            path = host.datapath.sandbox_namespace(task_id(host, slot))
 
             def make(path: Path = path) -> socket.socket:
                 with Namespaces(path.parent).entered(path.name):
@@ -210,7 +210,7 @@ def test_where_arp_cannot_be_guarded_no_task_is_connected(lab: Lab, monkeypatch:
     assert "sch_ingress and cls_bpf" in report.tasks[task_id(host)]
     task = Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(task):
-        links = rt.list_links(host.here(lambda: task.netlink(task_namespace_name(task_id(host)))))
+        links = rt.list_links(host.here(lambda: task.netlink(sandbox_name(task_id(host)))))
     assert not any(each.up for each in links.values())
     monkeypatch.undo()
     assert host.run(host.datapath.reconcile()).tasks == {}
@@ -218,7 +218,7 @@ def test_where_arp_cannot_be_guarded_no_task_is_connected(lab: Lab, monkeypatch:
 
 def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
-    link = task_namespace_name("task11xxxxxx")
+    link = sandbox_name("task11xxxxxx")
     network = Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(network):
         netlink = one.here(lambda: network.netlink(network_name(NETWORK)))
@@ -233,7 +233,7 @@ def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tup
 
 def test_a_port_that_an_earlier_worker_has_guarded_is_left_alone(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, _ = pair
-    task, network = task_namespace_name("task11xxxxxx"), Namespaces(lab.directory / "w1" / "run" / "netns")
+    task, network = sandbox_name("task11xxxxxx"), Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(network):
         netlink = one.here(lambda: network.netlink(network_name(NETWORK)))
         before = rt.list_links(netlink)
@@ -268,7 +268,7 @@ def test_what_a_hand_broke_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
     with closing(network), sockets[0] as a, sockets[1] as b:
         for name, owner, what in (
             (VXLAN, NETWORK, "bridge or VXLAN device put back: 1"),
-            (task_namespace_name(task_id(one)), "", "task connected again: 1"),
+            (sandbox_name(task_id(one)), "", "task connected again: 1"),
         ):
             assert one.run(one.datapath.reconcile()).repairs == {}
             netlink.execute(rt.delete_link(rt.list_links(netlink)[name].index))
@@ -316,7 +316,7 @@ def test_an_encrypted_network_is_refused_where_the_kernel_cannot_encrypt(
     assert "Load the kernel modules" in capability.reason
     assert "swarmnet-worker notices it" in capability.reason
     assert report.networks[NETWORK].error == report.tasks[task_id(host)] == capability.reason
-    assert not host.datapath.task_namespace(task_id(host)).exists()
+    assert not host.datapath.sandbox_namespace(task_id(host)).exists()
     monkeypatch.setattr(ipsec, "probe_esp", lambda _: None)  # as if the module had been loaded
     assert host.run(host.datapath.start()) == Capability(esp=True)
     assert host.datapath.firewall

@@ -49,17 +49,17 @@ def reports(one: Host, two: Host, live: tuple[Epoch, ...]) -> list[NetworkReport
 
 def test_the_kernel_says_when_an_sa_wears_out_and_a_rotation_helps(hosts: tuple[Host, Host]) -> None:
     one, two = hosts
-    worn = threading.Event()
-    one.datapath.worn = worn.set
+    on_soft_limit = threading.Event()
+    one.datapath.on_soft_limit = on_soft_limit.set
     assert not any(each.exhausted for each in reports(one, two, CURRENT))
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         for _ in range(LIMIT_PACKETS - 1):
             exchange(a, b, task_ip(two))
-        assert not worn.is_set()
+        assert not on_soft_limit.is_set()
         assert not any(each.exhausted for each in reports(one, two, CURRENT))
         for _ in range(3):
             exchange(a, b, task_ip(two))
-        assert worn.wait(TIMEOUT_S), "the kernel said nothing"
+        assert on_soft_limit.wait(TIMEOUT_S), "the kernel said nothing"
         assert all(each.exhausted for each in reports(one, two, CURRENT))
         assert exchange(a, b, task_ip(two)) == b"hello back"  # nothing stops for want of a manager
         assert all(each.exhausted for each in reports(one, two, PREPARED))

@@ -26,7 +26,7 @@ from tests.kernel.hosts import (
 from tests.kernel.test_published_ports import publishing
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -132,10 +132,10 @@ def test_what_is_for_the_network_never_leaves_by_the_way_out(
     namespaces = Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(namespaces), one.task_socket(task_id(one)) as near, lab.capture(one) as frames:
         netlink = one.here(lambda: namespaces.netlink(network_name(NETWORK)))
-        netlink.execute(rt.delete_link(rt.list_links(netlink)[task_namespace_name(task_id(one))].index))
+        netlink.execute(rt.delete_link(rt.list_links(netlink)[sandbox_name(task_id(one))].index))
         near.sendto(b"for the network", (task_ip(two), TASK_PORT))
         assert silent(near)
-        run(one, "tc", "qdisc", "del", "dev", task_namespace_name(task_id(one)), "clsact")
+        run(one, "tc", "qdisc", "del", "dev", sandbox_name(task_id(one)), "clsact")
         near.sendto(b"the control", (task_ip(two), TASK_PORT))
         assert silent(near)
         assert one.run(one.datapath.reconcile()).tasks == {}

@@ -136,7 +136,7 @@ def test_an_upgrade_replaces_the_rules_that_had_no_mark(host: Host, monkeypatch:
     assert set(old) <= set(rules(host))
     monkeypatch.undo()
     host.restart()
-    host.run(host.datapath.open_way_out())
+    host.run(host.datapath.prepare_egress())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     assert sorted(rules(host)) == sorted(ours)
 

@@ -36,7 +36,7 @@ class Way:
     gateway: str
 
     def socket(self, family: int, kind: int, protocol: int = 0) -> socket.socket:
-        path = self.host.datapath.task_namespace(task_id(self.host))
+        path = self.host.datapath.sandbox_namespace(task_id(self.host))
         with Namespaces(path.parent).entered(path.name):
             return socket.socket(family, kind, protocol)
 

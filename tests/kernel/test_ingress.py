@@ -85,12 +85,12 @@ def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
 
 @contextmanager
 def inside(host: Host, name: str) -> Iterator[None]:
-    with Namespaces(host.datapath.task_namespace("").parent).entered(name):
+    with Namespaces(host.datapath.sandbox_namespace("").parent).entered(name):
         yield
 
 
 def in_task(host: Host, slot: int) -> AbstractContextManager[None]:
-    return inside(host, host.datapath.task_namespace(task_id(host, slot)).name)
+    return inside(host, host.datapath.sandbox_namespace(task_id(host, slot)).name)
 
 
 def bound(host: Host, slot: int, address: str, port: int, kind: int) -> socket.socket:
@@ -189,7 +189,7 @@ def test_the_filters_of_the_largest_mesh_are_adopted_and_repaired(swarm: Swarm) 
     wish = replace(wish, networks=(replace(network, mesh=frozenset({*macs, mac_of(task_ip(two, MESH))})),))
     assert one.apply(wish).tasks == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
-    port = one.datapath.task_namespace(task_id(one, SHOP)).name
+    port = one.datapath.sandbox_namespace(task_id(one, SHOP)).name
     for damage in ("tc qdisc del dev vx0 clsact", f"bridge link set dev {port} isolated off"):
         with inside(one, network_name(NETWORK)):
             subprocess.run(damage.split(), check=True)

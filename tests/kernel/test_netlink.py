@@ -66,8 +66,8 @@ def test_what_a_killed_process_left_of_namespaces_is_removed(namespaces: Namespa
     later.clean()
     assert {path.name for path in tmp_path.iterdir()} == {"n", "n.lent"}
     assert later.names() == ["n"]
-    assert later.is_lent("n")
-    assert not later.is_lent("half-made")
+    assert later.is_adopted("n")
+    assert not later.is_adopted("half-made")
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath import ebpf
-from swarmnet.core.network.datapath.desired import Desired, network_name, task_namespace_name
+from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.egress import LOOPBACK, barred
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.netlink import bpf, entries
@@ -53,7 +53,7 @@ def wish(host: Host) -> Desired:
 
 def send(host: Host, link: str, frame: bytes, *, in_pieces: bool) -> None:
     """From the first task. Through a ring, all but the first 14 bytes are in pages of their own."""
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
     with wire:
@@ -76,7 +76,7 @@ def datagram(source: str, to: str, mac: str, *, port: int = TASK_PORT) -> bytes:
 
 @pytest.mark.parametrize("in_pieces", [False, True], ids=["whole", "in pieces"])
 def test_no_task_sends_with_anothers_address(host: Host, in_pieces: bool) -> None:
-    path = host.datapath.task_namespace(task_id(host)).with_name(network_name(NETWORK))
+    path = host.datapath.sandbox_namespace(task_id(host)).with_name(network_name(NETWORK))
     setting = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
     with Namespaces(path.parent).entered(path.name), suppress(FileNotFoundError):
         setting.write_text("0")  # it would put the IP header together
@@ -106,8 +106,8 @@ def test_no_task_leaves_with_anothers_address(host: Host, in_pieces: bool) -> No
 
 def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
     """Tasks keep their interfaces, and so their connections."""
-    task = task_namespace_name(task_id(host))
-    namespaces = Namespaces(host.datapath.task_namespace(task_id(host)).parent)
+    task = sandbox_name(task_id(host))
+    namespaces = Namespaces(host.datapath.sandbox_namespace(task_id(host)).parent)
     with closing(namespaces):
         netlink = host.here(lambda: namespaces.netlink(network_name(NETWORK)))
         index = rt.list_links(netlink)[task].index
@@ -131,7 +131,7 @@ def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch:
         host.restart()
         assert host.apply(wish(host)).tasks == {}
     with closing(host.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
-        index = rt.list_links(underlay)[task_namespace_name(task_id(host))].index
+        index = rt.list_links(underlay)[sandbox_name(task_id(host))].index
         (before,) = filters(underlay, index, Direction.IN)
         host.restart()
         with capture_logs() as logs:

@@ -12,7 +12,7 @@ from tests.kernel.hosts import NETWORK, PORT, TASK_PORT, VNI, Host, Lab, desired
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath import ebpf
-from swarmnet.core.network.datapath.desired import network_name, task_namespace_name
+from swarmnet.core.network.datapath.desired import network_name, sandbox_name
 from swarmnet.core.network.datapath.layout import VXLAN, NetworkLinks
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.netlink import bpf, entries
@@ -49,7 +49,7 @@ def started(host: Host, namespaces: Namespaces) -> Netlink:
 
 def takes_anothers_address(host: Host) -> bool:
     """Whether the first task is heard by the second as the third. As itself it is."""
-    path = host.datapath.task_namespace(task_id(host, 1))
+    path = host.datapath.sandbox_namespace(task_id(host, 1))
 
     def make() -> socket.socket:
         with Namespaces(path.parent).entered(path.name):
@@ -105,7 +105,7 @@ def test_a_port_that_lets_in_any_address_is_put_right_in_its_place(
 ) -> None:
     """A hand undid the lock, or the worker before this one did not see that the kernel has none."""
     (host,) = lab.hosts
-    port = rt.list_links(network)[task_namespace_name(task_id(host, 1))]
+    port = rt.list_links(network)[sandbox_name(task_id(host, 1))]
     assert port.locked
     unlocked = rt._described(port.index, family=socket.AF_BRIDGE)
     unlocked["attrs"] = [("IFLA_PROTINFO", rt._nested("IFLA_BRPORT_", LOCKED=0), rt._NESTED)]

@@ -87,7 +87,7 @@ def add_ipv6(host: Host) -> str:
 
 def serving(host: Host, port: int) -> socket.socket:
     """By both IP versions."""
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
 
     def make() -> socket.socket:
         with Namespaces(path.parent).entered(path.name):
@@ -168,7 +168,7 @@ def test_tasks_do_not_get_at_the_hosts_loopback(hosts: tuple[Host, Host, Host]) 
     our rules, as after each reload by others."""
     one, two, _ = hosts
     assert one.apply(publishing(one, two, HostPort("udp", 8080, 80))).unpublished == {}
-    path = one.datapath.task_namespace(task_id(one))
+    path = one.datapath.sandbox_namespace(task_id(one))
     with closing(one.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
         gateway = rt.list_links(underlay)[EGRESS].mac
     (address,) = one.run(one.datapath.reconcile()).egress[task_id(one)][:1]
@@ -344,7 +344,7 @@ def test_a_half_closed_connection_to_a_published_port_may_be_silent(hosts: tuple
     one, two, outside = hosts
     setting = Path("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait")
     before = one.here(setting.read_text)
-    one.run(one.datapath.open_way_out())
+    one.run(one.datapath.prepare_egress())
     assert one.apply(publishing(one, two, HostPort("tcp", 8080, 80))).unpublished == {}
     with (
         serving(one, 80) as server,

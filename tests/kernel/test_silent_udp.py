@@ -38,8 +38,8 @@ def tables() -> str:
     return subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=True).stdout
 
 
-def inside(host: Host, work: Callable[[], Any]) -> Any:
-    return host.run(host.datapath.inside(task_id(host), work))
+def run_in_sandbox(host: Host, work: Callable[[], Any]) -> Any:
+    return host.run(host.datapath.run_in_sandbox(task_id(host), work))
 
 
 def forget_others(host: Host, client: Host) -> None:
@@ -100,7 +100,7 @@ def test_the_mesh_answers_late(hosts: tuple[Host, Host, Host]) -> None:
     mesh = Published("udp", PORT, TASK_PORT, (task_ip(one), task_ipv6(one)))
     assert two.apply(publishing(two, one, HostPort("udp", PORT, PORT), mesh=(mesh,))).unpublished == {}
     two.here(be_forgetful)
-    inside(two, be_forgetful)
+    run_in_sandbox(two, be_forgetful)
     with one.task_socket(task_id(one)) as server, outside.underlay_socket(5353) as client:
         asker = asked(client, (two.address, PORT), server)
         forget_others(two, outside)
@@ -118,7 +118,7 @@ def test_a_services_address_and_the_outside_answer_late(hosts: tuple[Host, Host,
     one.apply(with_virtual(desired(one, two, encrypted=False), task_ip(two)))
     two.apply(desired(two, one, encrypted=False))
     one.here(be_forgetful)
-    inside(one, be_forgetful)
+    run_in_sandbox(one, be_forgetful)
     with (
         one.task_socket(task_id(one)) as client,
         two.task_socket(task_id(two)) as server,

@@ -17,7 +17,7 @@ from tests.attack.packets import IPV6 as IPV6_FRAME
 from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id, task_ip
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.desired import Desired, DesiredTask
+from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -40,7 +40,7 @@ def with_ipv6(wanted: Desired) -> Desired:
     )
 
 
-def _with_ipv6(task: DesiredTask) -> DesiredTask:
+def _with_ipv6(task: DesiredSandbox) -> DesiredSandbox:
     (attachment,) = task.attachments
     ipv4 = attachment.addresses[0].partition("/")[0]
     both = (*attachment.addresses, f"{ipv6_beside(ipv4, IPV6)}/{IPV6.prefixlen}")
@@ -54,7 +54,7 @@ def neighbours(host: Host, slot: int = 1) -> int:
         with closing(Netlink(NETLINK_ROUTE)) as netlink:
             return len(entries.list_arp(netlink))
 
-    return host.run(host.datapath.inside(task_id(host, slot), count))
+    return host.run(host.datapath.run_in_sandbox(task_id(host, slot), count))
 
 
 def speak_to_strangers(task: socket.socket, first: str) -> None:
@@ -94,7 +94,7 @@ def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         assert container.stdout is not None
         container.stdout.readline()
-        host.run(host.datapath.lend(task_id(host), container.pid))
+        host.run(host.datapath.adopt_namespace(task_id(host), container.pid))
         assert host.apply(with_ipv6(desired(host, encrypted=False))).tasks == {}
         with host.task_socket(task_id(host), family=socket.AF_INET6) as task:
             speak_to_strangers(task, "fd00:1::100:0:1")
@@ -114,7 +114,7 @@ def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
     host = lab.host("w1")
     assert host.apply(with_ipv6(desired(host, encrypted=False, slots=2))).tasks == {}
     one, other = task_ip(host, 1), task_ip(host, 2)
-    path = host.datapath.task_namespace(task_id(host))
+    path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
     own = ipv6_beside(one, IPV6)

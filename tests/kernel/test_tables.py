@@ -26,7 +26,7 @@ def test_a_tasks_flows_are_few_for_its_host(tmp_path: Path) -> None:
         one, two = lab.host("w1"), lab.host("w2")
         for host, other in ((one, two), (two, one)):
             assert host.apply(desired(host, other, encrypted=False)).tasks == {}
-        namespace = one.datapath.task_namespace(task_id(one))
+        namespace = one.datapath.sandbox_namespace(task_id(one))
 
         def send() -> None:
             with Namespaces(namespace.parent).entered(namespace.name):
@@ -84,7 +84,7 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
         assert host.apply(replace(wanted, tasks=tasks)).tasks == {}
         one, two = (host.task_socket(task_id(host, slot)) for slot in (1, 2))
         with one, two:
-            path = host.datapath.task_namespace(task_id(host))
+            path = host.datapath.sandbox_namespace(task_id(host))
             with Namespaces(path.parent).entered(path.name):
                 Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 0")  # as tasks have it
                 for port in range(10_000, 10_000 + 4 * _FLOWS):
@@ -110,7 +110,7 @@ def test_nor_the_few_ports_below_1024(tmp_path: Path, monkeypatch: pytest.Monkey
         host, outside = lab.host("w1"), lab.bare("x")
         wanted = desired(host, outside, encrypted=False)
         assert host.apply(replace(wanted, tasks=(replace(wanted.tasks[0], egress=True),))).tasks == {}
-        path = host.datapath.task_namespace(task_id(host))
+        path = host.datapath.sandbox_namespace(task_id(host))
         with Namespaces(path.parent).entered(path.name):
             for port in range(600, 1024):
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as flow:

@@ -13,9 +13,9 @@ from tests.unit.datapath_cases import remote
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
+    LocalEndpoint,
     Peer,
-    TaskAttachment,
 )
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.epochs import Role, epochs
@@ -64,9 +64,9 @@ class Wish:
             endpoints=tuple(remote(ip(other, slot), other) for slot in slots),
         )
         tasks = tuple(
-            DesiredTask(
+            DesiredSandbox(
                 task_id(name, slot),
-                (TaskAttachment(NETWORK, (f"{ip(name, slot)}/24",), mac_of(ip(name, slot))),),
+                (LocalEndpoint(NETWORK, (f"{ip(name, slot)}/24",), mac_of(ip(name, slot))),),
             )
             for slot in slots
         )

@@ -58,7 +58,7 @@ class Host:
             )
         ]
 
-    async def lend(self, task_id: str, pid: int) -> None: ...
+    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
 
     async def run(self, network: str, name: str = "") -> str:
         """The address that a task gets."""

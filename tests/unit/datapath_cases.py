@@ -7,9 +7,9 @@ from ipaddress import ip_address
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
+    LocalEndpoint,
     Peer,
-    TaskAttachment,
 )
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret
@@ -60,14 +60,14 @@ def remote(ip: str, node_id: str, mac: str = "") -> Endpoint:
     return Endpoint("", "", ip_address(ip), mac or mac_of(ip), node_id)
 
 
-def task(slot: int, *networks: DesiredNetwork) -> DesiredTask:
+def task(slot: int, *networks: DesiredNetwork) -> DesiredSandbox:
     """Has the address 10.0.<index>.<100 + slot> on each network."""
     places = ((each, f"10.0.{each.index}.{100 + slot}") for each in networks)
-    return DesiredTask(
+    return DesiredSandbox(
         f"task{slot}".ljust(25, "0"),
-        tuple(TaskAttachment(each.id, (f"{ip}/24",), mac_of(ip)) for each, ip in places),
+        tuple(LocalEndpoint(each.id, (f"{ip}/24",), mac_of(ip)) for each, ip in places),
     )
 
 
-def desired(*networks: DesiredNetwork, tasks: tuple[DesiredTask, ...] = ()) -> Desired:
+def desired(*networks: DesiredNetwork, tasks: tuple[DesiredSandbox, ...] = ()) -> Desired:
     return Desired(SELF, 1, "10.133.0.1", networks, tasks)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmnet.core.ids import make_id
-from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.egress import EGRESS
 
 FILE = Path(__file__).parents[3] / "packaging/network/05-swarmnet.network"
@@ -19,7 +19,7 @@ FILE = Path(__file__).parents[3] / "packaging/network/05-swarmnet.network"
     ("link", "is_ours"),
     [
         (EGRESS, True),
-        (task_namespace_name(make_id(bytes(16))), True),
+        (sandbox_name(make_id(bytes(16))), True),
         *((each, False) for each in ("eth0", "docker0", "t-1")),
     ],
 )

@@ -57,11 +57,11 @@ class Kernel:
         self.mended += 1
         return replace(self._report(), repairs=self.repairs)
 
-    async def doubt(self, number: int) -> bool:
+    async def handle_rollback(self, number: int) -> bool:
         self.doubted, before = max(number, self.doubted), self.doubted
         return number > before
 
-    def task_namespace(self, task_id: str) -> Path:
+    def sandbox_namespace(self, task_id: str) -> Path:
         return Path("/run/netns", task_id)
 
     def _report(self) -> Report:

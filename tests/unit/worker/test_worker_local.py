@@ -52,8 +52,8 @@ class QuietKernel(Kernel):
     def __init__(self) -> None:
         super().__init__()
         self.calls: list[str] = []
-        self.worn: Callable[[], None] = lambda: None
-        self.programmed: Callable[[Desired], None] = lambda _: None
+        self.on_soft_limit: Callable[[], None] = lambda: None
+        self.on_applied: Callable[[Desired], None] = lambda _: None
         self.kept_ledger = False
 
     async def start(self) -> Capability:
@@ -61,7 +61,7 @@ class QuietKernel(Kernel):
             self.calls.append("start")
         return Capability(esp=False, reason="no ESP in this test")
 
-    async def open_way_out(self) -> None:
+    async def prepare_egress(self) -> None:
         pass
 
     firewall = "none"
@@ -70,7 +70,7 @@ class QuietKernel(Kernel):
     async def counters(self) -> dict[str, int]:
         return {}
 
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         del work
         self.calls.append(f"inside {task_id}")
         raise FileNotFoundError(task_id)

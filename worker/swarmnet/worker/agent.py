@@ -70,8 +70,8 @@ class Kernel(Protocol):
     def ledger_number(self) -> int: ...
     async def apply(self, desired: Desired) -> Report: ...
     async def reconcile(self) -> Report: ...
-    async def doubt(self, number: int) -> bool: ...
-    def task_namespace(self, task_id: str) -> Path: ...
+    async def handle_rollback(self, number: int) -> bool: ...
+    def sandbox_namespace(self, task_id: str) -> Path: ...
 
 
 class Rumours(Protocol):
@@ -194,7 +194,7 @@ class Agent:
     async def replace_keys(self) -> None:
         """This host goes on from an earlier moment: nothing that its kernel has sends a number twice. OSError
         when the kernel or the disk refuses."""
-        await self._kernel.doubt(self._kernel.ledger_number + 1)
+        await self._kernel.handle_rollback(self._kernel.ledger_number + 1)
         self._wake.set()
 
     def mend(self) -> None:
@@ -242,7 +242,7 @@ class Agent:
         if self._moved is not None:
             (self._address, self._gossip), self._moved = self._moved, None
             self._keys, self._joined, self._seeds, self._vouched = {}, {}, [], (b"", {})
-        if assignment.put_back and await self._kernel.doubt(assignment.put_back):
+        if assignment.put_back and await self._kernel.handle_rollback(assignment.put_back):
             log.warning("this host was put back to an earlier moment: its keys are replaced")
             self._gossip.restart()
         await self._tell_keys(assignment)
@@ -391,7 +391,7 @@ class Agent:
             task_id = assigned.task.meta.id
             known = self._tasks.statuses().get(task_id)
             if is_wanted(assigned.task) and known is None and self._may_start(assigned.task, report):
-                namespace = self._kernel.task_namespace(task_id)
+                namespace = self._kernel.sandbox_namespace(task_id)
                 self._tasks.start(task_spec(assigned.task, assigned.service_name, namespace, blobs))
             elif not is_wanted(assigned.task) and known is not None and not has_ended(known):
                 self._see_off(assigned.task, known)

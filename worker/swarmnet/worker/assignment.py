@@ -13,9 +13,9 @@ from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtua
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
+    LocalEndpoint,
     Peer,
-    TaskAttachment,
 )
 from swarmnet.core.network.dns_names import Rotation
 from swarmnet.core.network.endpoints import Endpoint, number_of
@@ -97,9 +97,9 @@ def desired(
             for each in assignment.networks
         ),
         tasks=tuple(
-            DesiredTask(
+            DesiredSandbox(
                 task.meta.id,
-                tuple(TaskAttachment(a.network_id, _addresses(a), a.mac) for a in task.attachments),
+                tuple(LocalEndpoint(a.network_id, _addresses(a), a.mac) for a in task.attachments),
                 egress=_has_way_out(task, internal, mesh),
                 open_egress=any(each.network_id in opened for each in task.attachments),
                 ports=(ports := tuple(_published(assignment, targets)) if task.spec.mesh else ()),

@@ -65,16 +65,16 @@ _REFUSALS: Final = ("dropped_", "refused_")
 
 
 class Datapath(Kernel, node_queries.Kernel, Protocol):
-    """The data path, opened and let go. It calls `worn` when a key has been used enough, `flushed` when
-    it is to be mended, `programmed` with each wish."""
+    """The data path, opened and let go. It calls `on_soft_limit` when a key has been used enough, `on_flush` when
+    it is to be mended, `on_applied` with each wish."""
 
-    worn: Callable[[], None]
-    flushed: Callable[[], None]
-    programmed: Callable[[Desired], None]
+    on_soft_limit: Callable[[], None]
+    on_flush: Callable[[], None]
+    on_applied: Callable[[Desired], None]
 
     async def start(self) -> Capability: ...
-    async def open_way_out(self) -> None: ...
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T: ...
+    async def prepare_egress(self) -> None: ...
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
     async def underlay_mtu(self, address: str) -> int | None: ...
     async def remove_all(self, *, comes_back: bool = False) -> None: ...
     async def close(self) -> None: ...
@@ -125,7 +125,7 @@ class Membership:
         self._homeless = ""
         """Why nobody reaches this node, if so."""
         self.executor = make_executors(config, self._task_changed)
-        self._query_sockets = QuerySockets(datapath.inside)
+        self._query_sockets = QuerySockets(datapath.run_in_sandbox)
         self._resolvers = Resolvers(self._query_sockets.sockets, Outside(config.resolv_conf), config.names)
         self._renewal = Renewal(
             identity, IdentityFiles(config.state_dir), managers.to_ask, rng, sign=pair_key.sign
@@ -158,8 +158,8 @@ class Membership:
         self._paths = Paths(datapath, path_bytes, self.session.notice)
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
-        datapath.worn, datapath.flushed = self._agent.wake, self._agent.mend
-        datapath.programmed = self._programmed
+        datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.mend
+        datapath.on_applied = self._programmed
         self._promotion = Promotion(
             config.manager_socket,
             managers,

@@ -329,10 +329,10 @@ class Worker:
         is quick."""
         self._preparation = await asyncio.to_thread(prepare)
         datapath = self._make_datapath(self.config)
-        QuerySockets(datapath.inside).keep_only(())  # of a swarm that the last worker was leaving
+        QuerySockets(datapath.run_in_sandbox).keep_only(())  # of a swarm that the last worker was leaving
         try:
             await datapath.start()
-            await datapath.open_way_out()
+            await datapath.prepare_egress()
         except (SwarmnetError, OSError) as error:
             await datapath.close()
             log.warning("data path not prepared: joining will try again", error=str(error))

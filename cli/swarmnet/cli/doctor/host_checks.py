@@ -22,7 +22,7 @@ from swarmnet.cli.doctor.quorum import mebibytes
 from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
-from swarmnet.core.network.datapath.layout import task_mtu
+from swarmnet.core.network.datapath.layout import endpoint_mtu
 from swarmnet.host import disk, libc
 
 _ETHERNET_MTU: Final = 1500
@@ -250,7 +250,7 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str]) -> Finding:
         fix = "Name this host's address: --advertise-addr."
         return Finding("MTU", "no default route: daemons do not find their address", "warning", fix)
     try:
-        tasks = f"{link} carries {mtu} bytes, tasks of encrypted networks {task_mtu(mtu, encrypted=True)}"
+        tasks = f"{link} carries {mtu} bytes, tasks of encrypted networks {endpoint_mtu(mtu, encrypted=True)}"
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
     fix = f"ip link set {link} mtu {_ETHERNET_MTU}, if all between the hosts carries that."

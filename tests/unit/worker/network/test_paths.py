@@ -12,7 +12,7 @@ from tests.unit.datapath_cases import desired, network
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.limits import MIN_TASK_MTU
-from swarmnet.core.network.datapath.paths import news_of_path
+from swarmnet.core.network.datapath.paths import describe_path_change
 from swarmnet.worker.network import paths as paths_module
 from swarmnet.worker.network.paths import Paths
 
@@ -35,13 +35,13 @@ WIDE = 1500
     ],
 )
 def test_only_a_change_is_news(before: int, found: int, news: str) -> None:
-    said = news_of_path(before, found, WIDE, "192.0.2.1", encap=False)
+    said = describe_path_change(before, found, WIDE, "192.0.2.1", encap=False)
     assert (bool(said), news in said) == (bool(news), True)
 
 
 def test_what_fits_depends_on_what_is_around_it() -> None:
-    six = news_of_path(0, 1400, WIDE, "2001:db8::1", encap=False)
-    in_udp = news_of_path(0, 1400, WIDE, "192.0.2.1", encap=True)
+    six = describe_path_change(0, 1400, WIDE, "2001:db8::1", encap=False)
+    in_udp = describe_path_change(0, 1400, WIDE, "192.0.2.1", encap=True)
     assert ("mtu=1296" in six, "mtu=1308" in in_udp) == (True, True)
 
 

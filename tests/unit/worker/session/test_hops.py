@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class Here:
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         if task_id == "gone":
             raise FileNotFoundError(2, "No such file or directory")
         return work()

@@ -74,7 +74,7 @@ class Desk:
     def hint(self) -> str:
         return self.watch.hinted(self.statuses())["t1"].hint
 
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         return work()
 
 

@@ -11,8 +11,8 @@ from tests.unit.datapath_cases import remote
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
-    TaskAttachment,
+    DesiredSandbox,
+    LocalEndpoint,
 )
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker.session.reachability import Reachability
@@ -23,17 +23,17 @@ T = TypeVar("T")
 class Here:
     """All tasks are in this process's own namespace, but for one that has gone."""
 
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         if task_id == "gone":
             raise FileNotFoundError
         return work()
 
 
 def wish(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
-    attachment = TaskAttachment(network_id, ("127.0.0.1/8",), "02:42:7f:00:00:01")
+    attachment = LocalEndpoint(network_id, ("127.0.0.1/8",), "02:42:7f:00:00:01")
     endpoints = tuple(remote(ip, node) for node, ip in others)
     network = DesiredNetwork(network_id, 1, 4096, 4789, False, (), (), Epochs(network_id, ()), endpoints)
-    return Desired("w1", 1, "192.0.2.1", (network,), (DesiredTask(task_id, (attachment,)),))
+    return Desired("w1", 1, "192.0.2.1", (network,), (DesiredSandbox(task_id, (attachment,)),))
 
 
 async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_packets() -> None:

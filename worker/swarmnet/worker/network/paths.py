@@ -15,7 +15,7 @@ import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.datapath.paths import news_of_path
+from swarmnet.core.network.datapath.paths import describe_path_change
 
 log = structlog.get_logger()
 
@@ -105,7 +105,7 @@ class Paths:
         if (peer := self._peers.get(address)) is None:
             return
         node_id, encap = peer
-        news = news_of_path(self._known.get(address, 0), carries, mtu, address, encap=encap)
+        news = describe_path_change(self._known.get(address, 0), carries, mtu, address, encap=encap)
         self._known[address] = carries or self._known.get(address, 0)
         if news:
             log.warning("path to another node", node=node_id, news=news)

@@ -25,7 +25,7 @@ _RESOLVER: Final = (RESOLVER_ADDRESS, 53)
 
 
 class Tasks(Protocol):
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T: ...
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
 
 
 async def try_hops(tasks: Tasks, question: health.HopsQuestion) -> health.NodeHops:
@@ -93,4 +93,4 @@ async def _ask(tasks: Tasks, hop: health.Hop, query: dns.message.Message) -> lis
 async def _open(tasks: Tasks, task_id: str, address: str, kind: socket.SocketKind) -> socket.socket:
     """A socket of the task's namespace, or of the host's."""
     make = partial(socket.socket, family_of(address), kind | socket.SOCK_NONBLOCK)
-    return await tasks.inside(task_id, make) if task_id else make()
+    return await tasks.run_in_sandbox(task_id, make) if task_id else make()

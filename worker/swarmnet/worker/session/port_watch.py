@@ -29,7 +29,7 @@ _NAMED_PORTS: Final = 3
 
 
 class Tasks(Protocol):
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T: ...
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
 
 
 class PortWatch:
@@ -81,7 +81,7 @@ class PortWatch:
         """The task's hint; empty where the kernel cannot tell, and for a task that has just gone."""
         protocols = {_PROTOCOLS[each.protocol] for each in ports}
         try:
-            return hint_of(ports, await self._tasks.inside(task_id, partial(listeners, protocols)))
+            return hint_of(ports, await self._tasks.run_in_sandbox(task_id, partial(listeners, protocols)))
         except OSError as error:
             if str(error) != self._error:
                 self._error = str(error)

@@ -14,7 +14,7 @@ from ipaddress import ip_address, ip_interface
 from typing import Final, Protocol, TypeVar
 
 from swarmnet.api.v1 import health_pb2 as health
-from swarmnet.core.network.datapath.desired import Desired, DesiredTask
+from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.text.timestamps import duration
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -28,7 +28,7 @@ _MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
 
 
 class Tasks(Protocol):
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T: ...
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Pair:
 class Reachability:
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
-        self._here: tuple[DesiredTask, ...] = ()
+        self._here: tuple[DesiredSandbox, ...] = ()
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         """The endpoints of other nodes, by network."""
         self._mesh: dict[str, frozenset[str]] = {}
@@ -89,7 +89,7 @@ class Reachability:
             destination=pair.destination,
         )
         try:
-            echo, reach.mtu = await self._tasks.inside(
+            echo, reach.mtu = await self._tasks.run_in_sandbox(
                 pair.task_id, partial(_open, pair.source, pair.destination)
             )
         except OSError:
@@ -111,7 +111,7 @@ def _open(source: str, destination: str) -> tuple[Echo, int]:
     return Echo(source, destination), mtu
 
 
-def _pairs(here: Sequence[DesiredTask], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
+def _pairs(here: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
     """One task here, and one on each other node, which can speak to each other."""
     sources = {
         ip_interface(address).version: (task.task_id, str(ip_interface(address).ip))

@@ -33,7 +33,7 @@ class Peer:
 
 
 @dataclass(frozen=True, slots=True)
-class TaskAttachment:
+class LocalEndpoint:
     """A task's place on a network. `addresses` are CIDRs (10.0.1.3/24), at most one of each IP version.
 
     `mac` is that of the IPv4 address if there is one (`endpoints.mac_of`); other ARP is dropped.
@@ -45,7 +45,7 @@ class TaskAttachment:
 
 
 @dataclass(frozen=True, slots=True)
-class DesiredTask:
+class DesiredSandbox:
     """A task of this node; its n-th attachment is its interface eth<n>.
 
     `egress`: it has a way out as well (egress.py), as the interface after those; `open_egress`: one that
@@ -56,7 +56,7 @@ class DesiredTask:
     """
 
     task_id: str
-    attachments: tuple[TaskAttachment, ...]
+    attachments: tuple[LocalEndpoint, ...]
     egress: bool = False
     open_egress: bool = False
     ports: tuple[Published, ...] = ()
@@ -101,7 +101,7 @@ class Desired:
     node_index: int
     address: str
     networks: tuple[DesiredNetwork, ...] = ()
-    tasks: tuple[DesiredTask, ...] = ()
+    tasks: tuple[DesiredSandbox, ...] = ()
     encap: bool = False
     pair_key: PairKey | None = None
 
@@ -134,6 +134,6 @@ def network_name(network_id: str) -> str:
     return f"sn-{network_id[:SHORT_ID]}"
 
 
-def task_namespace_name(task_id: str) -> str:
+def sandbox_name(task_id: str) -> str:
     """The name of a task's namespace on its worker."""
     return f"t-{task_id[:SHORT_ID]}"

@@ -4,7 +4,7 @@ Per network: a namespace `sn-<id>` with a bridge `br0` and a VXLAN device `vx0`.
 `t-<id>` with eth0, eth1, ... and for each of them a port of the task's name at the network's bridge. The last
 one may be the way out (egress.py), whose bridge is in the host's own namespace.
 
-MTU (`task_mtu`): what fits into one underlay packet, so that no tunnel packet is ever fragmented.
+MTU (`endpoint_mtu`): what fits into one underlay packet, so that no tunnel packet is ever fragmented.
 
     plain       IP 20 | UDP 8 | VXLAN 8 | Ethernet 14 | task's packet                        = packet + 50
     encrypted   IP 20 | ESP 8 | IV 8 | UDP 8 | VXLAN 8 | Ethernet 14 | task's packet | padding | 2 | ICV 16
@@ -27,11 +27,11 @@ from swarmnet.core.network.datapath.balancing import Balancer, balancer
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
     Peer,
     needs_encap,
     network_name,
-    task_namespace_name,
+    sandbox_name,
 )
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
@@ -116,7 +116,7 @@ class Layout:
     """The programs of ingress.py, by network and link."""
 
 
-def task_mtu(
+def endpoint_mtu(
     underlay_mtu: int, *, encrypted: bool, ip_version: int = 4, encap: bool = False, least: int = MIN_TASK_MTU
 ) -> int:
     """The largest MTU of tasks on a network, in bytes. FailedPrecondition if that is not the `least`."""
@@ -135,7 +135,7 @@ def task_mtu(
 def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
     """The MTU of the network's tasks on this node. FailedPrecondition if what was asked for does not fit, or
     IPv6 does not, which the kernel takes off links that are too narrow for it."""
-    largest = task_mtu(
+    largest = endpoint_mtu(
         underlay_mtu,
         encrypted=network.encrypted,
         ip_version=ip_address(desired.address).version,
@@ -212,13 +212,11 @@ class Layouts:
         try:
             return self.of(desired, underlay_mtu, exits), desired, {}
         except ResourceExhausted as error:
-            out = {
-                task_namespace_name(each.task_id): each.open_egress for each in desired.tasks if each.egress
-            }
+            out = {sandbox_name(each.task_id): each.open_egress for each in desired.tasks if each.egress}
             waiting = without_address(out, exits, [name for name, opened in out.items() if opened])
             if exits.given.keys() & waiting:
                 raise
-            tasks = (each for each in desired.tasks if task_namespace_name(each.task_id) not in waiting)
+            tasks = (each for each in desired.tasks if sandbox_name(each.task_id) not in waiting)
             desired = replace(desired, tasks=tuple(tasks))
             return self.of(desired, underlay_mtu, exits), desired, dict.fromkeys(waiting, str(error))
 
@@ -245,32 +243,32 @@ class Layouts:
                 wanted.sas |= {sa.id: sa for sa in made}
                 wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
         for task in desired.tasks:
-            wanted.tasks[task_namespace_name(task.task_id)] = interfaces(
-                task, desired.networks, wanted.networks
-            )
+            wanted.tasks[sandbox_name(task.task_id)] = interfaces(task, desired.networks, wanted.networks)
             on = {each.network_id for each in task.attachments}
             virtuals = (virtual for each in desired.networks if each.id in on for virtual in each.virtuals)
             if task.answers:
-                wanted.balancers[task_namespace_name(task.task_id)] = balancer(virtuals, task.ports)
+                wanted.balancers[sandbox_name(task.task_id)] = balancer(virtuals, task.ports)
         if any(task.egress for task in desired.tasks):
             assert exits is not None, "nobody said where the way out leads"
             _let_out(wanted, desired.tasks, exits, underlay_mtu)
         return wanted
 
 
-def _ingress_filters(tasks: Iterable[DesiredTask], network_id: str, mesh: frozenset[str]) -> dict[str, bytes]:
+def _ingress_filters(
+    tasks: Iterable[DesiredSandbox], network_id: str, mesh: frozenset[str]
+) -> dict[str, bytes]:
     attached = [
         (task, each.mac) for task in tasks for each in task.attachments if each.network_id == network_id
     ]
     local = frozenset(mac for task, mac in attached if task.is_mesh)
     others = (task for task, _ in attached if not task.is_mesh)
-    ports = {task_namespace_name(task.task_id): port_filter(task.ingress_ports) for task in others}
+    ports = {sandbox_name(task.task_id): port_filter(task.ingress_ports) for task in others}
     return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
-def _let_out(wanted: Layout, tasks: Iterable[DesiredTask], exits: Exits, mtu: int) -> None:
+def _let_out(wanted: Layout, tasks: Iterable[DesiredSandbox], exits: Exits, mtu: int) -> None:
     """Give the tasks that are to have a way out the interface that it is."""
-    names = {task_namespace_name(task.task_id): task.open_egress for task in tasks if task.egress}
+    names = {sandbox_name(task.task_id): task.open_egress for task in tasks if task.egress}
     others = {name: wanted.tasks[name] for name in names}
     bridge = gateway(exits.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
     wanted.egress = replace(bridge, gated=exits.gated)
@@ -283,7 +281,7 @@ def _let_out(wanted: Layout, tasks: Iterable[DesiredTask], exits: Exits, mtu: in
 
 
 def interfaces(
-    task: DesiredTask, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
+    task: DesiredSandbox, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
 ) -> tuple[Interface, ...]:
     """A task's interfaces in order; one on a network not among `networks` has MTU 0 and is never built."""
     subnets = {each.id: each.subnets for each in networks}
@@ -327,7 +325,7 @@ def _parsed(subnets: tuple[str, ...]) -> tuple[IPv4Network | IPv6Network, ...]:
     return tuple(map(ip_network, subnets))
 
 
-def _own_addresses(tasks: Iterable[DesiredTask], network_id: str) -> Iterable[str]:
+def _own_addresses(tasks: Iterable[DesiredSandbox], network_id: str) -> Iterable[str]:
     for task in tasks:
         for attachment in task.attachments:
             if attachment.network_id == network_id:

@@ -100,7 +100,7 @@ class RemoveEgress:
 
 
 @dataclass(frozen=True, slots=True)
-class BuildTask:
+class BuildSandbox:
     """Make the namespace and its interfaces; interfaces that are there already are made anew."""
 
     task: str
@@ -108,7 +108,7 @@ class BuildTask:
 
 
 @dataclass(frozen=True, slots=True)
-class ResizeTask:
+class ResizeSandbox:
     """Give the interfaces other MTUs; connections live on."""
 
     task: str
@@ -116,7 +116,7 @@ class ResizeTask:
 
 
 @dataclass(frozen=True, slots=True)
-class RemoveTask:
+class RemoveSandbox:
     """Take the interfaces and the namespace's name away; `interfaces` as they were seen."""
 
     task: str
@@ -152,9 +152,9 @@ Step = (
     | DropForward
     | BuildEgress
     | RemoveEgress
-    | BuildTask
-    | ResizeTask
-    | RemoveTask
+    | BuildSandbox
+    | ResizeSandbox
+    | RemoveSandbox
     | Balance
     | PutFilter
 )
@@ -173,7 +173,7 @@ def plan(wanted: Layout, actual: Layout) -> list[Step]:
 
 def _clear(wanted: Layout, actual: Layout) -> Iterator[Step]:
     for task, interfaces in _gone(wanted.tasks, actual.tasks):
-        yield RemoveTask(task, interfaces)
+        yield RemoveSandbox(task, interfaces)
     for network in wanted.networks.keys() & actual.forwards.keys():
         before, after = actual.forwards[network], wanted.forwards[network]
         for ip, forward in before.items():
@@ -208,10 +208,10 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
         yield BuildEgress(wanted.egress)
     for task, interfaces in _new(wanted.tasks, actual.tasks):
         if task in actual.tasks and _resized(actual.tasks[task], interfaces):
-            yield ResizeTask(task, interfaces)
+            yield ResizeSandbox(task, interfaces)
         else:
             rebuilt.add(task)
-            yield BuildTask(task, interfaces)
+            yield BuildSandbox(task, interfaces)
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link != VXLAN)
     yield from (Balance(task, each) for task, each in _new(wanted.balancers, actual.balancers))
 

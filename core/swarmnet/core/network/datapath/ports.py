@@ -33,7 +33,7 @@ DAEMONS: Final = {
 """The default ports of managers and workers, by protocol."""
 
 
-def use_by_swarm(protocol: str, number: int) -> str:
+def reserved_port_use(protocol: str, number: int) -> str:
     """What the swarm has the port for, "tcp" or "udp", on its hosts; empty if for nothing.
 
     >>> use_by_swarm("udp", 4789), use_by_swarm("tcp", 4789)

@@ -11,7 +11,7 @@ from swarmnet.core.network.datapath.plan import (
     Balance,
     BuildEgress,
     BuildNetwork,
-    BuildTask,
+    BuildSandbox,
     DropForward,
     DropPolicy,
     DropSa,
@@ -21,9 +21,9 @@ from swarmnet.core.network.datapath.plan import (
     PutSa,
     RemoveEgress,
     RemoveNetwork,
-    RemoveTask,
+    RemoveSandbox,
     ResizeNetwork,
-    ResizeTask,
+    ResizeSandbox,
     Step,
 )
 
@@ -40,9 +40,9 @@ _WORDS: Final[Mapping[type[Step], str]] = {
     RemoveNetwork: "stray network removed",
     BuildEgress: "way out put back",
     RemoveEgress: "stray way out removed",
-    BuildTask: "task connected again",
-    ResizeTask: "MTU of a task set again",
-    RemoveTask: "stray task namespace removed",
+    BuildSandbox: "task connected again",
+    ResizeSandbox: "MTU of a task set again",
+    RemoveSandbox: "stray task namespace removed",
     Balance: "virtual addresses of a task put back",
 }
 
@@ -67,7 +67,7 @@ def _network(step: Step, networks: Mapping[str, str], ports: Mapping[int, str]) 
             return ports.get(step.sa.port, "")
         case PutPolicy() | DropPolicy():
             return ports.get(step.policy.id.port, "")
-        case BuildTask() | ResizeTask() | RemoveTask() | BuildEgress() | RemoveEgress() | Balance():
+        case BuildSandbox() | ResizeSandbox() | RemoveSandbox() | BuildEgress() | RemoveEgress() | Balance():
             return ""
         case _:
             return networks.get(step.network, "")

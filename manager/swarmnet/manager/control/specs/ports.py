@@ -15,7 +15,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST
-from swarmnet.core.network.datapath.ports import use_by_swarm
+from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.networks import ENCRYPTED
 from swarmnet.core.orchestrator.references import port_entry
 from swarmnet.core.store.state import Transaction
@@ -53,7 +53,7 @@ def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceS
         raise InvalidArgument("EndpointSpec: duplicate published ports provided", hint="Publish each once.")
     for port in given:
         protocol = types.PortProtocol.Name(port.protocol).rpartition("_")[2].lower()
-        if use := use_by_swarm(protocol, port.published):
+        if use := reserved_port_use(protocol, port.published):
             raise InvalidArgument(
                 f"port {port.published}/{protocol} cannot be published: {use}", hint="Publish another port."
             )

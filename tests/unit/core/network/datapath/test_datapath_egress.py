@@ -8,7 +8,7 @@ import pytest
 from tests.unit.datapath_cases import desired, network, task
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
-from swarmnet.core.network.datapath.desired import task_namespace_name
+from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
     Exits,
@@ -19,7 +19,7 @@ from swarmnet.core.network.datapath.egress import (
     shadowed,
 )
 from swarmnet.core.network.datapath.layout import Layout, Layouts, layout
-from swarmnet.core.network.datapath.plan import BuildEgress, BuildTask, RemoveEgress, plan
+from swarmnet.core.network.datapath.plan import BuildEgress, BuildSandbox, RemoveEgress, plan
 
 EXITS = Exits(("172.18.0.0/16", "fd73:6e65:1::/64"))
 
@@ -87,7 +87,7 @@ def test_tasks_keep_the_addresses_that_they_have() -> None:
 def test_a_task_that_may_reach_everything_has_its_address_where_the_firewall_knows_it() -> None:
     net = network()
     closed, opened = (replace(task(slot, net), egress=True, open_egress=slot == 1) for slot in range(2))
-    names = [task_namespace_name(each.task_id) for each in (closed, opened)]
+    names = [sandbox_name(each.task_id) for each in (closed, opened)]
     for given in (
         {},
         dict(zip(names, ("172.18.224.5", "172.18.0.2"), strict=True)),
@@ -103,13 +103,11 @@ def test_only_those_wait_for_whom_there_is_no_address() -> None:
     closed = [replace(task(slot, net), egress=True) for slot in range(10, 24)]
     opened = replace(task(24, net), egress=True, open_egress=True)
     wish = replace(desired(net), tasks=(*closed, opened))
-    last = task_namespace_name(closed[-1].task_id)
+    last = sandbox_name(closed[-1].task_id)
     exits = Exits(("172.18.0.0/28",), {last: "172.18.0.9"})
     objects, allowed, waiting = Layouts().with_room(wish, 1500, exits)
-    assert list(waiting) == [task_namespace_name(each.task_id) for each in closed[11:-1]]
-    assert set(objects.tasks) == {
-        task_namespace_name(each.task_id) for each in (*closed[:11], closed[-1], opened)
-    }
+    assert list(waiting) == [sandbox_name(each.task_id) for each in closed[11:-1]]
+    assert set(objects.tasks) == {sandbox_name(each.task_id) for each in (*closed[:11], closed[-1], opened)}
     assert len(allowed.tasks) == len(objects.tasks)
 
 
@@ -124,7 +122,7 @@ def test_ipv6_only_for_tasks_that_have_it() -> None:
     )
     objects = layout(replace(desired(net), tasks=(plain, both)), 1500, EXITS)
     assert objects.egress == Gateway(("172.18.0.1/16", "fd73:6e65:1::1/64"), 1500)
-    first, second = (objects.tasks[task_namespace_name(each.task_id)][-1] for each in (plain, both))
+    first, second = (objects.tasks[sandbox_name(each.task_id)][-1] for each in (plain, both))
     assert (first.addresses, first.gateways) == (("172.18.0.2/32",), ("172.18.0.1",))
     assert second.addresses == ("172.18.0.3/32", "fd73:6e65:1::ac12:3/128")
     assert second.gateways == ("172.18.0.1", "fd73:6e65:1::1")
@@ -135,6 +133,6 @@ def test_it_stands_before_the_tasks_and_goes_after_them() -> None:
     with_it = wanted()
     without = layout(desired(network(), tasks=(task(0, network()), task(1, network()))), 1500)
     there = [type(each) for each in plan(with_it, without)]
-    assert there == [BuildEgress, BuildTask, BuildTask]
-    assert [type(each) for each in plan(without, with_it)] == [BuildTask, BuildTask, RemoveEgress]
+    assert there == [BuildEgress, BuildSandbox, BuildSandbox]
+    assert [type(each) for each in plan(without, with_it)] == [BuildSandbox, BuildSandbox, RemoveEgress]
     assert plan(with_it, with_it) == []

@@ -12,7 +12,7 @@ from tests.unit.datapath_cases import SELF, desired, network, peer, remote, task
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU
 from swarmnet.core.network.datapath.desired import Peer, network_name, without_stale_peers
-from swarmnet.core.network.datapath.layout import Forward, Layouts, fitted, layout, task_mtu
+from swarmnet.core.network.datapath.layout import Forward, Layouts, endpoint_mtu, fitted, layout
 from swarmnet.core.network.datapath.xfrm import Action, Direction, guards
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, split_spi
@@ -34,14 +34,14 @@ def esp_packet(task_packet: int, ip_version: int, *, encap: bool) -> int:
 def test_the_mtu_of_an_encrypted_network_is_the_largest_that_fits(
     underlay: int, ip_version: int, encap: bool
 ) -> None:
-    mtu = task_mtu(underlay, encrypted=True, ip_version=ip_version, encap=encap)
+    mtu = endpoint_mtu(underlay, encrypted=True, ip_version=ip_version, encap=encap)
     assert esp_packet(mtu, ip_version, encap=encap) <= underlay
     assert esp_packet(mtu + 1, ip_version, encap=encap) > underlay
 
 
 def test_mtus_on_an_ethernet() -> None:
-    assert (task_mtu(1500, encrypted=False), task_mtu(1500, encrypted=True)) == (1450, 1416)
-    assert task_mtu(1500, encrypted=False, ip_version=6) == 1430
+    assert (endpoint_mtu(1500, encrypted=False), endpoint_mtu(1500, encrypted=True)) == (1450, 1416)
+    assert endpoint_mtu(1500, encrypted=False, ip_version=6) == 1430
 
 
 def test_one_peer_behind_udp_leaves_room_for_it_on_the_whole_network() -> None:
@@ -88,8 +88,8 @@ def test_other_subnets_of_a_network_are_on_the_link() -> None:
 
 def test_an_underlay_that_is_too_narrow_is_refused_with_both_numbers() -> None:
     with pytest.raises(FailedPrecondition, match="600 bytes leaves 516 to tasks; 576"):
-        task_mtu(600, encrypted=True)
-    assert task_mtu(MIN_TASK_MTU + 50, encrypted=False) == MIN_TASK_MTU
+        endpoint_mtu(600, encrypted=True)
+    assert endpoint_mtu(MIN_TASK_MTU + 50, encrypted=False) == MIN_TASK_MTU
 
 
 @given(st.booleans(), st.sampled_from((4, 6)), st.booleans(), st.sampled_from((576, 577, 1280)))
@@ -97,7 +97,7 @@ def test_the_mtu_that_is_needed_is_the_smallest_that_does(
     encrypted: bool, ip_version: int, encap: bool, least: int
 ) -> None:
     def fits(underlay: int) -> int:
-        return task_mtu(underlay, encrypted=encrypted, ip_version=ip_version, encap=encap, least=least)
+        return endpoint_mtu(underlay, encrypted=encrypted, ip_version=ip_version, encap=encap, least=least)
 
     with pytest.raises(FailedPrecondition) as refused:
         fits(500)

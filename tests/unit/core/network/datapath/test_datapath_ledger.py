@@ -120,8 +120,8 @@ def test_a_host_that_was_put_back_before_a_key_hears_it_and_doubts_all_that_ther
     path.write_bytes(snapshot)
     restored = Ledger(path)
     assert restored.number < ledger.number
-    assert restored.doubt(ledger.number + 1)
-    assert not restored.doubt(ledger.number + 1)
+    assert restored.handle_rollback(ledger.number + 1)
+    assert not restored.handle_rollback(ledger.number + 1)
     for again in (restored, Ledger(path)):
         assert again.number > ledger.number
         begun = again.begin([*OUTBOUND, *INBOUND])
@@ -134,7 +134,7 @@ def test_a_host_that_was_put_back_before_a_key_hears_it_and_doubts_all_that_ther
 def test_a_restart_amid_the_rotation_of_a_host_that_was_put_back_spoils_no_newer_key(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
-    assert ledger.doubt(7)
+    assert ledger.handle_rollback(7)
     ledger.begin(OUTBOUND)
     again = Ledger(path)
     again.forget({NET: frozenset({1, 2})})
@@ -146,7 +146,7 @@ def test_a_restart_amid_the_rotation_of_a_host_that_was_put_back_spoils_no_newer
 def test_a_network_that_has_gone_keeps_its_doubt_and_spoils_no_other(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
-    assert ledger.doubt(7)
+    assert ledger.handle_rollback(7)
     gone = replace(OUTBOUND[0], scope="gone", fingerprint="gone")
     ledger.begin([*OUTBOUND, gone])
     ledger.forget({NET: frozenset({3})})

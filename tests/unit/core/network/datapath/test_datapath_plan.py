@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from tests.unit.datapath_cases import ROLES, desired, network, task
 
 from swarmnet.core.network.datapath.balancing import Virtual, balancer
-from swarmnet.core.network.datapath.desired import Desired, task_namespace_name
+from swarmnet.core.network.datapath.desired import Desired, sandbox_name
 from swarmnet.core.network.datapath.layout import Layout, NetworkLinks, layout
 from swarmnet.core.network.datapath.plan import (
     Balance,
     BuildNetwork,
-    BuildTask,
+    BuildSandbox,
     DropForward,
     DropPolicy,
     DropSa,
@@ -23,9 +23,9 @@ from swarmnet.core.network.datapath.plan import (
     PutPolicy,
     PutSa,
     RemoveNetwork,
-    RemoveTask,
+    RemoveSandbox,
     ResizeNetwork,
-    ResizeTask,
+    ResizeSandbox,
     Step,
     plan,
 )
@@ -56,10 +56,10 @@ def take(step: Step, kernel: Layout) -> None:
             kernel.forwards[name][forward.ip] = forward
         case DropForward(name, forward):
             del kernel.forwards[name][forward.ip]
-        case BuildTask(name, interfaces):
+        case BuildSandbox(name, interfaces):
             assert all(each.network in kernel.networks for each in interfaces)
             kernel.tasks[name] = interfaces
-        case RemoveTask(name):
+        case RemoveSandbox(name):
             del kernel.tasks[name]
             kernel.balancers.pop(name, None)
         case _:
@@ -71,7 +71,7 @@ def resize(step: Step, kernel: Layout) -> None:
         case ResizeNetwork(name, links):
             assert replace(kernel.networks[name], mtu=links.mtu) == links
             kernel.networks[name] = links
-        case ResizeTask(name, interfaces):
+        case ResizeSandbox(name, interfaces):
             assert name in kernel.tasks
             kernel.tasks[name] = interfaces
         case Balance(name, each):
@@ -161,7 +161,7 @@ def test_another_underlay_mtu_touches_nothing_but_mtus() -> None:
     net = network(peers=(2,))
     wish = desired(net, tasks=(task(1, net),))
     kinds = [type(step) for step in plan(layout(wish, 1400), layout(wish, 1500))]
-    assert kinds == [ResizeNetwork, ResizeTask]
+    assert kinds == [ResizeNetwork, ResizeSandbox]
 
 
 def test_a_node_that_missed_rotations_never_has_four_epochs() -> None:
@@ -184,9 +184,19 @@ def live(number: int, role: Role) -> Epoch:
 def test_guards_come_before_the_device_and_go_after_it() -> None:
     wanted = layout(desired(network(peers=(2,)), tasks=(task(1, network(peers=(2,))),)), 1500)
     up = [type(step) for step in plan(wanted, Layout())]
-    assert up == [PutPolicy, PutPolicy, PutSa, PutSa, PutPolicy, BuildNetwork, PutForward, BuildTask, Balance]
+    assert up == [
+        PutPolicy,
+        PutPolicy,
+        PutSa,
+        PutSa,
+        PutPolicy,
+        BuildNetwork,
+        PutForward,
+        BuildSandbox,
+        Balance,
+    ]
     down = [type(step) for step in plan(Layout(), wanted)]
-    assert down == [RemoveTask, RemoveNetwork, DropPolicy, DropSa, DropSa, DropPolicy, DropPolicy]
+    assert down == [RemoveSandbox, RemoveNetwork, DropPolicy, DropSa, DropSa, DropPolicy, DropPolicy]
 
 
 def test_a_device_that_is_made_anew_gets_all_its_entries_again() -> None:
@@ -202,7 +212,5 @@ def test_only_tasks_on_a_services_network_are_told_where_its_connections_go() ->
     before = layout(desired(near, far, tasks=tasks), 1500)
     balanced = replace(near, virtuals=(Virtual("10.0.1.50", ("10.0.1.101",)),))
     after = layout(desired(balanced, far, tasks=tasks), 1500)
-    assert plan(after, before) == [
-        Balance(task_namespace_name(tasks[0].task_id), balancer(balanced.virtuals))
-    ]
+    assert plan(after, before) == [Balance(sandbox_name(tasks[0].task_id), balancer(balanced.virtuals))]
     assert plan(after, after) == []

@@ -23,10 +23,10 @@ async def test_the_kernel_is_listed_anew_once_and_not_whenever_the_managers_say_
     datapath._ledger = Ledger(tmp_path / "ledger.json")
     datapath._ipsec = Ipsec(None, datapath._ledger)
     datapath._actual = Layout()
-    assert await datapath.doubt(7)
+    assert await datapath.handle_rollback(7)
     assert datapath._actual is None
     datapath._actual = known = Layout()
-    assert not await datapath.doubt(7)
+    assert not await datapath.handle_rollback(7)
     assert datapath._actual is known
 
 
@@ -36,7 +36,7 @@ def test_a_key_that_would_not_go_is_in_doubt_still(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(ipsec, "sas", lambda: [(sa, None) for sa in sas])
     netlink.batch.return_value = [None, NetlinkError(errno.EPERM, "not permitted")]
     with pytest.raises(NetlinkError):
-        ipsec.doubt(7)
+        ipsec.handle_rollback(7)
     assert ledger.number == 0
     netlink.batch.return_value = [None, NetlinkError(errno.ESRCH, "no such process")]
-    assert ipsec.doubt(7)
+    assert ipsec.handle_rollback(7)

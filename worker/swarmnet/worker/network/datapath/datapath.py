@@ -22,10 +22,10 @@ from swarmnet.core.errors import FailedPrecondition, NotSupportedHere, ResourceE
 from swarmnet.core.network.datapath.desired import (
     Desired,
     DesiredNetwork,
-    DesiredTask,
+    DesiredSandbox,
     needs_encap,
     network_name,
-    task_namespace_name,
+    sandbox_name,
     without_stale_peers,
 )
 from swarmnet.core.network.datapath.egress import EGRESS, Exits
@@ -76,8 +76,8 @@ class Datapath:
     """Not started, it refuses; started, its methods may be called concurrently and take effect one by one.
 
     `run_dir` holds the namespaces, `state_dir` the ledger of used keys; `egress_subnets` are for tasks' way
-    out, free ones by default. `worn` is called when an SA has come to its soft limit: then it is time for a
-    report; `flushed` when somebody took away SAs or policies; `programmed` after each wish, with it.
+    out, free ones by default. `on_soft_limit` is called when an SA has come to its soft limit: then it is time for a
+    report; `on_flush` when somebody took away SAs or policies; `on_applied` after each wish, with it.
     """
 
     def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
@@ -97,9 +97,9 @@ class Datapath:
         self._ports = HostPorts(run_dir / "ports.json", self._run)
         self._sockets: list[Netlink] = []
         self._expiries: Expiries | None = None
-        self.worn: Callable[[], None] = lambda: None
-        self.flushed: Callable[[], None] = lambda: None
-        self.programmed: Callable[[Desired], None] = lambda _: None
+        self.on_soft_limit: Callable[[], None] = lambda: None
+        self.on_flush: Callable[[], None] = lambda: None
+        self.on_applied: Callable[[Desired], None] = lambda _: None
         self._actual: Layout | None = None
         self._desired: Desired | None = None
         self._layouts = Layouts(release_gil)
@@ -121,7 +121,7 @@ class Datapath:
                 log.info("data path started", esp=self._capability.esp, reason=refusal)
         return self._capability
 
-    async def open_way_out(self) -> None:
+    async def prepare_egress(self) -> None:
         """What the first task with a way out would wait for: that runs commands."""
         await self._gateway.open(beside=self._guard)
         await self._run(remember_half_closed, self._half_closed)
@@ -132,13 +132,13 @@ class Datapath:
         await self._gateway.update(desired, beside=self._guard)
         report = await self._run(self._apply, desired, [])
         await self._ports.update(desired, report.egress, self._gateway)
-        self.programmed(desired)
+        self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
 
-    def _modest(self, task: DesiredTask) -> DesiredTask:
+    def _modest(self, task: DesiredSandbox) -> DesiredSandbox:
         """The task without what others do for it: where they have interfaces the way out is theirs, and so is
         the resolver if there is one."""
-        guest = self._namespaces.guest(task_namespace_name(task.task_id))
+        guest = self._namespaces.guest(sandbox_name(task.task_id))
         if guest.is_alone and guest.answers:
             return task
         return replace(task, egress=task.egress and guest.is_alone, answers=guest.answers)
@@ -169,7 +169,7 @@ class Datapath:
         FailedPrecondition unless it is an encrypted network of this node.
         """
         desired, network = self._encrypted(network_id)
-        interface = await self._run(self._links.underlay_link, desired.address)
+        interface = await self._run(self._links.underlay_link_name, desired.address)
         before = await self._run(self._ipsec.sas)
         seen = await asyncio.to_thread(exchange, network, desired.address, interface)
         after = await self._run(self._ipsec.sas)
@@ -194,7 +194,7 @@ class Datapath:
         """How many changes the ledger of used keys has had, on disk."""
         return self._ledger.number if self._started else 0
 
-    async def doubt(self, number: int) -> bool:
+    async def handle_rollback(self, number: int) -> bool:
         """This host was put back to an earlier moment: its SAs go, and new ones send no number that may have
         been sent. False if that is done; `number` is what the ledger goes on from."""
         return await self._run(self._doubt, number)
@@ -226,22 +226,22 @@ class Datapath:
         await self._run(self._close)
         self._writer.shutdown()
 
-    def task_namespace(self, task_id: str) -> Path:
+    def sandbox_namespace(self, task_id: str) -> Path:
         """The file of a task's network namespace; there once `apply` reported no error for the task."""
-        return self._namespaces.path(task_namespace_name(task_id))
+        return self._namespaces.path(sandbox_name(task_id))
 
-    async def lend(self, task_id: str, pid: int) -> None:
+    async def adopt_namespace(self, task_id: str, pid: int) -> None:
         """The task is to have the network namespace of a process that is there already, and one interface
         more if it has some. FailedPrecondition if it is the host's, NotFound if there is no such process."""
-        await self._run(self._namespaces.lend, task_namespace_name(task_id), pid)
+        await self._run(self._namespaces.adopt_namespace, sandbox_name(task_id), pid)
 
-    def is_lent(self, task_id: str, pid: int) -> bool:
+    def is_adopted(self, task_id: str, pid: int) -> bool:
         """Whether an earlier process of ours did so, and it is still there."""
-        return self._namespaces.lent_to(task_namespace_name(task_id), pid)
+        return self._namespaces.lent_to(sandbox_name(task_id), pid)
 
-    async def inside(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         """Do something short in a task's network namespace, e.g. open a socket. OSError if it has none."""
-        return await self._run(self._inside, task_namespace_name(task_id), work)
+        return await self._run(self._inside, sandbox_name(task_id), work)
 
     async def _run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._writer.submit(work, *args, **kwargs))
@@ -256,11 +256,11 @@ class Datapath:
 
     def _tell_worn(self) -> None:
         self._ipsec.look_again()
-        self.worn()
+        self.on_soft_limit()
 
     def _tell_flushed(self) -> None:
         self._ipsec.look_again()
-        self.flushed()
+        self.on_flush()
 
     async def _install_guard(self) -> str:
         try:
@@ -310,7 +310,7 @@ class Datapath:
         if number <= self._ledger.number:
             return False  # the managers say it as long as the session lasts
         self._actual = None
-        return self._ipsec.doubt(number)
+        return self._ipsec.handle_rollback(number)
 
     def _inside(self, name: str, work: Callable[[], T]) -> T:
         with self._namespaces.entered(name):
@@ -359,12 +359,12 @@ class Datapath:
         networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
         names, let_out = {network_name(each.id) for each in networks}, self._egress()
         for task in desired.tasks:
-            name = task_namespace_name(task.task_id)
+            name = sandbox_name(task.task_id)
             if task.egress and (refusal := self._gateway.refuses(is_out=name in let_out)):
                 refused[name] = refusal
             if missing := _first_missing(task, names):
                 refused[name] = refused.get(missing, f"{missing} is not on this node")
-        tasks = tuple(each for each in desired.tasks if task_namespace_name(each.task_id) not in refused)
+        tasks = tuple(each for each in desired.tasks if sandbox_name(each.task_id) not in refused)
         return replace(desired, networks=networks, tasks=tasks), refused
 
     def _without_encapsulation(self, desired: Desired) -> dict[str, str]:
@@ -416,7 +416,7 @@ class Datapath:
     def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
         release_gil()
         networks = report(desired, wanted, self._known(), failures, self._exhausted(desired, wanted))
-        names = {task_namespace_name(task.task_id): task.task_id for task in desired.tasks}
+        names = {sandbox_name(task.task_id): task.task_id for task in desired.tasks}
         return Report(
             networks,
             {id_: failures[name] for name, id_ in names.items() if name in failures},
@@ -428,11 +428,11 @@ class Datapath:
         used_up = self._ipsec.used_up()
         current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
 
-        def worn(sa: Sa) -> bool:
+        def on_soft_limit(sa: Sa) -> bool:
             return (sa.outbound and sa.id in used_up) or self._ledger.lost(sa)
 
         in_use = (sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch)
-        return frozenset(sa.scope for sa in in_use if worn(sa))
+        return frozenset(sa.scope for sa in in_use if on_soft_limit(sa))
 
     def _tunnels(self) -> tuple[NetworkTunnels, ...]:
         if self._desired is None:
@@ -449,6 +449,6 @@ class Datapath:
         return failures
 
 
-def _first_missing(task: DesiredTask, networks: set[str]) -> str:
+def _first_missing(task: DesiredSandbox, networks: set[str]) -> str:
     names = (network_name(each.network_id) for each in task.attachments)
     return next((name for name in names if name not in networks), "")

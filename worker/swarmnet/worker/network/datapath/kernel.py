@@ -16,7 +16,7 @@ from swarmnet.core.network.datapath.plan import (
     Balance,
     BuildEgress,
     BuildNetwork,
-    BuildTask,
+    BuildSandbox,
     DropForward,
     DropPolicy,
     DropSa,
@@ -26,15 +26,15 @@ from swarmnet.core.network.datapath.plan import (
     PutSa,
     RemoveEgress,
     RemoveNetwork,
-    RemoveTask,
+    RemoveSandbox,
     ResizeNetwork,
-    ResizeTask,
+    ResizeSandbox,
     Step,
 )
 from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.nat.balancers import Balancers
-from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, TASK_PREFIX, Links
+from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX, Links
 
 _FORWARDING: Final = (PutForward, DropForward)
 _POLICIES: Final = (PutPolicy, DropPolicy)
@@ -67,9 +67,11 @@ class Kernel:
             policies={policy.id: policy for policy in self._ipsec.policies()},
             networks={name: each.links or _BROKEN for name, each in seen.items()},
             forwards={name: each.forwards for name, each in seen.items()},
-            tasks={name: self._links.read_task(name, everywhere) for name in self._links.names(TASK_PREFIX)},
+            tasks={
+                name: self._links.read_task(name, everywhere) for name in self._links.names(SANDBOX_PREFIX)
+            },
             egress=gateway,
-            balancers=self._balancers.see(self._links.names(TASK_PREFIX)),
+            balancers=self._balancers.see(self._links.names(SANDBOX_PREFIX)),
             filters={name: each.filters for name, each in seen.items() if each.filters},
         )
 
@@ -163,12 +165,14 @@ class Kernel:
                 self._links.remove_egress()
                 outcome.actual.egress = None
 
-    def _task_step(self, step: BuildTask | ResizeTask | RemoveTask | Balance, outcome: Outcome) -> None:
+    def _task_step(
+        self, step: BuildSandbox | ResizeSandbox | RemoveSandbox | Balance, outcome: Outcome
+    ) -> None:
         name = step.task
         if isinstance(step, Balance):
             self._balance(step, outcome)
             return
-        if isinstance(step, RemoveTask):
+        if isinstance(step, RemoveSandbox):
             with outcome.blaming(name, "task"):
                 self._links.remove_task(name)
                 outcome.actual.tasks.pop(name, None)
@@ -181,7 +185,7 @@ class Kernel:
             outcome.failed(name, f"its network is not up: {outcome.failures[down[0]]}")
             return
         with outcome.blaming(name, "task"):
-            if isinstance(step, ResizeTask):
+            if isinstance(step, ResizeSandbox):
                 self._links.resize_task(name, step.interfaces)
             else:
                 self._links.build_task(name, step.interfaces)

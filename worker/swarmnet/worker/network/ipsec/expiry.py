@@ -48,14 +48,14 @@ _LARGEST: Final = 1 << 16
 
 
 class Expiries:
-    """Listens in the network namespace in which it was made. On the loop, `worn` is called once for each SA,
-    and `flushed` when SAs or policies were flushed.
+    """Listens in the network namespace in which it was made. On the loop, `on_soft_limit` is called once for each SA,
+    and `on_flush` when SAs or policies were flushed.
 
     NotSupportedHere if the kernel has no such events.
     """
 
-    def __init__(self, worn: Callable[[], None], flushed: Callable[[], None]) -> None:
-        self._worn, self._flushed = worn, flushed
+    def __init__(self, on_soft_limit: Callable[[], None], on_flush: Callable[[], None]) -> None:
+        self._worn, self._flushed = on_soft_limit, on_flush
         self._loop: asyncio.AbstractEventLoop | None = None
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_XFRM)

@@ -100,14 +100,14 @@ class Ipsec:
             for sa in gone:
                 outcome.failed(outcome.owner(sa.port), f"ledger of used keys: {error}")
 
-    def doubt(self, number: int) -> bool:
+    def handle_rollback(self, number: int) -> bool:
         """Does what `Ledger.doubt` says, but first removes the SAs that there are, as they count on from an
         earlier moment. NetlinkError if one stays: then nothing is settled."""
         if self._netlink is not None and (gone := [xfrm.delete_sa(sa) for sa, _ in self.sas()]):
             for refusal in self._netlink.batch(gone):
                 if refusal is not None and not refusal.missing:
                     raise refusal
-        return self._ledger.doubt(number)
+        return self._ledger.handle_rollback(number)
 
     def _counts(self, ids: set[SaId]) -> dict[str, Count]:
         """How far those of them are that the kernel has, by fingerprint."""

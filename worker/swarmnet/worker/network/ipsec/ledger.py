@@ -106,7 +106,7 @@ class Ledger:
             self._save()
         return begins
 
-    def doubt(self, number: int) -> bool:
+    def handle_rollback(self, number: int) -> bool:
         """This host was put back to an earlier moment: nobody knows how far the keys that there are were
         used. Its changes count from `number` on. False if it has heard so before."""
         if number <= self.number:

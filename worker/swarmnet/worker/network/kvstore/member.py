@@ -52,8 +52,8 @@ _GATHER_S: Final = 0.01
 class SharedDatapath(Datapath, Protocol):
     """One that can also connect processes which are there already."""
 
-    async def lend(self, task_id: str, pid: int) -> None: ...
-    def is_lent(self, task_id: str, pid: int) -> bool: ...
+    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
+    def is_adopted(self, task_id: str, pid: int) -> bool: ...
 
 
 class SharedMember:
@@ -71,7 +71,7 @@ class SharedMember:
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_held, self.check)
         self._executors = make_executors(config, self._task_changed)
         self._tasks = Unmanaged(self._executors, self._pid_of, self._task_changed)
-        self._resolvers = Resolvers(datapath.inside, Outside(config.resolv_conf), config.names)
+        self._resolvers = Resolvers(datapath.run_in_sandbox, Outside(config.resolv_conf), config.names)
         self._agent = Agent(
             config.data_path,
             datapath,
@@ -84,8 +84,8 @@ class SharedMember:
             name=self._resolvers.serve,
             dropped=Sweeper().soon,
         )
-        datapath.worn = self._agent.wake
-        datapath.flushed = self._agent.mend
+        datapath.on_soft_limit = self._agent.wake
+        datapath.on_flush = self._agent.mend
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
         self.desk = StoreModeService(
             self.registry, self.endpoints, self._keyring, self, _why_plain(config, address)
@@ -106,7 +106,7 @@ class SharedMember:
     async def start(self) -> None:
         """Take over what a predecessor left, whether the store can be reached or not."""
         await self._esp.begin()
-        await self._datapath.open_way_out()
+        await self._datapath.prepare_egress()
         await self._resolvers.resume()
         await self._executors.adopt()
         self.endpoints.resume(self._is_alive)
@@ -152,8 +152,8 @@ class SharedMember:
             cluster_store=str(self._address),
         )
 
-    async def lend(self, task_id: str, pid: int) -> None:
-        await self._datapath.lend(task_id, pid)
+    async def adopt_namespace(self, task_id: str, pid: int) -> None:
+        await self._datapath.adopt_namespace(task_id, pid)
 
     def check(self, network: types.Network) -> None:
         """FailedPrecondition if this host cannot have the network, or has no place in the store."""
@@ -221,11 +221,11 @@ class SharedMember:
     def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
         task_id = endpoint.task.meta.id
         if endpoint.pid:
-            return self._datapath.is_lent(task_id, endpoint.pid)
+            return self._datapath.is_adopted(task_id, endpoint.pid)
         return self._executors.is_alive(task_id)
 
     def _is_held(self, task_id: str) -> bool:
-        return self._datapath.task_namespace(task_id).exists()
+        return self._datapath.sandbox_namespace(task_id).exists()
 
 
 def _described(config: Config) -> shared.SharedHost:

@@ -33,7 +33,7 @@ from swarmnet.worker.network.kvstore.registry import Registry
 
 
 class Lender(Protocol):
-    async def lend(self, task_id: str, pid: int) -> None: ...
+    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
 
 
 class StoreModeService:
@@ -159,7 +159,7 @@ class StoreModeService:
 
     async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
         task = self._task(make_id(secrets.token_bytes(16)), "", ())
-        await self._lender.lend(task.meta.id, request.pid)
+        await self._lender.adopt_namespace(task.meta.id, request.pid)
         endpoint = await self._local.claim(request.network, task, request.name, request.pid)
         address = endpoint.task.attachments[0].address
         return local.ConnectResponse(task_id=task.meta.id, name=endpoint.name, address=address)

@@ -24,7 +24,7 @@ from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.datapath.ports import use_by_swarm
+from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.host.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, install_beside, rules_of_others
 from swarmnet.worker.network.firewall.port_rules import Forward, port_rules
@@ -198,7 +198,7 @@ def _ports_of(desired: Desired) -> set[Port]:
 def _use_by_swarm(port: Port, desired: Desired) -> str:
     if port == ("udp", ESP_IN_UDP_PORT) and any(needs_encap(desired, each) for each in desired.networks):
         return "encrypted packets come there"
-    return use_by_swarm(*port)
+    return reserved_port_use(*port)
 
 
 def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[Forward]:

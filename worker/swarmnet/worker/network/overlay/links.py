@@ -39,7 +39,7 @@ from swarmnet.worker.network.overlay.neighbour_share import limit_neighbours
 log = structlog.get_logger()
 
 NETWORK_PREFIX: Final = "sn-"
-TASK_PREFIX: Final = "t-"
+SANDBOX_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
 _OLD: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
 
@@ -79,7 +79,7 @@ class Links:
         link = self._with_address(address)
         return link.mtu if link is not None else None
 
-    def underlay_link(self, address: str) -> str:
+    def underlay_link_name(self, address: str) -> str:
         """The name of the link that has the address. NetlinkError if none has it."""
         link = self._with_address(address)
         if link is None:
@@ -214,7 +214,7 @@ class Links:
         """Make the namespace with all interfaces; they pass packets when this returns."""
         is_new = self._namespaces.create(name)
         netlink = self._namespaces.netlink(name)
-        if not is_new or self._namespaces.is_lent(name):
+        if not is_new or self._namespaces.is_adopted(name):
             self._drop_interfaces(name, netlink)
         named = self._named(name, interfaces)
         descriptor = self._namespaces.open(name)
@@ -225,7 +225,7 @@ class Links:
                 self._namespaces.disable_ipv6(name, named)
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
-            narrow = not self._namespaces.is_lent(name)
+            narrow = not self._namespaces.is_adopted(name)
             subnets = (on_link(each.addresses, each.routes, narrow=narrow) for each in interfaces)
             limit_neighbours(self._namespaces, name, chain.from_iterable(subnets))
             self._address(netlink, named, narrow=narrow)
@@ -241,7 +241,7 @@ class Links:
 
     def _drop_interfaces(self, task: str, netlink: Netlink) -> None:
         """Removes the task's interfaces. In a namespace that was lent, ours are known by their other ends."""
-        if not self._namespaces.is_lent(task):
+        if not self._namespaces.is_adopted(task):
             own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
             netlink.execute(*(rt.delete_link(link.index) for link in own))
             return

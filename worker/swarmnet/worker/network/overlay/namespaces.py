@@ -91,7 +91,7 @@ class Namespaces:
             check(libc.mount(source, os.fsencode(path), b"none", _MS_BIND, None), f"mount on {path}")
         return True
 
-    def lend(self, name: str, pid: int) -> None:
+    def adopt_namespace(self, name: str, pid: int) -> None:
         """`create` is to take that process's namespace. FailedPrecondition if it is the host's."""
         reserved = {self.guest(other).first for other, its in self._lent.items() if its == pid}
         try:
@@ -119,7 +119,7 @@ class Namespaces:
     def guest(self, name: str) -> Guest:
         return self._guests.get(name, _OWN)
 
-    def is_lent(self, name: str) -> bool:
+    def is_adopted(self, name: str) -> bool:
         """Whether there may be interfaces in it that are not ours."""
         return name in self._guests
 
