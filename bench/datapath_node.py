@@ -266,7 +266,7 @@ async def reconcile(node: Node) -> float:
         passes += 1
 
     period, agent_module.RECONCILE_PERIOD_S = agent_module.RECONCILE_PERIOD_S, 0.0  # type: ignore[misc]
-    node.datapath.programmed = count
+    node.datapath.on_applied = count
     node.agent.wake()
     await node.until(lambda: passes > 1)  # the first one also listed the firewall's rules
     began, first = cpu_s(), passes

@@ -54,7 +54,7 @@ def tunnels(lab: Lab, *, encrypted: bool) -> Iterator[dict[str, tuple[Place, Pla
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         report = host.apply(desired(host, other, encrypted=encrypted))
-        assert not report.tasks, report
+        assert not report.sandboxes, report
     places = {
         OURS: tuple(
             (Namespaces(path.parent), path.name, task_ip(host))

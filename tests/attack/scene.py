@@ -279,7 +279,7 @@ class Scene:
         for host in hosts or self.workers:
             told = host.apply(self.desired(host, live))
             problems = [each.error for each in told.networks.values() if each.error]
-            assert (problems, told.tasks) == ([], {})
+            assert (problems, told.sandboxes) == ([], {})
 
     def wanted(self, host: Host) -> Desired:
         """While no keys rotate."""

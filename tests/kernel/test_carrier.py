@@ -25,7 +25,7 @@ def not_running(netlink) -> set[str]:
 def test_also_those_that_the_kernel_would_see_to_later(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """It does so once a second for a veth that has the index of its other end. Links of no use come before
     each task's, so that its way out has the index of its port."""
-    build, seen = Links.build_task, []
+    build, seen = Links.build_sandbox, []
 
     def build_and_look(links: Links, name: str, interfaces) -> None:
         links._namespaces.create(name)
@@ -39,9 +39,9 @@ def test_also_those_that_the_kernel_would_see_to_later(lab: Lab, monkeypatch: py
         seen.append((way_out.index == way_out.peer, waiting & {name, EGRESS, "eth0", "eth1"}))
 
     monkeypatch.setattr(carrier, "_LONGEST_S", TIMEOUT_S)
-    monkeypatch.setattr(Links, "build_task", build_and_look)
+    monkeypatch.setattr(Links, "build_sandbox", build_and_look)
     host = lab.host("w1")
-    assert host.apply(with_ipv6(with_way_out(host, slots=3))).tasks == {}
+    assert host.apply(with_ipv6(with_way_out(host, slots=3))).sandboxes == {}
     assert seen == [(True, set())] * 3
 
 
@@ -55,7 +55,7 @@ def test_a_kernel_that_is_not_hurried_is_asked_again(lab: Lab, monkeypatch: pyte
     monkeypatch.setattr(carrier, "_LONGEST_S", TIMEOUT_S)
     monkeypatch.setattr(rt, "is_running", at_the_third_time)
     host = lab.host("w1")
-    assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}
+    assert host.apply(with_ipv6(with_way_out(host, slots=1))).sandboxes == {}
     port = sandbox_name(task_id(host))
     assert asked[::3] == [port, port, EGRESS, "eth0", "eth1"]
 
@@ -65,5 +65,5 @@ def test_a_link_that_does_not_come_up_is_named(lab: Lab, monkeypatch: pytest.Mon
     monkeypatch.setattr(rt, "is_running", lambda netlink, name: name != "eth1")
     host = lab.host("w1")
     with capture_logs() as logs:
-        assert host.apply(with_ipv6(with_way_out(host, slots=1))).tasks == {}
+        assert host.apply(with_ipv6(with_way_out(host, slots=1))).sandboxes == {}
     assert [each["link"] for each in logs if "slow to come up" in each["event"]] == ["eth1"]

@@ -60,7 +60,7 @@ def pair(lab: Lab) -> Pair:
     for host, other in (hosts, hosts[::-1]):
         assert host.capability == Capability(esp=True)
         report = host.apply(desired(host, other))
-        assert report.tasks == {}
+        assert report.sandboxes == {}
         assert report.networks[NETWORK] == NetworkReport(installed=(1,), sending=1)
     return hosts
 
@@ -133,7 +133,7 @@ def test_a_third_member_can_neither_read_nor_forge_what_two_say(lab: Lab) -> Non
         (network,) = wanted.networks
         peers = (replace(network.peers[0], pair_key=theirs.public),)
         wanted = replace(wanted, networks=(replace(network, peers=peers),), pair_key=mine)
-        assert host.apply(wanted).tasks == {}
+        assert host.apply(wanted).sandboxes == {}
     derived = [None, *(keys[2].secret_with(each.public) for each in keys[:2])]
     real = esp_key(secret, "w1", "w2", keys[0].secret_with(keys[1].public))
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
@@ -267,7 +267,7 @@ def test_whatever_step_is_left_out_nothing_is_said_or_heard_in_clear(
         assert not any(b"secret" in frame for frame in frames), missing
         assert missing is not None or esp_count(frames) > 0
         left_out.clear()
-        one.apply(replace(wish, networks=(), tasks=()))
+        one.apply(replace(wish, networks=(), sandboxes=()))
 
 
 def test_a_peers_sa_carries_its_network_and_nothing_else(lab: Lab, pair: Pair) -> None:
@@ -304,7 +304,7 @@ def test_a_peer_sends_under_no_mac_but_those_of_its_own_tasks(lab: Lab) -> None:
     hosts = [lab.host(name) for name in ("w1", "w2", "w3")]
     one, two, three = hosts
     for host in hosts:
-        assert host.apply(desired(host, *(each for each in hosts if each is not host))).tasks == {}
+        assert host.apply(desired(host, *(each for each in hosts if each is not host))).sandboxes == {}
     with one.task_socket(task_id(one)) as receiver, three.udp() as sender, two.udp() as owner:
         for own in (three, two):
             socket_ = sender if own is three else owner
@@ -438,7 +438,7 @@ def test_what_others_own_is_neither_touched_nor_taken(lab: Lab) -> None:
     report = one.apply(desired(one, two))
     assert report.networks[NETWORK].error.endswith("File exists")
     assert report.networks[NETWORK].sending == 0
-    assert task_id(one) in report.tasks
+    assert task_id(one) in report.sandboxes
     netlink.execute(xfrm.delete_sa(in_the_way))
     # the ledger cannot know that the refused SA never sent: one rotation too many is on the safe side
     assert one.apply(desired(one, two)).networks[NETWORK] == NetworkReport((1,), 1, exhausted=True)

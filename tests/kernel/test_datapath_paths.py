@@ -62,7 +62,7 @@ def connected(
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         report = host.apply(change(desired(host, other, encrypted=encrypted)))
-        assert report.tasks == {}
+        assert report.sandboxes == {}
         assert report.networks[NETWORK] == NetworkReport(installed=(1,), sending=1)
     with (
         one.task_socket(task_id(one), family=family) as a,
@@ -236,7 +236,7 @@ def test_another_mtu_leaves_connections_alone(lab: Lab) -> None:
     with connected(lab) as (one, two, sockets):
         for host, other in ((one, two), (two, one)):
             (network,) = (wanted := desired(host, other)).networks
-            assert host.apply(replace(wanted, networks=(replace(network, mtu=1300),))).tasks == {}
+            assert host.apply(replace(wanted, networks=(replace(network, mtu=1300),))).sandboxes == {}
             assert task_link_mtu(host) == 1300
         assert exchange(*sockets, task_ip(two)) == b"hello back"
 
@@ -250,16 +250,16 @@ def test_a_network_with_addresses_of_both_versions_and_a_second_subnet(lab: Lab)
         ends = (remote(ip, end.node_id),)
         subnets = ("10.0.1.0/24", "10.0.2.0/24", "fd00:1::/64")
         network = replace(network, subnets=subnets, endpoints=ends)
-        (task,) = wanted.tasks
-        (place,) = task.attachments
+        (task,) = wanted.sandboxes
+        (place,) = task.endpoints
         own = place.addresses[0].partition("/")[0]
         first = own if wanted.node_index == 1 else far_ip(own)
         place = replace(place, addresses=(f"{first}/24", f"{six(first)}/64"), mac=mac_of(first))
-        return replace(wanted, networks=(network,), tasks=(replace(task, attachments=(place,)),))
+        return replace(wanted, networks=(network,), sandboxes=(replace(task, endpoints=(place,)),))
 
     with connected(lab, dual, encrypted=False, family=socket.AF_INET6) as (one, two, sockets):
         assert exchange(*sockets, six(far_ip(task_ip(two)))) == b"hello back"
-        assert one.run(one.datapath.reconcile()).tasks == {}
+        assert one.run(one.datapath.reconcile()).sandboxes == {}
         assert exchange(*sockets, f"::ffff:{far_ip(task_ip(two))}") == b"hello back"
 
 

@@ -56,7 +56,7 @@ def pair(lab: Lab) -> tuple[Host, Host]:
     hosts = lab.host("w1"), lab.host("w2")
     for host, other in (hosts, hosts[::-1]):
         report = host.apply(desired(host, other, encrypted=False))
-        assert report.tasks == {}
+        assert report.sandboxes == {}
         assert report.networks[NETWORK].error == ""
     return hosts
 
@@ -75,7 +75,7 @@ def test_a_virtual_address_leads_to_the_services_tasks_on_all_hosts(pair: tuple[
     virtual = Virtual("10.0.1.2", (task_ip(one), task_ip(two)))
     wish = desired(one, two, encrypted=False)
     wish = replace(wish, networks=(replace(wish.networks[0], virtuals=(virtual,)),))
-    assert one.apply(wish).tasks == {}
+    assert one.apply(wish).sandboxes == {}
     one.restart()
     assert one.apply(wish).repairs == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
@@ -115,8 +115,8 @@ def test_a_process_that_has_a_networks_port_is_named_as_the_reason(lab: Lab) -> 
         taken.bind(("", PLAIN_PORT))
         refused = host.apply(wanted)
         assert f"a process of this host has UDP port {PLAIN_PORT}" in refused.networks[NETWORK].error
-        assert "`ss -lnup`" in refused.tasks[task_id(host)]
-    assert host.apply(wanted).tasks == {}
+        assert "`ss -lnup`" in refused.sandboxes[task_id(host)]
+    assert host.apply(wanted).sandboxes == {}
 
 
 def test_two_tasks_on_one_host_reach_each_other_without_the_underlay(lab: Lab) -> None:
@@ -207,13 +207,13 @@ def test_where_arp_cannot_be_guarded_no_task_is_connected(lab: Lab, monkeypatch:
     host, other = lab.host("w1"), lab.host("w2")
     monkeypatch.setattr(classifiers, "NEW_FILTER", 0x7F)
     report = host.apply(desired(host, other, encrypted=False))
-    assert "sch_ingress and cls_bpf" in report.tasks[task_id(host)]
+    assert "sch_ingress and cls_bpf" in report.sandboxes[task_id(host)]
     task = Namespaces(lab.directory / "w1" / "run" / "netns")
     with closing(task):
         links = rt.list_links(host.here(lambda: task.netlink(sandbox_name(task_id(host)))))
     assert not any(each.up for each in links.values())
     monkeypatch.undo()
-    assert host.run(host.datapath.reconcile()).tasks == {}
+    assert host.run(host.datapath.reconcile()).sandboxes == {}
 
 
 def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
@@ -225,7 +225,7 @@ def test_a_port_whose_arp_program_a_hand_took_away_is_mended(lab: Lab, pair: tup
         index = rt.list_links(netlink)[link].index
         netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, index, 0, 0xFFFFFFF1, 0)))
         assert not port_is_guarded(netlink, index, Direction.OUT)
-        assert one.run(one.datapath.reconcile()).tasks == {}
+        assert one.run(one.datapath.reconcile()).sandboxes == {}
         assert port_is_guarded(netlink, rt.list_links(netlink)[link].index, Direction.OUT)
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"
@@ -241,10 +241,10 @@ def test_a_port_that_an_earlier_worker_has_guarded_is_left_alone(lab: Lab, pair:
         netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, port, 0, 0xFFFFFFF1, 0)))
         for index in (port, vxlan):
             guard_port(netlink, index, Direction.IN)
-        assert one.run(one.datapath.reconcile()).tasks == {}
+        assert one.run(one.datapath.reconcile()).sandboxes == {}
         assert rt.list_links(netlink)[task].index == port
         netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, vxlan, 0, 0xFFFFFFF1, 0)))
-        assert one.run(one.datapath.reconcile()).tasks == {}
+        assert one.run(one.datapath.reconcile()).sandboxes == {}
         assert port_is_guarded(netlink, rt.list_links(netlink)[task].index, Direction.OUT)
 
 
@@ -273,7 +273,7 @@ def test_what_a_hand_broke_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
             assert one.run(one.datapath.reconcile()).repairs == {}
             netlink.execute(rt.delete_link(rt.list_links(netlink)[name].index))
             report = one.run(one.datapath.reconcile())
-            assert (report.networks[NETWORK].error, report.tasks) == ("", {})
+            assert (report.networks[NETWORK].error, report.sandboxes) == ("", {})
             assert report.repairs[owner].startswith(what)
             assert exchange(a, b, task_ip(two)) == b"hello back"
 
@@ -315,7 +315,7 @@ def test_an_encrypted_network_is_refused_where_the_kernel_cannot_encrypt(
     assert not capability.esp
     assert "Load the kernel modules" in capability.reason
     assert "swarmnet-worker notices it" in capability.reason
-    assert report.networks[NETWORK].error == report.tasks[task_id(host)] == capability.reason
+    assert report.networks[NETWORK].error == report.sandboxes[task_id(host)] == capability.reason
     assert not host.datapath.sandbox_namespace(task_id(host)).exists()
     monkeypatch.setattr(ipsec, "probe_esp", lambda _: None)  # as if the module had been loaded
     assert host.run(host.datapath.start()) == Capability(esp=True)
@@ -334,7 +334,7 @@ def test_where_sas_fail_nothing_is_built_and_the_guards_stand(
     network = report.networks[NETWORK]
     assert (network.installed, network.sending) == ((), 0)
     assert network.error.startswith("SA 0x001")
-    assert "its network is not up: SA 0x001" in report.tasks[task_id(host)]
+    assert "its network is not up: SA 0x001" in report.sandboxes[task_id(host)]
     assert list((lab.directory / "w1" / "run" / "netns").iterdir()) == []
     with closing(host.xfrm()) as netlink:
         assert [policy.guard for policy in xfrm.list_policies(netlink)] == [True, True]
@@ -400,10 +400,10 @@ def test_a_network_whose_mtu_does_not_fit_is_refused_alone(lab: Lab, pair: tuple
     (network,) = wish.networks
     large = replace(network, id="large".ljust(25, "x"), index=2, vni=VNI + 1, mtu=1451, endpoints=())
     report = one.apply(replace(wish, networks=(replace(network, mtu=1400), large)))
-    assert report.tasks == {}
+    assert report.sandboxes == {}
     assert {id_: each.installed for id_, each in report.networks.items()} == {NETWORK: (1,), large.id: ()}
     assert "--opt mtu=1450 or less" in report.networks[large.id].error
     one.here(lambda: subprocess.run(["ip", "link", "set", "eth0", "mtu", "1400"], check=True))
-    assert one.apply(replace(wish, networks=(replace(network, mtu=1400),))).tasks == {}
+    assert one.apply(replace(wish, networks=(replace(network, mtu=1400),))).sandboxes == {}
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"

@@ -37,7 +37,7 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 def with_way_out(host: Host, *peers: Host, slots: int = 2) -> Desired:
     """One plain network; all tasks have a way out."""
     wanted = desired(host, *peers, encrypted=False, slots=slots)
-    return replace(wanted, tasks=tuple(replace(each, egress=True) for each in wanted.tasks))
+    return replace(wanted, sandboxes=tuple(replace(each, egress=True) for each in wanted.sandboxes))
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def hosts(lab: Lab) -> tuple[Host, Host, Host]:
     """Two workers, and a host that is none."""
     one, two, outside = lab.host("w1"), lab.host("w2"), lab.bare("x")
     for host, other in ((one, two), (two, one)):
-        assert host.apply(with_way_out(host, other)).tasks == {}
+        assert host.apply(with_way_out(host, other)).sandboxes == {}
     return one, two, outside
 
 
@@ -84,7 +84,7 @@ def test_a_task_reaches_the_outside_with_its_hosts_address(hosts: tuple[Host, Ho
 
 def test_a_task_without_a_way_out_has_none(lab: Lab) -> None:
     host, outside = lab.host("w1"), lab.bare("x")
-    assert host.apply(desired(host, outside, encrypted=False)).tasks == {}
+    assert host.apply(desired(host, outside, encrypted=False)).sandboxes == {}
     with host.task_socket(task_id(host)) as near, pytest.raises(OSError, match="unreachable"):
         near.sendto(b"hello", (outside.address, TASK_PORT))
     with closing(host.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
@@ -138,7 +138,7 @@ def test_what_is_for_the_network_never_leaves_by_the_way_out(
         run(one, "tc", "qdisc", "del", "dev", sandbox_name(task_id(one)), "clsact")
         near.sendto(b"the control", (task_ip(two), TASK_PORT))
         assert silent(near)
-        assert one.run(one.datapath.reconcile()).tasks == {}
+        assert one.run(one.datapath.reconcile()).sandboxes == {}
         with two.task_socket(task_id(two)) as far:
             assert exchange(near, far, task_ip(two)) == b"hello back"
     seen = b"".join(frames)
@@ -168,7 +168,7 @@ def test_it_survives_the_worker_and_comes_back_after_a_hand(hosts: tuple[Host, H
     wanted, address = with_way_out(one, two), egress_address(one, 2)
     one.restart()
     with capture_logs() as logs:
-        assert one.apply(wanted).tasks == {}
+        assert one.apply(wanted).sandboxes == {}
     assert [each for each in logs if each["event"] == "data path programmed"] == []
     with server(outside) as far, one.task_socket(task_id(one, 2)) as near:
         for undo in (("ip", "link", "del", EGRESS), ("sysctl", "-w", "net.ipv4.ip_forward=0")):
@@ -184,7 +184,7 @@ def test_a_host_keeps_its_own_ipv6_routers(lab: Lab) -> None:
     one, two = lab.host("w1"), lab.host("w2")
     setting = Path("/proc/sys/net/ipv6/conf/eth0/accept_ra")
     one.here(lambda: setting.write_text("1"))
-    assert one.apply(publishing(one, two)).tasks == {}
+    assert one.apply(publishing(one, two)).sandboxes == {}
     assert one.here(setting.read_text) == "2\n"
     one.here(lambda: setting.write_text("1"))
     assert "way out put back" in one.run(one.datapath.reconcile()).repairs[""]
@@ -209,7 +209,7 @@ def test_a_network_that_needs_the_subnet_gets_it(hosts: tuple[Host, Host, Host])
     (network,) = wanted.networks
     subnets = (*network.subnets, "172.18.5.0/24")
     assert egress_address(one).startswith("172.18.")
-    assert one.apply(replace(wanted, networks=(replace(network, subnets=subnets),))).tasks == {}
+    assert one.apply(replace(wanted, networks=(replace(network, subnets=subnets),))).sandboxes == {}
     assert egress_address(one).startswith("172.19.")
     with server(outside) as far, one.task_socket(task_id(one)) as near:
         near.sendto(b"again", (outside.address, TASK_PORT))
@@ -231,13 +231,13 @@ def test_tasks_that_run_keep_all_they_have_when_the_way_out_is_refused(
     """New ones wait, and say why."""
     one, two, outside = hosts
     restart(one, "172.18.0.0/16", monkeypatch)
-    assert one.apply(with_way_out(one, two)).tasks == {}
+    assert one.apply(with_way_out(one, two)).sandboxes == {}
     if restarted:
         restart(one, "172.18.0.0/16", monkeypatch)
     wanted = with_way_out(one, two, slots=3)
     (network,) = wanted.networks
     subnets = (*network.subnets, "172.18.5.0/24")
-    refused = one.apply(replace(wanted, networks=(replace(network, subnets=subnets),))).tasks
+    refused = one.apply(replace(wanted, networks=(replace(network, subnets=subnets),))).sandboxes
     assert refused.keys() == {task_id(one, 3)}
     assert "the egress subnet 172.18.0.0/16 overlaps 172.18.5.0/24" in refused[task_id(one, 3)]
     with server(outside) as far, one.task_socket(task_id(one)) as near:
@@ -250,7 +250,7 @@ def test_a_task_for_which_there_is_no_address_left_holds_up_no_other(
 ) -> None:
     one, two, _ = hosts
     restart(one, "172.18.0.0/28", monkeypatch)
-    refused = one.apply(with_way_out(one, two, slots=14)).tasks
+    refused = one.apply(with_way_out(one, two, slots=14)).sandboxes
     assert refused.keys() == {task_id(one, 13), task_id(one, 14)}
     assert "no free address in the egress subnet 172.18.0.0/28" in refused[task_id(one, 14)]
 
@@ -258,8 +258,8 @@ def test_a_task_for_which_there_is_no_address_left_holds_up_no_other(
 def opened(host: Host, *peers: Host) -> Desired:
     """The second task is on a network with the option `open-egress`."""
     wanted = with_way_out(host, *peers)
-    first, second = wanted.tasks
-    return replace(wanted, tasks=(first, replace(second, open_egress=True)))
+    first, second = wanted.sandboxes
+    return replace(wanted, sandboxes=(first, replace(second, open_egress=True)))
 
 
 def answers(client: socket.socket, address: tuple[str, int]) -> bool:
@@ -280,7 +280,7 @@ def test_what_a_cloud_tells_its_machines_is_not_for_tasks_unless_they_may(
     mock = "169.254.77.1"
     run(outside, "ip", "address", "add", f"{mock}/32", "dev", "eth0")
     run(one, "ip", "route", "add", f"{mock}/32", "via", outside.address)
-    assert one.apply(opened(one, two)).tasks == {}
+    assert one.apply(opened(one, two)).sandboxes == {}
     with (
         server(outside) as far,
         one.task_socket(task_id(one)) as closed,
@@ -295,7 +295,7 @@ def test_what_a_cloud_tells_its_machines_is_not_for_tasks_unless_they_may(
 
 def test_no_task_connects_to_managers_and_workers_unless_it_may(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
-    assert one.apply(opened(one, two)).tasks == {}
+    assert one.apply(opened(one, two)).sandboxes == {}
     for host in (one, outside):
         for port in (2374, 2377, 2378, 7946, 7947):
             with host.here(lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM)) as listener:

@@ -140,7 +140,7 @@ def test_a_worker_adds_the_gate_to_running_tasks(scene: Scene) -> None:
         client = scene.neighbour.here(lambda: socket.create_connection((worker.address, 8080), TIMEOUT_S))
         with client, closing(server.accept()[0]) as accepted:
             worker.restart()
-            assert worker.apply(scene.wanted).tasks == {}
+            assert worker.apply(scene.wanted).sandboxes == {}
             client.sendall(b"still")
             assert accepted.recv(100) == b"still"
     assert worker.run(worker.datapath.reconcile()).repairs == {}

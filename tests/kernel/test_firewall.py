@@ -65,7 +65,9 @@ def rules(host: Host, *commands: str) -> list[str]:
 
 def publishing(host: Host, *ports: HostPort) -> Desired:
     wanted = desired(host, encrypted=False)
-    return replace(wanted, tasks=tuple(replace(each, egress=True, host_ports=ports) for each in wanted.tasks))
+    return replace(
+        wanted, sandboxes=tuple(replace(each, egress=True, host_ports=ports) for each in wanted.sandboxes)
+    )
 
 
 def test_no_set_of_ours_touches_another_one(host: Host) -> None:
@@ -264,7 +266,7 @@ def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
     """XFRM would seal the packet as the host's own; root's it does."""
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
-        assert host.apply(desired(host, other)).tasks == {}
+        assert host.apply(desired(host, other)).sandboxes == {}
     forged = vxlan_datagram(task_ip(one), task_ip(two))
     program = _SEND_AS_USER.format(forged.hex(), (two.address, PORT))
 
@@ -335,6 +337,6 @@ def test_encrypted_networks_work_where_the_firewall_drops_what_it_does_not_know(
         for chain in ("INPUT", "OUTPUT"):
             run(host, "iptables-legacy", "-A", chain, "-p", "esp", "-j", "ACCEPT")
             run(host, "iptables-legacy", "-P", chain, "DROP")
-        assert host.apply(desired(host, other)).tasks == {}
+        assert host.apply(desired(host, other)).sandboxes == {}
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"

@@ -84,8 +84,8 @@ def way(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Way]:
     try:
         host, other = lab.host("w1"), lab.bare("x")
         wanted = publishing(host, other)
-        report = host.apply(replace(wanted, tasks=wanted.tasks[:1]))
-        assert report.tasks == {}
+        report = host.apply(replace(wanted, sandboxes=wanted.sandboxes[:1]))
+        assert report.sandboxes == {}
         at = request.param == 6
         subnet = host.datapath._gateway.subnets[at].partition("/")[0]
         yield Way(host, report.egress[task_id(host)][at], str(ip_address(subnet) + 1))

@@ -49,10 +49,10 @@ def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) 
     mesh, *others = (
         replace(
             task,
-            attachments=(replace(place, addresses=(*place.addresses, f"{addresses(host, slot)[1]}/64")),),
+            endpoints=(replace(place, addresses=(*place.addresses, f"{addresses(host, slot)[1]}/64")),),
         )
-        for slot, task in enumerate(plain.tasks, 1)
-        for place in task.attachments
+        for slot, task in enumerate(plain.sandboxes, 1)
+        for place in task.endpoints
     )
     mesh = replace(
         mesh,
@@ -64,7 +64,7 @@ def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) 
         host_ports=tuple(HostPort(each, PUBLISHED, PUBLISHED) for each in ("tcp", "udp")),
     )
     tasks = (mesh, *(replace(each, ingress_ports=ports) for each in others))
-    return replace(plain, networks=(replace(network, subnets=subnets, mesh=macs),), tasks=tasks)
+    return replace(plain, networks=(replace(network, subnets=subnets, mesh=macs),), sandboxes=tasks)
 
 
 def unfiltered(wish: Desired) -> Desired:
@@ -79,7 +79,7 @@ def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(balancers, "Nftables", Iptables)
     made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param == "nftables")
     for host in (made.one, made.two):
-        assert host.apply(unfiltered(wanted(made, host))).tasks == {}
+        assert host.apply(unfiltered(wanted(made, host))).sandboxes == {}
     return made
 
 
@@ -133,15 +133,15 @@ def test_only_the_mesh_reaches_a_task_and_only_on_published_ports(swarm: Swarm) 
         accepted = server.accept()[0]
     with client, accepted:
         one.restart()
-        assert one.apply(wanted(swarm, one)).tasks == {}
+        assert one.apply(wanted(swarm, one)).sandboxes == {}
         for host in (one, two):
             reaches_shop(swarm, host, MESH, TASK_PORT, expected=True)
             for slot, port in ((MESH, PRIVATE), (OTHER, TASK_PORT)):
                 reaches_shop(swarm, host, slot, port, expected=False)
-        assert two.apply(wanted(swarm, two)).tasks == {}
+        assert two.apply(wanted(swarm, two)).sandboxes == {}
         assert_published(swarm)
 
-        assert one.apply(wanted(swarm, one, frozenset())).tasks == {}
+        assert one.apply(wanted(swarm, one, frozenset())).sandboxes == {}
         reaches_shop(swarm, two, MESH, TASK_PORT, expected=False)
         client.sendall(b"in progress")
         assert accepted.recv(100) == b"in progress"
@@ -164,7 +164,7 @@ def assert_published(swarm: Swarm) -> None:
 
 def test_a_mesh_task_forwards_nothing_for_other_tasks(swarm: Swarm) -> None:
     one = swarm.one
-    assert one.apply(wanted(swarm, one)).tasks == {}
+    assert one.apply(wanted(swarm, one)).sandboxes == {}
     for shop, mesh in zip(addresses(one, SHOP), addresses(one, MESH), strict=True):
         with in_task(one, OTHER):
             subprocess.run(["ip", "route", "add", shop, "via", mesh], check=True)
@@ -187,7 +187,7 @@ def test_the_filters_of_the_largest_mesh_are_adopted_and_repaired(swarm: Swarm) 
     (network,) = wish.networks
     macs = {mac_of(f"{9 + 2 * (n % 2)}.0.{n // 256}.{n % 256}") for n in range(MAX_MESH_TASKS - 1)}
     wish = replace(wish, networks=(replace(network, mesh=frozenset({*macs, mac_of(task_ip(two, MESH))})),))
-    assert one.apply(wish).tasks == {}
+    assert one.apply(wish).sandboxes == {}
     assert one.run(one.datapath.reconcile()).repairs == {}
     port = one.datapath.sandbox_namespace(task_id(one, SHOP)).name
     for damage in ("tc qdisc del dev vx0 clsact", f"bridge link set dev {port} isolated off"):

@@ -40,7 +40,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
     lab = Lab(tmp_path)
     try:
         made = lab.host("w1")
-        assert made.apply(wish(made)).tasks == {}
+        assert made.apply(wish(made)).sandboxes == {}
         yield made
     finally:
         lab.close()
@@ -48,7 +48,7 @@ def host(tmp_path: Path) -> Iterator[Host]:
 
 def wish(host: Host) -> Desired:
     wanted = desired(host, encrypted=False, slots=2)
-    return replace(wanted, tasks=tuple(replace(each, egress=True) for each in wanted.tasks))
+    return replace(wanted, sandboxes=tuple(replace(each, egress=True) for each in wanted.sandboxes))
 
 
 def send(host: Host, link: str, frame: bytes, *, in_pieces: bool) -> None:
@@ -117,7 +117,7 @@ def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
         os.close(before)
         host.restart()
         with capture_logs() as logs:
-            assert host.apply(wish(host)).tasks == {}
+            assert host.apply(wish(host)).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
         assert [bytes(each[_TAG]) for each in filters(netlink, index, Direction.OUT)] == [
             bpf.tag(ebpf.program())
@@ -129,13 +129,13 @@ def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch:
     with monkeypatch.context() as earlier:
         earlier.setattr(links, "barred", lambda others: tuple(e for e in barred(others) if e != LOOPBACK))
         host.restart()
-        assert host.apply(wish(host)).tasks == {}
+        assert host.apply(wish(host)).sandboxes == {}
     with closing(host.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:
         index = rt.list_links(underlay)[sandbox_name(task_id(host))].index
         (before,) = filters(underlay, index, Direction.IN)
         host.restart()
         with capture_logs() as logs:
-            assert host.apply(wish(host)).tasks == {}
+            assert host.apply(wish(host)).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
         (now,) = filters(underlay, index, Direction.IN)
     assert bytes(now[_TAG]) != bytes(before[_TAG])

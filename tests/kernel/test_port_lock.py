@@ -43,7 +43,7 @@ def network(lab: Lab) -> Iterator[Netlink]:
 
 
 def started(host: Host, namespaces: Namespaces) -> Netlink:
-    assert host.apply(desired(host, encrypted=False, slots=3)).tasks == {}
+    assert host.apply(desired(host, encrypted=False, slots=3)).sandboxes == {}
     return host.here(lambda: namespaces.netlink(network_name(NETWORK)))
 
 
@@ -114,7 +114,7 @@ def test_a_port_that_lets_in_any_address_is_put_right_in_its_place(
     if old:
         forget_the_lock(monkeypatch)
     with capture_logs() as logs:
-        assert host.run(host.datapath.reconcile()).tasks == {}
+        assert host.run(host.datapath.reconcile()).sandboxes == {}
     assert port.name in {each.get("task") for each in logs}
     assert not takes_anothers_address(host)
     assert rt.list_links(network)[port.name].index == port.index

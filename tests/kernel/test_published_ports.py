@@ -53,8 +53,8 @@ def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host, Host]]:
 
 def of_ipv4_only(wanted: Desired, *ports: HostPort) -> Desired:
     """The same with such a network, and these ports published by its task."""
-    (task,) = wanted.tasks
-    return replace(wanted, tasks=(replace(task, egress=True, host_ports=ports),))
+    (task,) = wanted.sandboxes
+    return replace(wanted, sandboxes=(replace(task, egress=True, host_ports=ports),))
 
 
 def publishing(
@@ -62,13 +62,13 @@ def publishing(
 ) -> Desired:
     """A network of both IP versions with a task on each host; this one's has the ports."""
     wanted = desired(host, peer, encrypted=encrypted)
-    (network,), (task,) = wanted.networks, wanted.tasks
-    (place,) = task.attachments
+    (network,), (task,) = wanted.networks, wanted.sandboxes
+    (place,) = task.endpoints
     place = replace(place, addresses=(*place.addresses, f"{task_ipv6(host)}/64"))
     return replace(
         wanted,
         networks=(replace(network, subnets=(*network.subnets, str(SUBNET_V6))),),
-        tasks=(replace(task, attachments=(place,), egress=True, host_ports=ports, ports=mesh),),
+        sandboxes=(replace(task, endpoints=(place,), egress=True, host_ports=ports, ports=mesh),),
     )
 
 
@@ -214,9 +214,9 @@ def test_a_flow_of_udp_goes_where_the_port_leads(hosts: tuple[Host, Host, Host])
     was a task, and when another one takes the place of the first."""
     one, two, outside = hosts
     wanted = desired(one, two, encrypted=False, slots=2)
-    tasks = [replace(each, egress=True) for each in wanted.tasks]
+    tasks = [replace(each, egress=True) for each in wanted.sandboxes]
     port = HostPort("udp", 5514, TASK_PORT)
-    one.apply(replace(wanted, tasks=tuple(tasks)))
+    one.apply(replace(wanted, sandboxes=tuple(tasks)))
     with (
         outside.underlay_socket(5353) as far,
         one.underlay_socket(5353) as near,
@@ -226,7 +226,7 @@ def test_a_flow_of_udp_goes_where_the_port_leads(hosts: tuple[Host, Host, Host])
         servers = first, second
         for has_port in (None, 0, 1, None, 1, 0):
             now = [replace(t, host_ports=(port,) if at == has_port else ()) for at, t in enumerate(tasks)]
-            assert one.apply(replace(wanted, tasks=tuple(now))).unpublished == {}
+            assert one.apply(replace(wanted, sandboxes=tuple(now))).unpublished == {}
             for client in (far, near):
                 heard = [udp_heard(client, one.address, 5514, each) for each in servers]
                 assert heard == [at == has_port for at in range(2)]
@@ -296,7 +296,7 @@ def test_a_server_of_the_host_on_ipv6_alone_stays_there(hosts: tuple[Host, Host,
     one, two, outside = hosts
     ours, theirs = add_ipv6(one), add_ipv6(outside)
     wanted = publishing(one, two, HostPort("tcp", 8080, 80))
-    assert one.apply(publishing(one, two)).tasks == {}
+    assert one.apply(publishing(one, two)).sandboxes == {}
     with serving(one, 80) as server:
         with closing(one.here(lambda: socket.create_server(("::", 8080), family=socket.AF_INET6))) as private:
             private.settimeout(5)
@@ -368,9 +368,9 @@ def test_a_task_reaches_the_ports_of_its_own_host(hosts: tuple[Host, Host, Host]
     one, two, _ = hosts
     one.here(lambda: Path("/proc/sys/net/bridge/bridge-nf-call-iptables").write_text(bridged))
     wanted = desired(one, two, encrypted=False, slots=2)
-    client, server = (replace(each, egress=True) for each in wanted.tasks)
+    client, server = (replace(each, egress=True) for each in wanted.sandboxes)
     published = replace(server, host_ports=(HostPort("udp", 5514, TASK_PORT),))
-    assert one.apply(replace(wanted, tasks=(client, published))).unpublished == {}
+    assert one.apply(replace(wanted, sandboxes=(client, published))).unpublished == {}
     with one.task_socket(task_id(one, 1)) as near, one.task_socket(task_id(one, 2)) as far:
         for _ in range(5):
             assert udp_heard(near, one.address, 5514, far)

@@ -108,9 +108,9 @@ def test_the_mesh_answers_late(hosts: tuple[Host, Host, Host]) -> None:
 
 
 def with_virtual(wanted: Desired, *targets: str) -> Desired:
-    (network,), (task,) = wanted.networks, wanted.tasks
+    (network,), (task,) = wanted.networks, wanted.sandboxes
     network = replace(network, virtuals=(Virtual(VIRTUAL, targets),))
-    return replace(wanted, networks=(network,), tasks=(replace(task, egress=True),))
+    return replace(wanted, networks=(network,), sandboxes=(replace(task, egress=True),))
 
 
 def test_a_services_address_and_the_outside_answer_late(hosts: tuple[Host, Host, Host]) -> None:
@@ -135,12 +135,12 @@ def test_who_was_spoken_to_first_reaches_the_next_task(hosts: tuple[Host, Host, 
     """The task before began the flow, from the port that it publishes."""
     one, two, outside = hosts
     wanted = desired(one, two, encrypted=False, slots=2)
-    first, second = (replace(each, egress=True) for each in wanted.tasks)
+    first, second = (replace(each, egress=True) for each in wanted.sandboxes)
     port = HostPort("udp", TASK_PORT, TASK_PORT)
-    one.apply(replace(wanted, tasks=(replace(first, host_ports=(port,)), second)))
+    one.apply(replace(wanted, sandboxes=(replace(first, host_ports=(port,)), second)))
     with one.task_socket(task_id(one, 1)) as before, outside.underlay_socket(5353) as client:
         assert late_answer(client, before, (outside.address, 5353)) == (one.address, TASK_PORT)
-    one.apply(replace(wanted, tasks=(replace(second, host_ports=(port,)),)))
+    one.apply(replace(wanted, sandboxes=(replace(second, host_ports=(port,)),)))
     with one.task_socket(task_id(one, 2)) as server, outside.underlay_socket(5353) as client:
         server.settimeout(2)
         asked(client, (one.address, TASK_PORT), server)

@@ -36,15 +36,15 @@ def with_ipv6(wanted: Desired) -> Desired:
     return replace(
         wanted,
         networks=(replace(network, subnets=(*network.subnets, str(IPV6))),),
-        tasks=tuple(_with_ipv6(task) for task in wanted.tasks),
+        sandboxes=tuple(_with_ipv6(task) for task in wanted.sandboxes),
     )
 
 
 def _with_ipv6(task: DesiredSandbox) -> DesiredSandbox:
-    (attachment,) = task.attachments
+    (attachment,) = task.endpoints
     ipv4 = attachment.addresses[0].partition("/")[0]
     both = (*attachment.addresses, f"{ipv6_beside(ipv4, IPV6)}/{IPV6.prefixlen}")
-    return replace(task, attachments=(replace(attachment, addresses=both),))
+    return replace(task, endpoints=(replace(attachment, addresses=both),))
 
 
 def neighbours(host: Host, slot: int = 1) -> int:
@@ -73,10 +73,10 @@ def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         wanted = with_ipv6(desired(host, other, encrypted=False))
-        assert host.apply(wanted).tasks == {}
+        assert host.apply(wanted).sandboxes == {}
         host.restart()
         with capture_logs() as logs:
-            assert host.apply(wanted).tasks == {}
+            assert host.apply(wanted).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
     sockets = [each.task_socket(task_id(each), family=socket.AF_INET6) for each in (one, two)]
     assert exchange(*sockets, ipv6_beside(task_ip(two), IPV6)) == b"hello back"
@@ -95,7 +95,7 @@ def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
         assert container.stdout is not None
         container.stdout.readline()
         host.run(host.datapath.adopt_namespace(task_id(host), container.pid))
-        assert host.apply(with_ipv6(desired(host, encrypted=False))).tasks == {}
+        assert host.apply(with_ipv6(desired(host, encrypted=False))).sandboxes == {}
         with host.task_socket(task_id(host), family=socket.AF_INET6) as task:
             speak_to_strangers(task, "fd00:1::100:0:1")
         assert 0 < neighbours(host) < _STRANGERS / 2
@@ -112,7 +112,7 @@ def solicitation(source: str, one: str, other: str) -> bytes:
 def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
     """Who is asked by a neighbour remembers it."""
     host = lab.host("w1")
-    assert host.apply(with_ipv6(desired(host, encrypted=False, slots=2))).tasks == {}
+    assert host.apply(with_ipv6(desired(host, encrypted=False, slots=2))).sandboxes == {}
     one, other = task_ip(host, 1), task_ip(host, 2)
     path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
@@ -130,13 +130,13 @@ def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
 
 
 def with_large_subnet(wanted: Desired) -> Desired:
-    (network,), (task,) = wanted.networks, wanted.tasks
-    (attachment,) = task.attachments
+    (network,), (task,) = wanted.networks, wanted.sandboxes
+    (attachment,) = task.endpoints
     addresses = tuple(each.replace("/24", "/8") for each in attachment.addresses)
     return replace(
         wanted,
         networks=(replace(network, subnets=("10.0.0.0/8",)),),
-        tasks=(replace(task, attachments=(replace(attachment, addresses=addresses),)),),
+        sandboxes=(replace(task, endpoints=(replace(attachment, addresses=addresses),)),),
     )
 
 
@@ -147,7 +147,7 @@ def test_a_large_subnet(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool
         monkeypatch.setattr(neighbour_share, "most_neighbours", lambda _: 50)
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
-        assert host.apply(with_large_subnet(desired(host, other, encrypted=False))).tasks == {}
+        assert host.apply(with_large_subnet(desired(host, other, encrypted=False))).sandboxes == {}
         assert host.run(host.datapath.reconcile()).repairs == {}
     with one.task_socket(task_id(one)) as asking, two.task_socket(task_id(two)) as other:
         assert exchange(asking, other, task_ip(two)) == b"hello back"

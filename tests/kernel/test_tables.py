@@ -25,7 +25,7 @@ def test_a_tasks_flows_are_few_for_its_host(tmp_path: Path) -> None:
     try:
         one, two = lab.host("w1"), lab.host("w2")
         for host, other in ((one, two), (two, one)):
-            assert host.apply(desired(host, other, encrypted=False)).tasks == {}
+            assert host.apply(desired(host, other, encrypted=False)).sandboxes == {}
         namespace = one.datapath.sandbox_namespace(task_id(one))
 
         def send() -> None:
@@ -57,7 +57,10 @@ def test_nor_does_it_fill_the_table_by_its_way_out(
     try:
         host, outside = lab.host("w1"), lab.bare("x")
         wanted = desired(host, outside, encrypted=False)
-        assert host.apply(replace(wanted, tasks=(replace(wanted.tasks[0], egress=True),))).tasks == {}
+        assert (
+            host.apply(replace(wanted, sandboxes=(replace(wanted.sandboxes[0], egress=True),))).sandboxes
+            == {}
+        )
         with host.task_socket(task_id(host)) as task:
             for port in range(10_000, 10_000 + 4 * _FLOWS):
                 task.sendto(b"hello", (outside.address, port))
@@ -80,8 +83,8 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
     try:
         host, outside = lab.host("w1"), lab.bare("x")
         wanted = desired(host, outside, encrypted=False, slots=2)
-        tasks = tuple(replace(each, egress=True) for each in wanted.tasks)
-        assert host.apply(replace(wanted, tasks=tasks)).tasks == {}
+        tasks = tuple(replace(each, egress=True) for each in wanted.sandboxes)
+        assert host.apply(replace(wanted, sandboxes=tasks)).sandboxes == {}
         one, two = (host.task_socket(task_id(host, slot)) for slot in (1, 2))
         with one, two:
             path = host.datapath.sandbox_namespace(task_id(host))
@@ -109,7 +112,10 @@ def test_nor_the_few_ports_below_1024(tmp_path: Path, monkeypatch: pytest.Monkey
     try:
         host, outside = lab.host("w1"), lab.bare("x")
         wanted = desired(host, outside, encrypted=False)
-        assert host.apply(replace(wanted, tasks=(replace(wanted.tasks[0], egress=True),))).tasks == {}
+        assert (
+            host.apply(replace(wanted, sandboxes=(replace(wanted.sandboxes[0], egress=True),))).sandboxes
+            == {}
+        )
         path = host.datapath.sandbox_namespace(task_id(host))
         with Namespaces(path.parent).entered(path.name):
             for port in range(600, 1024):

@@ -171,7 +171,7 @@ def leftovers(host: Host, wanted: Desired) -> list[str]:
     names = {each.name for each in (host.lab.directory / host.name / "run" / "netns").iterdir()}
     xfrm_socket.close()
     route.close()
-    return [str(each) for each in (*sas, *policies, *links, *(names ^ {*plan.networks, *plan.tasks}))]
+    return [str(each) for each in (*sas, *policies, *links, *(names ^ {*plan.networks, *plan.sandboxes}))]
 
 
 def lost_without_policies(one: Host, two: Host, wish: Wish) -> int:

@@ -41,7 +41,7 @@ async def _live(out: int, root: Path, wish: Wish) -> None:
     datapath = Datapath(root / "run", root / "state")
     await datapath.start()
     told = await datapath.apply(wish.desired("w1"))
-    problems = [each.error for each in told.networks.values() if each.error] + list(told.tasks.values())
+    problems = [each.error for each in told.networks.values() if each.error] + list(told.sandboxes.values())
     _say(out, {"done": problems})
     signal.pause()
 

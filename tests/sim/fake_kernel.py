@@ -15,7 +15,8 @@ from typing import Final
 
 from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.datapath.egress import Gateway
-from swarmnet.core.network.datapath.layout import Forward, Interface, NetworkLinks
+from swarmnet.core.network.datapath.interface import Interface
+from swarmnet.core.network.datapath.layout import Forward, NetworkLinks
 from swarmnet.core.network.datapath.xfrm import Direction, Policy, Sa
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import Message, NetlinkError, attributes
@@ -83,7 +84,7 @@ class FakeKernel:
                 _count_on(sa, packets, used)
 
     def wipe(self) -> None:
-        for table in (self.sas, self._put, self.policies, self.networks, self.tasks, self.balancers):
+        for table in (self.sas, self._put, self.policies, self.networks, self.sandboxes, self.balancers):
             table.clear()
         self.egress = None
 
@@ -142,7 +143,7 @@ class FakeKernel:
         return _MTU
 
     def names(self, prefix: str) -> list[str]:
-        return [name for name in (*self.networks, *self.tasks) if name.startswith(prefix)]
+        return [name for name in (*self.networks, *self.sandboxes) if name.startswith(prefix)]
 
     def read_network(self, name: str) -> NetworkFound:
         links, forwards = self.networks[name]
@@ -159,8 +160,8 @@ class FakeKernel:
         self.before("remove way out")
         self.egress = None
 
-    def read_task(self, name: str, networks: object) -> tuple[Interface, ...]:
-        return self.tasks[name]
+    def read_sandbox(self, name: str, networks: object) -> tuple[Interface, ...]:
+        return self.sandboxes[name]
 
     def build_network(self, name: str, wanted: NetworkLinks) -> None:
         self.before("build network")
@@ -179,13 +180,13 @@ class FakeKernel:
             self.networks[name][1].pop(forward.ip, None)
         return [None] * len(forwards)
 
-    def build_task(self, name: str, interfaces: Sequence[Interface]) -> None:
+    def build_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
         self.before("build task")
-        self.tasks[name] = tuple(interfaces)
+        self.sandboxes[name] = tuple(interfaces)
 
-    def remove_task(self, name: str) -> None:
+    def remove_sandbox(self, name: str) -> None:
         self.before("remove task")
-        self.tasks.pop(name, None)
+        self.sandboxes.pop(name, None)
         self.balancers.pop(name, None)
 
     # As the data path's balancers

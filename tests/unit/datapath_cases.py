@@ -69,5 +69,5 @@ def task(slot: int, *networks: DesiredNetwork) -> DesiredSandbox:
     )
 
 
-def desired(*networks: DesiredNetwork, tasks: tuple[DesiredSandbox, ...] = ()) -> Desired:
-    return Desired(SELF, 1, "10.133.0.1", networks, tasks)
+def desired(*networks: DesiredNetwork, sandboxes: tuple[DesiredSandbox, ...] = ()) -> Desired:
+    return Desired(SELF, 1, "10.133.0.1", networks, sandboxes)

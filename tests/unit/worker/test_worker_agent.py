@@ -74,7 +74,7 @@ class Kernel:
             )
             for network in desired.networks
         }
-        ids = [each.task_id for each in desired.tasks]
+        ids = [each.id for each in desired.sandboxes]
         failed = {id_: self.failures[id_] for id_ in ids if id_ in self.failures}
         return Report(networks, failed, unpublished=self.unpublished, shadowed=self.shadowed)
 
@@ -256,7 +256,7 @@ async def test_a_task_gets_its_network_first_and_then_starts(bench: Bench) -> No
     desired = bench.kernel.desired[-1]
     assert [each.id for each in desired.networks] == [NET]
     assert [each.address for each in desired.networks[0].peers] == ["192.0.2.2"]
-    assert desired.tasks[0].attachments[0].addresses == ("10.0.1.3/24",)
+    assert desired.sandboxes[0].endpoints[0].addresses == ("10.0.1.3/24",)
     spec = bench.tasks.specs[TASK]
     assert (spec.name, spec.namespace) == ("web.1", Path("/run/netns", TASK))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
@@ -569,7 +569,7 @@ async def test_a_task_of_a_predecessor_goes_on_in_its_namespace(bench: Bench) ->
     bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
     await bench.after(assigned(task(NET)))
     assert bench.tasks.specs == {}
-    assert [each.task_id for each in bench.kernel.desired[-1].tasks] == [TASK]
+    assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
 
 
 async def test_a_task_that_is_not_wanted_is_stopped_and_keeps_its_network_meanwhile(bench: Bench) -> None:
@@ -581,12 +581,12 @@ async def test_a_task_that_is_not_wanted_is_stopped_and_keeps_its_network_meanwh
     assert bench.tasks.stopped == [], "others hear first that it takes no more connections"
     await bench.next_report()
     assert bench.tasks.stopped == [TASK]
-    assert [each.task_id for each in bench.kernel.desired[-1].tasks] == [TASK]
+    assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
     bench.tasks.becomes(TASK, types.TASK_STATE_SHUTDOWN)
     bench.agent.wake()
     statuses, _ = await bench.next_report()
     assert statuses[TASK].state == types.TASK_STATE_SHUTDOWN
-    assert bench.kernel.desired[-1].tasks == ()
+    assert bench.kernel.desired[-1].sandboxes == ()
     assert bench.gossip.published == {NET: []}
 
 
@@ -732,7 +732,7 @@ async def test_the_ingress_network_admits_the_mesh_to_published_ports(bench: Ben
     await bench.after(assignment)
     desired = bench.kernel.desired[-1]
     assert desired.networks[0].mesh == {ENDPOINT.mac}
-    assert desired.tasks[0].ingress_ports == {("tcp", 80)}
+    assert desired.sandboxes[0].ingress_ports == {("tcp", 80)}
 
 
 async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> None:
@@ -744,6 +744,6 @@ async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> No
     mesh.networks[0].services.add(id=service, name="web", ports=[published])
     bench.gossip.heard = (replace(ENDPOINT, task_id="u" * 16 + service[-9:]),)
     await bench.after(mesh)
-    (desired,) = bench.kernel.desired[-1].tasks
+    (desired,) = bench.kernel.desired[-1].sandboxes
     assert desired.ports == (Published("udp", 8080, 80, ("10.0.1.4",)),)
     assert bench.views[TASK].find("web") is None

@@ -51,11 +51,11 @@ async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_pa
 
 async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
     plain = wish("ingress", "gone", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"))
-    (network,), (task,) = plain.networks, plain.tasks
+    (network,), (task,) = plain.networks, plain.sandboxes
     ingress = replace(network, mesh=frozenset({network.endpoints[1].mac}))
     reachability = Reachability(Here())
     reachability.look(
-        replace(plain, networks=(ingress,), tasks=(task, replace(task, task_id="mesh", is_mesh=True)))
+        replace(plain, networks=(ingress,), sandboxes=(task, replace(task, id="mesh", is_mesh=True)))
     )
     (only,) = (await reachability.test([])).reaches
     assert (only.destination, only.answered) == ("127.0.0.9", True)

@@ -52,7 +52,7 @@ class Reachability:
 
     def look(self, wish: Desired) -> None:
         """The data path is this now. It has keys in it, which nobody may keep."""
-        self._here = wish.tasks
+        self._here = wish.sandboxes
         self._endpoints = {network.id: network.endpoints for network in wish.networks}
         self._mesh = {network.id: network.mesh for network in wish.networks if network.mesh is not None}
 
@@ -114,9 +114,9 @@ def _open(source: str, destination: str) -> tuple[Echo, int]:
 def _pairs(here: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
     """One task here, and one on each other node, which can speak to each other."""
     sources = {
-        ip_interface(address).version: (task.task_id, str(ip_interface(address).ip))
+        ip_interface(address).version: (task.id, str(ip_interface(address).ip))
         for task in reversed(here)
-        for attachment in task.attachments
+        for attachment in task.endpoints
         for address in attachment.addresses
         if attachment.network_id == network_id
     }

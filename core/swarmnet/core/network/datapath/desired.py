@@ -6,7 +6,7 @@ gossip; `plan.py` turns it and what the kernel has into steps. Addresses are str
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import InitVar, dataclass, replace
 from typing import Final
 
 from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
@@ -55,13 +55,13 @@ class DesiredSandbox:
     node's task of the routing mesh; `ingress_ports`: the protocols and ports at which the mesh may reach it.
     """
 
-    task_id: str
-    attachments: tuple[LocalEndpoint, ...]
+    id: str
+    endpoints: tuple[LocalEndpoint, ...]
     egress: bool = False
     open_egress: bool = False
     ports: tuple[Published, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    answers: bool = True
+    uses_resolver: bool = True
     is_mesh: bool = False
     ingress_ports: frozenset[tuple[str, int]] = frozenset()
 
@@ -101,9 +101,15 @@ class Desired:
     node_index: int
     address: str
     networks: tuple[DesiredNetwork, ...] = ()
-    tasks: tuple[DesiredSandbox, ...] = ()
+    sandboxes: tuple[DesiredSandbox, ...] = ()
     encap: bool = False
     pair_key: PairKey | None = None
+    tasks: InitVar[tuple[DesiredSandbox, ...]] = ()
+    """Transitional spelling of `sandboxes`, until the last caller is converted."""
+
+    def __post_init__(self, tasks: tuple[DesiredSandbox, ...]) -> None:
+        if tasks:
+            object.__setattr__(self, "sandboxes", tasks)
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:
@@ -134,6 +140,6 @@ def network_name(network_id: str) -> str:
     return f"sn-{network_id[:SHORT_ID]}"
 
 
-def sandbox_name(task_id: str) -> str:
+def sandbox_name(sandbox_id: str) -> str:
     """The name of a task's namespace on its worker."""
-    return f"t-{task_id[:SHORT_ID]}"
+    return f"t-{sandbox_id[:SHORT_ID]}"

@@ -20,14 +20,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
+from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
 from swarmnet.core.text.cidr import ip_of, subnet_of
-
-if TYPE_CHECKING:
-    from swarmnet.core.network.datapath.layout import Interface
 
 EGRESS: Final = "sn-egress"
 """The bridge; among the networks of a task's interfaces it stands for the way out."""
@@ -170,14 +168,14 @@ def _open_part(subnet: IPv4Network) -> IPv4Network:
 
 
 def ways_out(
-    tasks: Mapping[str, Sequence[Interface]], exits: Exits, opened: Collection[str] = ()
+    sandboxes: Mapping[str, Sequence[Interface]], exits: Exits, opened: Collection[str] = ()
 ) -> dict[str, tuple[str, ...]]:
     """Addresses for each task, by name: its IPv4 one, with an IPv6 one if it has IPv6 on a network. Those
     `opened` have theirs in the open part. ResourceExhausted."""
     ipv6 = next((each for each in map(_parsed, exits.subnets) if isinstance(each, IPv6Network)), None)
-    given = _addresses(tasks, exits, opened)
+    given = _addresses(sandboxes, exits, opened)
     addresses: dict[str, tuple[str, ...]] = {}
-    for name, interfaces in tasks.items():
+    for name, interfaces in sandboxes.items():
         if name not in given:
             raise ResourceExhausted(
                 f"no free address in the egress subnet {_ipv4(exits)}",
@@ -189,10 +187,10 @@ def ways_out(
     return addresses
 
 
-def without_address(tasks: Collection[str], exits: Exits, opened: Collection[str] = ()) -> list[str]:
+def without_address(sandboxes: Collection[str], exits: Exits, opened: Collection[str] = ()) -> list[str]:
     """Those for whom `ways_out` would have no address."""
-    given = _addresses(tasks, exits, opened)
-    return [name for name in tasks if name not in given]
+    given = _addresses(sandboxes, exits, opened)
+    return [name for name in sandboxes if name not in given]
 
 
 def _ipv4(exits: Exits) -> IPv4Network:
@@ -200,11 +198,11 @@ def _ipv4(exits: Exits) -> IPv4Network:
     return found
 
 
-def _addresses(tasks: Iterable[str], exits: Exits, opened: Collection[str]) -> dict[str, str]:
+def _addresses(sandboxes: Iterable[str], exits: Exits, opened: Collection[str]) -> dict[str, str]:
     """An IPv4 address for each task, by name, while there are any: the one that it has, or a free one."""
     ipv4 = _ipv4(exits)
     part = _open_part(ipv4)
-    names = list(tasks)
+    names = list(sandboxes)
     has = {name: ip_of(exits.given.get(name, "::")) for name in names}
     kept = {
         name: str(each) for name, each in has.items() if each in ipv4 and (each in part) is (name in opened)

@@ -44,6 +44,7 @@ from swarmnet.core.network.datapath.egress import (
     without_address,
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
+from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaId, Sas, policies
 from swarmnet.core.network.endpoints import Endpoint, ipv6_beside
 from swarmnet.core.result_cache import ResultCache
@@ -86,21 +87,6 @@ class Forward(NamedTuple):
     vtep: str
 
 
-@dataclass(frozen=True, slots=True)
-class Interface:
-    """One interface of a task. `network` is the namespace's name of its network.
-
-    `routes`: the network's other subnets, which are on the link as well; `gateways`: for everything else.
-    """
-
-    network: str
-    addresses: tuple[str, ...]
-    mac: str
-    mtu: int
-    routes: tuple[str, ...] = ()
-    gateways: tuple[str, ...] = ()
-
-
 @dataclass(slots=True)
 class Layout:
     """Kernel objects by what the kernel, or their name, tells them apart by."""
@@ -109,7 +95,7 @@ class Layout:
     policies: dict[PolicyId, Policy] = field(default_factory=dict)
     networks: dict[str, NetworkLinks] = field(default_factory=dict)
     forwards: dict[str, dict[str, Forward]] = field(default_factory=dict)
-    tasks: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
+    sandboxes: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
     egress: Gateway | None = None
     balancers: dict[str, Balancer] = field(default_factory=dict)
     filters: dict[str, dict[str, bytes]] = field(default_factory=dict)
@@ -212,12 +198,12 @@ class Layouts:
         try:
             return self.of(desired, underlay_mtu, exits), desired, {}
         except ResourceExhausted as error:
-            out = {sandbox_name(each.task_id): each.open_egress for each in desired.tasks if each.egress}
+            out = {sandbox_name(each.id): each.open_egress for each in desired.sandboxes if each.egress}
             waiting = without_address(out, exits, [name for name, opened in out.items() if opened])
             if exits.given.keys() & waiting:
                 raise
-            tasks = (each for each in desired.tasks if sandbox_name(each.task_id) not in waiting)
-            desired = replace(desired, tasks=tuple(tasks))
+            sandboxes = (each for each in desired.sandboxes if sandbox_name(each.id) not in waiting)
+            desired = replace(desired, sandboxes=tuple(sandboxes))
             return self.of(desired, underlay_mtu, exits), desired, dict.fromkeys(waiting, str(error))
 
     def _make(self, desired: Desired, underlay_mtu: int, exits: Exits | None) -> Layout:
@@ -233,43 +219,48 @@ class Layouts:
                 checksum=not network.encrypted,
                 bound=network.encrypted,
             )
-            own = frozenset(_own_addresses(desired.tasks, network.id))
+            own = frozenset(_own_addresses(desired.sandboxes, network.id))
             of = network.endpoints, network.peers, network.subnets, own
             wanted.forwards[name] = self._forwards.of(network.id, *of)
             if network.mesh is not None:
-                wanted.filters[name] = _ingress_filters(desired.tasks, network.id, network.mesh)
+                wanted.filters[name] = _ingress_filters(desired.sandboxes, network.id, network.mesh)
             if network.encrypted:
                 made = self._sas.setdefault(network.id, Sas(self._pause)).of(desired, network)
                 wanted.sas |= {sa.id: sa for sa in made}
                 wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
-        for task in desired.tasks:
-            wanted.tasks[sandbox_name(task.task_id)] = interfaces(task, desired.networks, wanted.networks)
-            on = {each.network_id for each in task.attachments}
+        for sandbox in desired.sandboxes:
+            wanted.sandboxes[sandbox_name(sandbox.id)] = interfaces(
+                sandbox, desired.networks, wanted.networks
+            )
+            on = {each.network_id for each in sandbox.endpoints}
             virtuals = (virtual for each in desired.networks if each.id in on for virtual in each.virtuals)
-            if task.answers:
-                wanted.balancers[sandbox_name(task.task_id)] = balancer(virtuals, task.ports)
-        if any(task.egress for task in desired.tasks):
+            if sandbox.uses_resolver:
+                wanted.balancers[sandbox_name(sandbox.id)] = balancer(virtuals, sandbox.ports)
+        if any(sandbox.egress for sandbox in desired.sandboxes):
             assert exits is not None, "nobody said where the way out leads"
-            _let_out(wanted, desired.tasks, exits, underlay_mtu)
+            _let_out(wanted, desired.sandboxes, exits, underlay_mtu)
         return wanted
 
 
 def _ingress_filters(
-    tasks: Iterable[DesiredSandbox], network_id: str, mesh: frozenset[str]
+    sandboxes: Iterable[DesiredSandbox], network_id: str, mesh: frozenset[str]
 ) -> dict[str, bytes]:
     attached = [
-        (task, each.mac) for task in tasks for each in task.attachments if each.network_id == network_id
+        (sandbox, each.mac)
+        for sandbox in sandboxes
+        for each in sandbox.endpoints
+        if each.network_id == network_id
     ]
-    local = frozenset(mac for task, mac in attached if task.is_mesh)
-    others = (task for task, _ in attached if not task.is_mesh)
-    ports = {sandbox_name(task.task_id): port_filter(task.ingress_ports) for task in others}
+    local = frozenset(mac for sandbox, mac in attached if sandbox.is_mesh)
+    others = (sandbox for sandbox, _ in attached if not sandbox.is_mesh)
+    ports = {sandbox_name(sandbox.id): port_filter(sandbox.ingress_ports) for sandbox in others}
     return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
-def _let_out(wanted: Layout, tasks: Iterable[DesiredSandbox], exits: Exits, mtu: int) -> None:
+def _let_out(wanted: Layout, sandboxes: Iterable[DesiredSandbox], exits: Exits, mtu: int) -> None:
     """Give the tasks that are to have a way out the interface that it is."""
-    names = {sandbox_name(task.task_id): task.open_egress for task in tasks if task.egress}
-    others = {name: wanted.tasks[name] for name in names}
+    names = {sandbox_name(sandbox.id): sandbox.open_egress for sandbox in sandboxes if sandbox.egress}
+    others = {name: wanted.sandboxes[name] for name in names}
     bridge = gateway(exits.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
     wanted.egress = replace(bridge, gated=exits.gated)
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
@@ -277,21 +268,21 @@ def _let_out(wanted: Layout, tasks: Iterable[DesiredSandbox], exits: Exits, mtu:
         others, exits, [name for name, opened in names.items() if opened]
     ).items():
         mac, through = egress_mac(addresses), gateways[: len(addresses)]
-        wanted.tasks[name] = (*others[name], Interface(EGRESS, addresses, mac, mtu, gateways=through))
+        wanted.sandboxes[name] = (*others[name], Interface(EGRESS, addresses, mac, mtu, gateways=through))
 
 
 def interfaces(
-    task: DesiredSandbox, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
+    sandbox: DesiredSandbox, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
 ) -> tuple[Interface, ...]:
     """A task's interfaces in order; one on a network not among `networks` has MTU 0 and is never built."""
     subnets = {each.id: each.subnets for each in networks}
     joined = []
-    for attachment in task.attachments:
-        name = network_name(attachment.network_id)
-        own = {subnet_of(address) for address in attachment.addresses}
-        routes = tuple(sorted(set(subnets.get(attachment.network_id, ())) - own))
+    for endpoint in sandbox.endpoints:
+        name = network_name(endpoint.network_id)
+        own = {subnet_of(address) for address in endpoint.addresses}
+        routes = tuple(sorted(set(subnets.get(endpoint.network_id, ())) - own))
         mtu = links[name].mtu if name in links else 0
-        joined.append(Interface(name, attachment.addresses, attachment.mac, mtu, routes))
+        joined.append(Interface(name, endpoint.addresses, endpoint.mac, mtu, routes))
     return tuple(joined)
 
 
@@ -325,9 +316,9 @@ def _parsed(subnets: tuple[str, ...]) -> tuple[IPv4Network | IPv6Network, ...]:
     return tuple(map(ip_network, subnets))
 
 
-def _own_addresses(tasks: Iterable[DesiredSandbox], network_id: str) -> Iterable[str]:
-    for task in tasks:
-        for attachment in task.attachments:
-            if attachment.network_id == network_id:
-                yield from (address.partition("/")[0] for address in attachment.addresses)
-                yield attachment.mac
+def _own_addresses(sandboxes: Iterable[DesiredSandbox], network_id: str) -> Iterable[str]:
+    for sandbox in sandboxes:
+        for endpoint in sandbox.endpoints:
+            if endpoint.network_id == network_id:
+                yield from (address.partition("/")[0] for address in endpoint.addresses)
+                yield endpoint.mac

@@ -21,7 +21,8 @@ from typing import TypeVar
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
 from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.datapath.egress import Gateway
-from swarmnet.core.network.datapath.layout import VXLAN, Forward, Interface, Layout, NetworkLinks
+from swarmnet.core.network.datapath.interface import Interface
+from swarmnet.core.network.datapath.layout import VXLAN, Forward, Layout, NetworkLinks
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
 from swarmnet.core.network.keys.derivation import split_spi
 
@@ -103,7 +104,7 @@ class RemoveEgress:
 class BuildSandbox:
     """Make the namespace and its interfaces; interfaces that are there already are made anew."""
 
-    task: str
+    sandbox: str
     interfaces: tuple[Interface, ...]
 
 
@@ -111,7 +112,7 @@ class BuildSandbox:
 class ResizeSandbox:
     """Give the interfaces other MTUs; connections live on."""
 
-    task: str
+    sandbox: str
     interfaces: tuple[Interface, ...]
 
 
@@ -119,7 +120,7 @@ class ResizeSandbox:
 class RemoveSandbox:
     """Take the interfaces and the namespace's name away; `interfaces` as they were seen."""
 
-    task: str
+    sandbox: str
     interfaces: tuple[Interface, ...]
 
 
@@ -127,7 +128,7 @@ class RemoveSandbox:
 class Balance:
     """Replace, at one stroke, what the task's namespace does with virtual addresses."""
 
-    task: str
+    sandbox: str
     balancer: Balancer
 
 
@@ -172,8 +173,8 @@ def plan(wanted: Layout, actual: Layout) -> list[Step]:
 
 
 def _clear(wanted: Layout, actual: Layout) -> Iterator[Step]:
-    for task, interfaces in _gone(wanted.tasks, actual.tasks):
-        yield RemoveSandbox(task, interfaces)
+    for sandbox, interfaces in _gone(wanted.sandboxes, actual.sandboxes):
+        yield RemoveSandbox(sandbox, interfaces)
     for network in wanted.networks.keys() & actual.forwards.keys():
         before, after = actual.forwards[network], wanted.forwards[network]
         for ip, forward in before.items():
@@ -206,14 +207,14 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
         yield from (PutForward(network, forward) for _, forward in _new(after, before))
     if wanted.egress is not None and wanted.egress != actual.egress:
         yield BuildEgress(wanted.egress)
-    for task, interfaces in _new(wanted.tasks, actual.tasks):
-        if task in actual.tasks and _resized(actual.tasks[task], interfaces):
-            yield ResizeSandbox(task, interfaces)
+    for sandbox, interfaces in _new(wanted.sandboxes, actual.sandboxes):
+        if sandbox in actual.sandboxes and _resized(actual.sandboxes[sandbox], interfaces):
+            yield ResizeSandbox(sandbox, interfaces)
         else:
-            rebuilt.add(task)
-            yield BuildSandbox(task, interfaces)
+            rebuilt.add(sandbox)
+            yield BuildSandbox(sandbox, interfaces)
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link != VXLAN)
-    yield from (Balance(task, each) for task, each in _new(wanted.balancers, actual.balancers))
+    yield from (Balance(sandbox, each) for sandbox, each in _new(wanted.balancers, actual.balancers))
 
 
 def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:

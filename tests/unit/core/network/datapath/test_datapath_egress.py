@@ -27,11 +27,11 @@ EXITS = Exits(("172.18.0.0/16", "fd73:6e65:1::/64"))
 def wanted(exits: Exits = EXITS, slots: int = 2) -> Layout:
     net = network()
     tasks = tuple(replace(task(slot, net), egress=True) for slot in range(slots))
-    return layout(replace(desired(net), tasks=tasks), 1500, exits)
+    return layout(replace(desired(net), sandboxes=tasks), 1500, exits)
 
 
 def addresses(found: Layout) -> list[str]:
-    return [interfaces[-1].addresses[0] for interfaces in found.tasks.values()]
+    return [interfaces[-1].addresses[0] for interfaces in found.sandboxes.values()]
 
 
 def test_the_subnet_is_free_or_the_configured_one() -> None:
@@ -71,7 +71,7 @@ def test_impossible_subnets_are_refused(given: list[str]) -> None:
 
 def test_tasks_keep_the_addresses_that_they_have() -> None:
     assert addresses(wanted()) == ["172.18.0.2/32", "172.18.0.3/32"]
-    second = list(wanted().tasks)[1]
+    second = list(wanted().sandboxes)[1]
     assert addresses(wanted(replace(EXITS, given={second: "172.18.0.2"}))) == [
         "172.18.0.3/32",
         "172.18.0.2/32",
@@ -87,12 +87,12 @@ def test_tasks_keep_the_addresses_that_they_have() -> None:
 def test_a_task_that_may_reach_everything_has_its_address_where_the_firewall_knows_it() -> None:
     net = network()
     closed, opened = (replace(task(slot, net), egress=True, open_egress=slot == 1) for slot in range(2))
-    names = [sandbox_name(each.task_id) for each in (closed, opened)]
+    names = [sandbox_name(each.id) for each in (closed, opened)]
     for given in (
         {},
         dict(zip(names, ("172.18.224.5", "172.18.0.2"), strict=True)),
     ):  # as a task before had it
-        objects = layout(replace(desired(net), tasks=(closed, opened)), 1500, replace(EXITS, given=given))
+        objects = layout(replace(desired(net), sandboxes=(closed, opened)), 1500, replace(EXITS, given=given))
         assert addresses(objects) == ["172.18.0.2/32", "172.18.224.0/32"]
     assert open_parts(["172.18.0.0/28"]) == ("172.18.0.14/31",)
 
@@ -102,27 +102,27 @@ def test_only_those_wait_for_whom_there_is_no_address() -> None:
     net = network()
     closed = [replace(task(slot, net), egress=True) for slot in range(10, 24)]
     opened = replace(task(24, net), egress=True, open_egress=True)
-    wish = replace(desired(net), tasks=(*closed, opened))
-    last = sandbox_name(closed[-1].task_id)
+    wish = replace(desired(net), sandboxes=(*closed, opened))
+    last = sandbox_name(closed[-1].id)
     exits = Exits(("172.18.0.0/28",), {last: "172.18.0.9"})
     objects, allowed, waiting = Layouts().with_room(wish, 1500, exits)
-    assert list(waiting) == [sandbox_name(each.task_id) for each in closed[11:-1]]
-    assert set(objects.tasks) == {sandbox_name(each.task_id) for each in (*closed[:11], closed[-1], opened)}
-    assert len(allowed.tasks) == len(objects.tasks)
+    assert list(waiting) == [sandbox_name(each.id) for each in closed[11:-1]]
+    assert set(objects.sandboxes) == {sandbox_name(each.id) for each in (*closed[:11], closed[-1], opened)}
+    assert len(allowed.sandboxes) == len(objects.sandboxes)
 
 
 def test_ipv6_only_for_tasks_that_have_it() -> None:
     net = network()
     plain = replace(task(1, net), egress=True)
-    (place,) = plain.attachments
+    (place,) = plain.endpoints
     both = replace(
         plain,
-        task_id="b" * 25,
-        attachments=(replace(place, addresses=(*place.addresses, "fd00::a00:165/64")),),
+        id="b" * 25,
+        endpoints=(replace(place, addresses=(*place.addresses, "fd00::a00:165/64")),),
     )
-    objects = layout(replace(desired(net), tasks=(plain, both)), 1500, EXITS)
+    objects = layout(replace(desired(net), sandboxes=(plain, both)), 1500, EXITS)
     assert objects.egress == Gateway(("172.18.0.1/16", "fd73:6e65:1::1/64"), 1500)
-    first, second = (objects.tasks[sandbox_name(each.task_id)][-1] for each in (plain, both))
+    first, second = (objects.sandboxes[sandbox_name(each.id)][-1] for each in (plain, both))
     assert (first.addresses, first.gateways) == (("172.18.0.2/32",), ("172.18.0.1",))
     assert second.addresses == ("172.18.0.3/32", "fd73:6e65:1::ac12:3/128")
     assert second.gateways == ("172.18.0.1", "fd73:6e65:1::1")
@@ -131,7 +131,7 @@ def test_ipv6_only_for_tasks_that_have_it() -> None:
 
 def test_it_stands_before_the_tasks_and_goes_after_them() -> None:
     with_it = wanted()
-    without = layout(desired(network(), tasks=(task(0, network()), task(1, network()))), 1500)
+    without = layout(desired(network(), sandboxes=(task(0, network()), task(1, network()))), 1500)
     there = [type(each) for each in plan(with_it, without)]
     assert there == [BuildEgress, BuildSandbox, BuildSandbox]
     assert [type(each) for each in plan(without, with_it)] == [BuildSandbox, BuildSandbox, RemoveEgress]

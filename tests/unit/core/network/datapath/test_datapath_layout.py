@@ -79,9 +79,9 @@ def test_the_guards_are_of_the_underlays_ip_version() -> None:
 
 def test_other_subnets_of_a_network_are_on_the_link() -> None:
     net = replace(network(), subnets=("10.0.1.0/24", "10.7.0.0/16", "fd01::/64"))
-    place = replace(task(1, net).attachments[0], addresses=("10.0.1.101/24", "fd01::5/64"))
-    wanted = layout(desired(net, tasks=(replace(task(1, net), attachments=(place,)),)), 1500)
-    ((interface,),) = wanted.tasks.values()
+    place = replace(task(1, net).endpoints[0], addresses=("10.0.1.101/24", "fd01::5/64"))
+    wanted = layout(desired(net, sandboxes=(replace(task(1, net), endpoints=(place,)),)), 1500)
+    ((interface,),) = wanted.sandboxes.values()
     assert interface.addresses == ("10.0.1.101/24", "fd01::5/64")
     assert interface.routes == ("10.7.0.0/16",)
 
@@ -169,7 +169,7 @@ def test_entries_that_nobody_vouches_for_are_left_out() -> None:
         remote(mine, "node2", mac_of("10.0.1.50")),
         remote("10.0.1.51", "node2", mac_of(mine)),
     )
-    wish = desired(replace(net, endpoints=net.endpoints + bad), tasks=(task(1, net),))
+    wish = desired(replace(net, endpoints=net.endpoints + bad), sandboxes=(task(1, net),))
     (entries,) = layout(wish, 1500).forwards.values()
     assert list(entries.values()) == [Forward("10.0.1.2", mac_of("10.0.1.2"), "10.133.0.2")]
 
@@ -212,7 +212,7 @@ def test_one_layout_after_the_other_is_what_each_would_be_by_itself() -> None:
         desired(other_secrets),
         desired(moved),
         replace(desired(net), node_id="myself"),
-        desired(replace(net, endpoints=net.endpoints[:1]), tasks=(task(1, net),)),
+        desired(replace(net, endpoints=net.endpoints[:1]), sandboxes=(task(1, net),)),
         desired(replace(net, endpoints=(remote("10.0.1.101", "node2"),))),
         desired(net),
     ]

@@ -58,9 +58,9 @@ def take(step: Step, kernel: Layout) -> None:
             del kernel.forwards[name][forward.ip]
         case BuildSandbox(name, interfaces):
             assert all(each.network in kernel.networks for each in interfaces)
-            kernel.tasks[name] = interfaces
+            kernel.sandboxes[name] = interfaces
         case RemoveSandbox(name):
-            del kernel.tasks[name]
+            del kernel.sandboxes[name]
             kernel.balancers.pop(name, None)
         case _:
             resize(step, kernel)
@@ -72,10 +72,10 @@ def resize(step: Step, kernel: Layout) -> None:
             assert replace(kernel.networks[name], mtu=links.mtu) == links
             kernel.networks[name] = links
         case ResizeSandbox(name, interfaces):
-            assert name in kernel.tasks
-            kernel.tasks[name] = interfaces
+            assert name in kernel.sandboxes
+            kernel.sandboxes[name] = interfaces
         case Balance(name, each):
-            assert name in kernel.tasks
+            assert name in kernel.sandboxes
             kernel.balancers[name] = each
         case _:
             raise AssertionError(step)
@@ -107,7 +107,7 @@ def wishes(draw: st.DrawFn) -> Desired:
         task(slot, *draw(st.lists(st.sampled_from(networks), unique_by=lambda each: each.id)))
         for slot in range(draw(st.integers(0, 3)) if networks else 0)
     )
-    return replace(desired(*networks, tasks=tasks), encap=draw(st.booleans()))
+    return replace(desired(*networks, sandboxes=tasks), encap=draw(st.booleans()))
 
 
 MTUS = st.sampled_from((1500, 9000))
@@ -159,7 +159,7 @@ def test_a_whole_rotation_at_once_is_still_make_before_break() -> None:
 
 def test_another_underlay_mtu_touches_nothing_but_mtus() -> None:
     net = network(peers=(2,))
-    wish = desired(net, tasks=(task(1, net),))
+    wish = desired(net, sandboxes=(task(1, net),))
     kinds = [type(step) for step in plan(layout(wish, 1400), layout(wish, 1500))]
     assert kinds == [ResizeNetwork, ResizeSandbox]
 
@@ -182,7 +182,7 @@ def live(number: int, role: Role) -> Epoch:
 
 
 def test_guards_come_before_the_device_and_go_after_it() -> None:
-    wanted = layout(desired(network(peers=(2,)), tasks=(task(1, network(peers=(2,))),)), 1500)
+    wanted = layout(desired(network(peers=(2,)), sandboxes=(task(1, network(peers=(2,))),)), 1500)
     up = [type(step) for step in plan(wanted, Layout())]
     assert up == [
         PutPolicy,
@@ -209,8 +209,8 @@ def test_a_device_that_is_made_anew_gets_all_its_entries_again() -> None:
 def test_only_tasks_on_a_services_network_are_told_where_its_connections_go() -> None:
     near, far = network(1), network(2)
     tasks = task(1, near), task(2, far)
-    before = layout(desired(near, far, tasks=tasks), 1500)
+    before = layout(desired(near, far, sandboxes=tasks), 1500)
     balanced = replace(near, virtuals=(Virtual("10.0.1.50", ("10.0.1.101",)),))
-    after = layout(desired(balanced, far, tasks=tasks), 1500)
-    assert plan(after, before) == [Balance(sandbox_name(tasks[0].task_id), balancer(balanced.virtuals))]
+    after = layout(desired(balanced, far, sandboxes=tasks), 1500)
+    assert plan(after, before) == [Balance(sandbox_name(tasks[0].id), balancer(balanced.virtuals))]
     assert plan(after, after) == []

@@ -12,7 +12,7 @@ from swarmnet.core.network.datapath.plan import plan
 from swarmnet.core.network.datapath.repairs import repairs
 
 ONE, TWO = network(1), network(2, encrypted=False)
-WISH = desired(ONE, TWO, tasks=(task(1, ONE),))
+WISH = desired(ONE, TWO, sandboxes=(task(1, ONE),))
 
 
 def told(kernel: Layout) -> dict[str, str]:
@@ -28,7 +28,7 @@ def test_what_went_is_told_with_its_network() -> None:
     gone = next(iter(kernel.sas))
     del kernel.sas[gone]
     kernel.policies.popitem()
-    kernel.tasks.clear()
+    kernel.sandboxes.clear()
     del kernel.networks[network_name(TWO.id)]
     messages = told(kernel)
     assert messages[ONE.id] == "SA put back: 1, policy put back: 1"

@@ -6,7 +6,7 @@ from ipaddress import IPv6Network, ip_address, ip_network
 
 import pytest
 
-from swarmnet.core.network.datapath.on_link import members_of, on_link
+from swarmnet.core.network.datapath.interface import members_of, on_link
 from swarmnet.core.network.endpoints import ipv6_beside
 
 IPV4, IPV6 = "10.0.1.3/24", "fd00:1::a00:103/64"

@@ -76,7 +76,8 @@ class Datapath:
     """Not started, it refuses; started, its methods may be called concurrently and take effect one by one.
 
     `run_dir` holds the namespaces, `state_dir` the ledger of used keys; `egress_subnets` are for tasks' way
-    out, free ones by default. `on_soft_limit` is called when an SA has come to its soft limit: then it is time for a
+    out, free ones by default.
+    `on_soft_limit` is called when an SA has come to its soft limit: then it is time for a
     report; `on_flush` when somebody took away SAs or policies; `on_applied` after each wish, with it.
     """
 
@@ -128,20 +129,20 @@ class Datapath:
 
     async def apply(self, desired: Desired) -> Report:
         """Make the kernel so; whatever of it fails is in the report, and the rest is done all the same."""
-        desired = replace(desired, tasks=tuple(map(self._modest, desired.tasks)))
+        desired = replace(desired, sandboxes=tuple(map(self._modest, desired.sandboxes)))
         await self._gateway.update(desired, beside=self._guard)
         report = await self._run(self._apply, desired, [])
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
 
-    def _modest(self, task: DesiredSandbox) -> DesiredSandbox:
+    def _modest(self, sandbox: DesiredSandbox) -> DesiredSandbox:
         """The task without what others do for it: where they have interfaces the way out is theirs, and so is
         the resolver if there is one."""
-        guest = self._namespaces.guest(sandbox_name(task.task_id))
-        if guest.is_alone and guest.answers:
-            return task
-        return replace(task, egress=task.egress and guest.is_alone, answers=guest.answers)
+        guest = self._namespaces.guest(sandbox_name(sandbox.id))
+        if guest.is_alone and guest.uses_resolver:
+            return sandbox
+        return replace(sandbox, egress=sandbox.egress and guest.is_alone, uses_resolver=guest.uses_resolver)
 
     async def underlay_mtu(self, address: str) -> int | None:
         """The MTU of the interface that has the address; None if none has it."""
@@ -226,22 +227,22 @@ class Datapath:
         await self._run(self._close)
         self._writer.shutdown()
 
-    def sandbox_namespace(self, task_id: str) -> Path:
+    def sandbox_namespace(self, sandbox_id: str) -> Path:
         """The file of a task's network namespace; there once `apply` reported no error for the task."""
-        return self._namespaces.path(sandbox_name(task_id))
+        return self._namespaces.path(sandbox_name(sandbox_id))
 
-    async def adopt_namespace(self, task_id: str, pid: int) -> None:
+    async def adopt_namespace(self, sandbox_id: str, pid: int) -> None:
         """The task is to have the network namespace of a process that is there already, and one interface
         more if it has some. FailedPrecondition if it is the host's, NotFound if there is no such process."""
-        await self._run(self._namespaces.adopt_namespace, sandbox_name(task_id), pid)
+        await self._run(self._namespaces.adopt_namespace, sandbox_name(sandbox_id), pid)
 
-    def is_adopted(self, task_id: str, pid: int) -> bool:
+    def is_adopted(self, sandbox_id: str, pid: int) -> bool:
         """Whether an earlier process of ours did so, and it is still there."""
-        return self._namespaces.lent_to(sandbox_name(task_id), pid)
+        return self._namespaces.lent_to(sandbox_name(sandbox_id), pid)
 
-    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
+    async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
         """Do something short in a task's network namespace, e.g. open a socket. OSError if it has none."""
-        return await self._run(self._inside, sandbox_name(task_id), work)
+        return await self._run(self._inside, sandbox_name(sandbox_id), work)
 
     async def _run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._writer.submit(work, *args, **kwargs))
@@ -336,7 +337,7 @@ class Datapath:
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
         """`planned` gets the steps of the first plan. They have keys in them: nobody may keep them."""
         self._desired = desired = without_stale_peers(desired)
-        mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.tasks else 0
+        mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
             return all_failed(desired, f"no interface has the data-path address {desired.address}")
         fitting, too_large = fitted(desired, mtu, self._known().networks)
@@ -358,14 +359,14 @@ class Datapath:
         refused |= self._without_encapsulation(desired)
         networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
         names, let_out = {network_name(each.id) for each in networks}, self._egress()
-        for task in desired.tasks:
-            name = sandbox_name(task.task_id)
-            if task.egress and (refusal := self._gateway.refuses(is_out=name in let_out)):
+        for sandbox in desired.sandboxes:
+            name = sandbox_name(sandbox.id)
+            if sandbox.egress and (refusal := self._gateway.refuses(is_out=name in let_out)):
                 refused[name] = refusal
-            if missing := _first_missing(task, names):
+            if missing := _first_missing(sandbox, names):
                 refused[name] = refused.get(missing, f"{missing} is not on this node")
-        tasks = tuple(each for each in desired.tasks if sandbox_name(each.task_id) not in refused)
-        return replace(desired, networks=networks, tasks=tasks), refused
+        sandboxes = tuple(each for each in desired.sandboxes if sandbox_name(each.id) not in refused)
+        return replace(desired, networks=networks, sandboxes=sandboxes), refused
 
     def _without_encapsulation(self, desired: Desired) -> dict[str, str]:
         """The networks that need ESP in UDP, and why there is none; else nothing, and the port is open."""
@@ -403,7 +404,7 @@ class Datapath:
         """The addresses that tasks have at the way out, IPv4 first, by namespace."""
         return {
             name: tuple(address.partition("/")[0] for address in interface.addresses)
-            for name, interfaces in self._known().tasks.items()
+            for name, interfaces in self._known().sandboxes.items()
             for interface in interfaces
             if interface.network == EGRESS
         }
@@ -416,7 +417,7 @@ class Datapath:
     def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
         release_gil()
         networks = report(desired, wanted, self._known(), failures, self._exhausted(desired, wanted))
-        names = {sandbox_name(task.task_id): task.task_id for task in desired.tasks}
+        names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
         return Report(
             networks,
             {id_: failures[name] for name, id_ in names.items() if name in failures},
@@ -449,6 +450,6 @@ class Datapath:
         return failures
 
 
-def _first_missing(task: DesiredSandbox, networks: set[str]) -> str:
-    names = (network_name(each.network_id) for each in task.attachments)
+def _first_missing(sandbox: DesiredSandbox, networks: set[str]) -> str:
+    names = (network_name(each.network_id) for each in sandbox.endpoints)
     return next((name for name in names if name not in networks), "")

@@ -67,8 +67,8 @@ class Kernel:
             policies={policy.id: policy for policy in self._ipsec.policies()},
             networks={name: each.links or _BROKEN for name, each in seen.items()},
             forwards={name: each.forwards for name, each in seen.items()},
-            tasks={
-                name: self._links.read_task(name, everywhere) for name in self._links.names(SANDBOX_PREFIX)
+            sandboxes={
+                name: self._links.read_sandbox(name, everywhere) for name in self._links.names(SANDBOX_PREFIX)
             },
             egress=gateway,
             balancers=self._balancers.see(self._links.names(SANDBOX_PREFIX)),
@@ -111,7 +111,7 @@ class Kernel:
             case BuildEgress() | RemoveEgress():
                 self._egress_step(step, outcome)
             case _:
-                self._task_step(step, outcome)
+                self._sandbox_step(step, outcome)
 
     def _put_forwards(self, network: str, steps: list[PutForward], outcome: Outcome) -> None:
         if network in outcome.failures:
@@ -165,17 +165,17 @@ class Kernel:
                 self._links.remove_egress()
                 outcome.actual.egress = None
 
-    def _task_step(
+    def _sandbox_step(
         self, step: BuildSandbox | ResizeSandbox | RemoveSandbox | Balance, outcome: Outcome
     ) -> None:
-        name = step.task
+        name = step.sandbox
         if isinstance(step, Balance):
             self._balance(step, outcome)
             return
         if isinstance(step, RemoveSandbox):
             with outcome.blaming(name, "task"):
-                self._links.remove_task(name)
-                outcome.actual.tasks.pop(name, None)
+                self._links.remove_sandbox(name)
+                outcome.actual.sandboxes.pop(name, None)
                 outcome.actual.balancers.pop(name, None)
                 for filters in outcome.actual.filters.values():
                     filters.pop(name, None)
@@ -186,16 +186,16 @@ class Kernel:
             return
         with outcome.blaming(name, "task"):
             if isinstance(step, ResizeSandbox):
-                self._links.resize_task(name, step.interfaces)
+                self._links.resize_sandbox(name, step.interfaces)
             else:
-                self._links.build_task(name, step.interfaces)
-            outcome.actual.tasks[name] = step.interfaces
+                self._links.build_sandbox(name, step.interfaces)
+            outcome.actual.sandboxes[name] = step.interfaces
 
     def _balance(self, step: Balance, outcome: Outcome) -> None:
-        if step.task not in outcome.failures:
-            with outcome.blaming(step.task, "virtual addresses"):
-                self._balancers.put(step.task, step.balancer)
-                outcome.actual.balancers[step.task] = step.balancer
+        if step.sandbox not in outcome.failures:
+            with outcome.blaming(step.sandbox, "virtual addresses"):
+                self._balancers.put(step.sandbox, step.balancer)
+                outcome.actual.balancers[step.sandbox] = step.balancer
 
 
 def _batch(step: Step) -> tuple[type, object]:

@@ -38,11 +38,16 @@ class Report:
     subnets of networks that overlap a route of this host, that route."""
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
-    tasks: dict[str, str] = field(default_factory=dict)
+    sandboxes: dict[str, str] = field(default_factory=dict)
     repairs: dict[str, str] = field(default_factory=dict)
     unpublished: Mapping[str, str] = field(default_factory=dict)
     egress: dict[str, tuple[str, ...]] = field(default_factory=dict)
     shadowed: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def tasks(self) -> dict[str, str]:
+        """Transitional spelling of `sandboxes`, until the last caller is converted."""
+        return self.sandboxes
 
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:
@@ -107,5 +112,5 @@ def all_failed(desired: Desired, reason: str) -> Report:
     """The report when everything has failed for one reason."""
     return Report(
         {each.id: NetworkReport(error=reason) for each in desired.networks},
-        {each.task_id: reason for each in desired.tasks if each.attachments or each.egress},
+        {each.id: reason for each in desired.sandboxes if each.endpoints or each.egress},
     )

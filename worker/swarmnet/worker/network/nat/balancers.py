@@ -64,12 +64,12 @@ class Balancers:
         self._without_udp: dict[str, int] = {}
         """Tasks that had no flow of UDP when so many had begun."""
 
-    def put(self, task: str, balancer: Balancer) -> None:
+    def put(self, sandbox: str, balancer: Balancer) -> None:
         """OSError says what each kind lacks."""
         refusals = []
-        if not (balancer.virtuals or balancer.ports or task in self._translated):
+        if not (balancer.virtuals or balancer.ports or sandbox in self._translated):
             try:
-                with self._namespaces.entered(task):
+                with self._namespaces.entered(sandbox):
                     dns_redirect.install(MARK + balancer.mark)
             except OSError as error:
                 refusals.append(f"a program: {error.strerror or error}")
@@ -77,8 +77,8 @@ class Balancers:
                 return
         for kind in self._kinds:
             try:
-                with self._namespaces.entered(task):
-                    self._translate(kind, task, balancer)
+                with self._namespaces.entered(sandbox):
+                    self._translate(kind, sandbox, balancer)
             except OSError as error:
                 refusals.append(f"{kind.name}: {error.strerror or error}")
             else:
@@ -88,24 +88,24 @@ class Balancers:
                 return
         raise OSError(f"the kernel translates no addresses ({'; '.join(refusals)})")
 
-    def _translate(self, kind: Translation, task: str, balancer: Balancer) -> None:
+    def _translate(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
         """Sets up one task's translation; called in the task's namespace."""
-        if task in self._translated and task not in self._settled:
+        if sandbox in self._translated and sandbox not in self._settled:
             legacy_ipvs.clear()
         kind.put(
-            balancer, MARK + balancer.mark, first=task not in self._settled and not self._bears_silence()
+            balancer, MARK + balancer.mark, first=sandbox not in self._settled and not self._bears_silence()
         )
         if balancer.ports:
             _FORWARD.write_text("1")
         if any(each.of_version(6) for each in balancer.ports):
             _FORWARD_V6.write_text("1")
-        if task not in self._settled:
+        if sandbox not in self._settled:
             set_timeouts()
-        before = self._settled.get(task)
-        if task in self._translated and (before is None or leaves_stale_flows(before, balancer)):
-            self._forget_stale(kind, task, balancer)
-        self._translated.add(task)
-        self._settled[task] = balancer
+        before = self._settled.get(sandbox)
+        if sandbox in self._translated and (before is None or leaves_stale_flows(before, balancer)):
+            self._forget_stale(kind, sandbox, balancer)
+        self._translated.add(sandbox)
+        self._settled[sandbox] = balancer
 
     def _bears_silence(self) -> bool:
         """Whether a process before this one has seen to it."""
@@ -114,35 +114,37 @@ class Balancers:
         self._closing.submit(netlink.close)
         return there
 
-    def _forget_stale(self, kind: Translation, task: str, balancer: Balancer) -> None:
+    def _forget_stale(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
         """Most tasks have no UDP but questions for names: what the host tracks is not listed for them."""
         netlink = Netlink(NETLINK_NETFILTER)
         begun = kind.begun(netlink)  # what begins from now on goes by the new rules
         some = any(each.protocol == "udp" for each in balancer.ports)  # flows to these begin elsewhere
-        if self._without_udp.pop(task, None) != begun or begun is None or some:
+        if self._without_udp.pop(sandbox, None) != begun or begun is None or some:
             some |= forget_udp(netlink, is_stale_for(balancer))
         if begun is not None and not some:
-            self._without_udp[task] = begun
+            self._without_udp[sandbox] = begun
         self._closing.submit(netlink.close)
 
-    def see(self, tasks: Iterable[str]) -> dict[str, Balancer]:
+    def see(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
         """The balancers that are there, by task."""
-        tasks = list(tasks)
-        self._translated.intersection_update(tasks)
-        self._settled = {task: self._settled[task] for task in tasks if task in self._settled}
-        self._without_udp = {task: self._without_udp[task] for task in tasks if task in self._without_udp}
+        sandboxes = list(sandboxes)
+        self._translated.intersection_update(sandboxes)
+        self._settled = {sandbox: self._settled[sandbox] for sandbox in sandboxes if sandbox in self._settled}
+        self._without_udp = {
+            sandbox: self._without_udp[sandbox] for sandbox in sandboxes if sandbox in self._without_udp
+        }
         balancers = {}
-        for task in tasks:
-            with self._namespaces.entered(task):
+        for sandbox in sandboxes:
+            with self._namespaces.entered(sandbox):
                 names = list(chain.from_iterable(kind.names() for kind in self._kinds))
                 translated = _mark(names)
                 mark = translated or _mark(dns_redirect.names())
             if translated or legacy_ipvs.was_used(names):
-                self._translated.add(task)
-            if task in self._translated and task not in self._settled:
-                balancers[task] = _UNSETTLED
+                self._translated.add(sandbox)
+            if sandbox in self._translated and sandbox not in self._settled:
+                balancers[sandbox] = _UNSETTLED
             elif mark:
-                balancers[task] = Balancer(mark)
+                balancers[sandbox] = Balancer(mark)
         return balancers
 
 

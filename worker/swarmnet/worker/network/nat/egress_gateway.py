@@ -74,7 +74,7 @@ class EgressGateway:
 
     async def update(self, desired: Desired, beside: firewall.Firewall | None) -> None:
         """Open it if a task needs it; choose again if a network that has come has the same addresses."""
-        if any(task.egress for task in desired.tasks):
+        if any(sandbox.egress for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if networks != self._networks:
                 await self._choose_subnets(networks, beside)

@@ -77,13 +77,13 @@ class HostPorts:
             await self._relays.update({each.number for each in forwards if each.protocol == "tcp"})
         except (OSError, CommandFailed, NotSupportedHere) as error:
             reason = f"ports not published: {error}"
-            self.unpublished = {each.task_id: reason for each in desired.tasks if each.host_ports}
+            self.unpublished = {each.id: reason for each in desired.sandboxes if each.host_ports}
         else:
             self.unpublished = {
-                task.task_id: refused[_port(port)]
-                for task in desired.tasks
-                for port in task.host_ports
-                if _port(port) in refused and not task.ports  # the mesh's task has those of all services
+                sandbox.id: refused[_port(port)]
+                for sandbox in desired.sandboxes
+                for port in sandbox.host_ports
+                if _port(port) in refused and not sandbox.ports  # the mesh's task has those of all services
             }
 
     def look(self) -> list[str]:
@@ -154,7 +154,7 @@ class HostPorts:
         return text
 
     async def _publish(
-        self, forwards: tuple[Forward, ...], gateway: EgressGateway, tasks: AbstractSet[str]
+        self, forwards: tuple[Forward, ...], gateway: EgressGateway, sandboxes: AbstractSet[str]
     ) -> None:
         """Whatever moment the process is killed, the memory has all that may be published. `tasks`: their
         addresses at the way out."""
@@ -164,7 +164,7 @@ class HostPorts:
             await self._program(forwards, gateway)
             changed = {each.number for each in either if each.protocol == "udp"}
             subnets = tuple(map(ip_network, gateway.subnets))
-            await self._run(_forget_flows, forwards, changed, lambda of: _is_gone(of, subnets, tasks))
+            await self._run(_forget_flows, forwards, changed, lambda of: _is_gone(of, subnets, sandboxes))
             if forwards:
                 replace_file(self._memory, _row(forwards), durable=False)
             else:
@@ -192,7 +192,7 @@ def _port(of: Forward | HostPort) -> Port:
 
 
 def _ports_of(desired: Desired) -> set[Port]:
-    return {_port(port) for task in desired.tasks for port in task.host_ports}
+    return {_port(port) for sandbox in desired.sandboxes for port in sandbox.host_ports}
 
 
 def _use_by_swarm(port: Port, desired: Desired) -> str:
@@ -202,15 +202,15 @@ def _use_by_swarm(port: Port, desired: Desired) -> str:
 
 
 def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[Forward]:
-    for task in desired.tasks:
-        for address in egress.get(task.task_id, ()):
-            for port in task.host_ports:
+    for sandbox in desired.sandboxes:
+        for address in egress.get(sandbox.id, ()):
+            for port in sandbox.host_ports:
                 yield Forward(port.protocol, port.number, address, port.target)
 
 
-def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], tasks: AbstractSet[str]) -> bool:
+def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
     """Whether a task had the address, and none has it now."""
-    return address not in tasks and any(ip_address(address) in each for each in subnets)
+    return address not in sandboxes and any(ip_address(address) in each for each in subnets)
 
 
 def _forget_flows(

@@ -22,13 +22,13 @@ _LONGEST_S: Final = 1.0
 _PAUSE_S: Final = 0.0005
 
 
-def wait_for_carriers(task: str, links: Iterable[tuple[Netlink, str]]) -> None:
+def wait_for_carriers(sandbox: str, links: Iterable[tuple[Netlink, str]]) -> None:
     """Waits for each link, by its name at that socket. One that takes too long is logged: it comes up later
     by itself."""
     ends_at = time.monotonic() + _LONGEST_S
     for netlink, name in links:
         while not rt.is_running(netlink, name):
             if time.monotonic() > ends_at:
-                log.warning("a link is slow to come up: first packets may be lost", task=task, link=name)
+                log.warning("a link is slow to come up: first packets may be lost", task=sandbox, link=name)
                 return
             time.sleep(_PAUSE_S)

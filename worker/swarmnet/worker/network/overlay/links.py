@@ -24,8 +24,8 @@ from typing import Final
 import structlog
 
 from swarmnet.core.network.datapath.egress import EGRESS, Gateway, barred
-from swarmnet.core.network.datapath.layout import VXLAN, Forward, Interface, NetworkLinks
-from swarmnet.core.network.datapath.on_link import members_of, on_link
+from swarmnet.core.network.datapath.interface import Interface, members_of, on_link
+from swarmnet.core.network.datapath.layout import VXLAN, Forward, NetworkLinks
 from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -210,7 +210,7 @@ class Links:
 
     # Tasks
 
-    def build_task(self, name: str, interfaces: Sequence[Interface]) -> None:
+    def build_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
         """Make the namespace with all interfaces; they pass packets when this returns."""
         is_new = self._namespaces.create(name)
         netlink = self._namespaces.netlink(name)
@@ -234,30 +234,32 @@ class Links:
             os.close(descriptor)
             self._namespaces.release(name)
 
-    def _named(self, task: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
+    def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
         """The interfaces by the names that they have in the task's namespace."""
-        first = self._namespaces.guest(task).first
+        first = self._namespaces.guest(sandbox).first
         return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
 
-    def _drop_interfaces(self, task: str, netlink: Netlink) -> None:
+    def _drop_interfaces(self, sandbox: str, netlink: Netlink) -> None:
         """Removes the task's interfaces. In a namespace that was lent, ours are known by their other ends."""
-        if not self._namespaces.is_adopted(task):
+        if not self._namespaces.is_adopted(sandbox):
             own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
             netlink.execute(*(rt.delete_link(link.index) for link in own))
             return
         for network in (*self.names(NETWORK_PREFIX), EGRESS):
-            if (port := rt.find_link(self._at(network), task)) is not None:
+            if (port := rt.find_link(self._at(network), sandbox)) is not None:
                 self._at(network).execute(rt.delete_link(port.index))
 
     def _attach(
-        self, task: str, peer: str, interface: Interface, namespace: int, others: Sequence[Interface]
+        self, sandbox: str, peer: str, interface: Interface, namespace: int, others: Sequence[Interface]
     ) -> None:
         netlink, out = self._at(interface.network), interface.network == EGRESS
         bridge = _index(netlink, EGRESS if out else BRIDGE)
         netlink.execute(
-            rt.new_veth(task, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace)
+            rt.new_veth(
+                sandbox, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace
+            )
         )
-        port = self._index(interface.network, task)
+        port = self._index(interface.network, sandbox)
         if out:
             guard_port(netlink, port, Direction.IN, Guard(barred(others), interface.mac, bridge))
         else:
@@ -290,17 +292,17 @@ class Links:
         netlink.execute(*messages)
 
     def _links_of(
-        self, task: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
+        self, sandbox: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
     ) -> Iterator[tuple[Netlink, str]]:
         """Those that must be running for the task's packets to pass. Its own ends pass IPv4 before that."""
         for interface in interfaces.values():
-            yield self._at(interface.network), task
+            yield self._at(interface.network), sandbox
             if interface.network == EGRESS:
                 yield self._underlay, EGRESS  # it has its carrier from its ports
         for link in ipv6:
-            yield self._namespaces.netlink(task), link
+            yield self._namespaces.netlink(sandbox), link
 
-    def resize_task(self, name: str, interfaces: Sequence[Interface]) -> None:
+    def resize_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
         """Both ends of each interface, the task's own last."""
         for interface in interfaces:
             port = self._index(interface.network, name)
@@ -310,7 +312,7 @@ class Links:
         netlink.execute(*(rt.set_mtu(present[link].index, each.mtu) for link, each in named.items()))
         self._namespaces.release(name)
 
-    def remove_task(self, name: str) -> None:
+    def remove_sandbox(self, name: str) -> None:
         self._drop_interfaces(name, self._namespaces.netlink(name))
         self._namespaces.remove(name)
 
@@ -333,9 +335,9 @@ class Links:
             netlink.execute(rt.set_port(vxlan.index))
         at_ports = _macs_at_ports(macs)
         ports = {
-            task: port
-            for task, port in _ports(present, bridge, at_ports).items()
-            if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[task])
+            sandbox: port
+            for sandbox, port in _ports(present, bridge, at_ports).items()
+            if _is_guarded(netlink, port, vxlan) and _is_bound(netlink, port, present[sandbox])
         }
         vteps = {
             each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
@@ -343,7 +345,7 @@ class Links:
         forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
         return NetworkFound(links, forwards, ports, ingress.read(netlink, present))
 
-    def read_task(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
+    def read_sandbox(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
         """The task's working interfaces in order; one that lacks anything ends the list."""
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
@@ -425,8 +427,8 @@ def _by_link(pairs: Iterable[tuple[int, str]]) -> dict[int, list[str]]:
     return texts
 
 
-def _joined(seen: NetworkFound, task: str, link: rt.Link) -> bool:
-    port = seen.ports.get(task)
+def _joined(seen: NetworkFound, sandbox: str, link: rt.Link) -> bool:
+    port = seen.ports.get(sandbox)
     return port is not None and port.peer == link.index and link.mac in port.macs
 
 

@@ -39,7 +39,7 @@ class Guest(NamedTuple):
     """Our first interface is eth<first>."""
     is_alone: bool = True
     """There was no other: it gets a way out, too."""
-    answers: bool = True
+    uses_resolver: bool = True
     """Nobody else answers questions for names there."""
 
 

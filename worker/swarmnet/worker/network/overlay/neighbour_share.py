@@ -30,12 +30,12 @@ def most_neighbours(version: int) -> int:
     return neighbours.limit(version) // _SHARES
 
 
-def limit_neighbours(namespaces: Namespaces, task: str, subnets: Iterable[str]) -> None:
+def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: Iterable[str]) -> None:
     """`subnets`: those in which the task looks for neighbours itself, each as any address in it with the
     prefix length."""
     if rules := _rules(list(subnets)):
         try:
-            with namespaces.entered(task):
+            with namespaces.entered(sandbox):
                 nftables.run(rules)
         except OSError as error:
             _warn(str(error))

@@ -8,6 +8,7 @@ IPv4 address: so nobody has any other, and nobody needs to be asked for it.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
@@ -16,6 +17,21 @@ from swarmnet.core.text.cidr import subnet_of
 
 _BEFORE_IPV4: Final = 96
 """The bits of an IPv6 address before the IPv4 address that it ends in."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """One interface of a task. `network` is the namespace's name of its network.
+
+    `routes`: the network's other subnets, which are on the link as well; `gateways`: for everything else.
+    """
+
+    network: str
+    addresses: tuple[str, ...]
+    mac: str
+    mtu: int
+    routes: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
 
 
 @lru_cache(1024)
