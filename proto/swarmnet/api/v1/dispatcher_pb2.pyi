@@ -42,12 +42,12 @@ class AttachTaskRequest(_message.Message):
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     name: _builtins.str
-    """its hostname; empty: made of its id"""
+    """hostname; empty = derived from the id"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec:
-        """for AttachWith: of its fields those that are in core/orchestrator/attached.py"""
+        """AttachWith only; may set the fields listed in core/orchestrator/attached.py"""
 
     def __init__(
         self,
@@ -144,7 +144,7 @@ class WorkerMessage(_message.Message):
     def leave(self) -> Global___Leave: ...
     @_builtins.property
     def capabilities(self) -> _types_pb2.NodeCapabilities:
-        """they are others now than in the Hello"""
+        """sent when they differ from those in the Hello"""
 
     @_builtins.property
     def answer(self) -> Global___Answer: ...
@@ -194,7 +194,7 @@ Global___NodeNotices: _TypeAlias = NodeNotices  # noqa: Y015
 
 @_typing.final
 class NodeNotice(_message.Message):
-    """what an operator should know of: becomes an event of the node"""
+    """something that operators should know; recorded as a node event"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -205,9 +205,9 @@ class NodeNotice(_message.Message):
     action: _builtins.str
     """repair | path"""
     network_id: _builtins.str
-    """that it is about, if any"""
+    """the affected network, if any"""
     peer_node_id: _builtins.str
-    """likewise"""
+    """the affected peer, if any"""
     reason: _builtins.str
     def __init__(
         self,
@@ -246,21 +246,22 @@ class Hello(_message.Message):
     """host:port"""
     data_path_address: _builtins.str
     data_path_udp: _builtins.bool
-    """ESP in UDP, both ways"""
+    """the node sends and receives ESP in UDP"""
     key_offer: _builtins.bytes
-    """X25519 public key, new for each session: seal keys for it"""
+    """X25519 public key, new for each session; the manager encrypts keys to it"""
     pair_key: _builtins.bytes
-    """X25519 public key, another one with each boot: what is shared with each peer"""
+    """X25519 public key, new with each boot; used to derive a secret with each peer"""
     signing_key: _builtins.bytes
-    """Ed25519 public key, kept as long: of what others pass on of this node by gossip"""
+    """Ed25519 public key, new with each boot; verifies this node's data when others relay it by gossip"""
     life: _builtins.bytes
-    """How far this node has come. A manager that has heard of more knows that its host was put back to an earlier moment.
-    random, of this process
+    """The worker's progress counters. If the leader has seen higher ones, the host was restored from a
+    snapshot.
+    random id of this worker process
     """
     spoken: _builtins.int
-    """messages that it has sent to any manager in this life, without hellos"""
+    """number of messages that this process has sent to managers, excluding hellos"""
     ledger: _builtins.int
-    """changes of its ledger of used keys"""
+    """number of changes to the worker's ledger of used keys"""
     proof: _builtins.bytes
     """key_offer, signed with the signing key (core/identity/session_proof.py)"""
     @_builtins.property
@@ -333,7 +334,7 @@ class TaskStatus(_message.Message):
     message: _builtins.str
     exit_code: _builtins.int
     hint: _builtins.str
-    """of one that runs: why it may not answer, for people. Never in the state"""
+    """why a running task may be unreachable; shown to operators, never stored"""
     def __init__(
         self,
         *,
@@ -373,8 +374,8 @@ Global___TaskReport: _TypeAlias = TaskReport  # noqa: Y015
 
 @_typing.final
 class KeyReport(_message.Message):
-    """What the kernel and the gossip of this node really have, whole, after each change and after each Hello.
-    The managers take it as the acknowledgement of the step in progress.
+    """The complete key state of this node's kernel and gossip, sent after each change and after each Hello. The
+    leader treats it as the acknowledgement of the current rotation step.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -435,9 +436,9 @@ class ScopeReport(_message.Message):
     sending: _builtins.int
     """epoch used to send; 0 = none"""
     error: _builtins.str
-    """why the wanted state is not reached"""
+    """why the desired state is not reached"""
     exhausted: _builtins.bool
-    """an SA's soft limit fired: rotate"""
+    """an SA reached its soft limit, so the key must rotate"""
     retired: _builtins.int
     """this node refuses every epoch up to this one; 0 = none"""
     spare_pair_key: _builtins.bytes
@@ -482,15 +483,15 @@ class ManagerMessage(_message.Message):
     def assignment(self) -> Global___Assignment: ...
     @_builtins.property
     def removed(self) -> Global___Removed:
-        """this node is no longer of the cluster: stop everything, forget keys"""
+        """the node is no longer a worker of the swarm: stop all tasks and erase all keys"""
 
     @_builtins.property
     def question(self) -> Global___Question:
-        """an operator wants to know; only executions, a volume to remove and images change anything"""
+        """a query from an operator; only executions, volume removal and image operations change anything"""
 
     @_builtins.property
     def blob(self) -> Global___SealedBlob:
-        """once in a session, before the assignments that refer to it"""
+        """sent once per session, before the assignments that refer to it"""
 
     def __init__(
         self,
@@ -517,9 +518,9 @@ class SealedBlob(_message.Message):
     SEALED_FIELD_NUMBER: _builtins.int
     KEY_OFFER_FIELD_NUMBER: _builtins.int
     sealed: _builtins.bytes
-    """an AssignedBlob, as sealed_keys"""
+    """an AssignedBlob, encrypted like Assignment.sealed_keys"""
     key_offer: _builtins.bytes
-    """the manager's, if this is the session's first message"""
+    """the manager's key offer, if this is the session's first message"""
     def __init__(
         self,
         *,
@@ -551,7 +552,7 @@ class Question(_message.Message):
     REACH_FIELD_NUMBER: _builtins.int
     HOPS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """for the answer"""
+    """copied into the Answer"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.EncryptionQuestion: ...
     @_builtins.property
@@ -618,7 +619,7 @@ class Answer(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     error: _builtins.str
-    """why there is none"""
+    """why the question could not be answered"""
     @_builtins.property
     def encryption(self) -> _encryption_pb2.NodeEncryption: ...
     @_builtins.property
@@ -665,7 +666,7 @@ Global___Answer: _TypeAlias = Answer  # noqa: Y015
 
 @_typing.final
 class ExecutionQuestion(_message.Message):
-    """A command inside of a task that runs there."""
+    """A command to run inside a running task of the node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -700,7 +701,7 @@ class Execution(_message.Message):
     err: _builtins.bytes
     exit_code: _builtins.int
     truncated: _builtins.bool
-    """it wrote more than 1 MiB to one of them"""
+    """stdout or stderr exceeded 1 MiB"""
     def __init__(
         self,
         *,
@@ -719,7 +720,9 @@ Global___Execution: _TypeAlias = Execution  # noqa: Y015
 
 @_typing.final
 class ExecQuestion(_message.Message):
-    """A program to start inside of a task, and to connect with ServeExec. The answer comes when it runs, and is empty."""
+    """A program to start inside a task and connect through ServeExec. An empty answer is sent once the program
+    runs.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -744,7 +747,7 @@ Global___ExecQuestion: _TypeAlias = ExecQuestion  # noqa: Y015
 
 @_typing.final
 class LogQuestion(_message.Message):
-    """What tasks of a node wrote."""
+    """A request for the output of the node's tasks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -777,9 +780,9 @@ class LogPosition(_message.Message):
     TAIL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     position: _builtins.int
-    """of the next byte; what is older than what is kept is skipped"""
+    """offset of the next byte; output that is no longer kept is skipped"""
     tail: _builtins.int
-    """from position 0: only as many last lines; -1 = all"""
+    """at position 0, return only this many last lines; -1 = all"""
     def __init__(
         self,
         *,
@@ -803,14 +806,14 @@ class LogAnswer(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
-    """ask again at once"""
+    """more output is available now"""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LogLine]:
-        """each task's in order, at most 1 MiB"""
+        """in order for each task, at most 1 MiB"""
 
     @_builtins.property
     def next(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogPosition]:
-        """where to go on"""
+        """the positions for the next question"""
 
     def __init__(
         self,
@@ -835,7 +838,7 @@ class Removed(_message.Message):
     PROMOTED_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     promoted: _builtins.bool
-    """it is of the cluster still, as a manager"""
+    """the node stays in the swarm, as a manager"""
     def __init__(
         self,
         *,
@@ -878,25 +881,27 @@ class Assignment(_message.Message):
     node_id: _builtins.str
     node_index: _builtins.int
     endpoint_public_key: _builtins.bytes
-    """Ed25519: believe endpoints signed by it"""
+    """Ed25519 key that verifies endpoints"""
     put_back: _builtins.int
-    """not 0: doubt how far each key was used, unless the ledger has come that far"""
+    """not 0: the host was restored from a snapshot; distrust key usage counters until the ledger reaches this
+    value
+    """
     voucher: _builtins.bytes
-    """of this node's pair key and signing key, for all others (core/network/keys/vouchers.py)"""
+    """the managers' signature of this node's pair key and signing key (core/network/keys/vouchers.py)"""
     heartbeat_period_ms: _builtins.int
     key_offer: _builtins.bytes
-    """the manager's, if this is the session's first message"""
+    """the manager's key offer, if this is the session's first message"""
     sealed_keys: _builtins.bytes
-    """a Keys: the n-th message's under the n-th key of the chain"""
+    """a Keys message; the n-th message is encrypted with the n-th key of the chain"""
     become_manager: _builtins.bool
-    """hand this node's identity to the swarmnet-manager on its host"""
+    """pass this node's identity to the swarmnet-manager on its host"""
     root_certificate_pem: _builtins.str
-    """the roots to trust; when they change, report the certificate"""
+    """the roots to trust; when they change, the node reports its certificate"""
     cluster_version: _builtins.int
     """as in Cluster"""
     @_builtins.property
     def more_endpoint_public_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """and by these, while it is replaced"""
+        """also trusted, while that key is being replaced"""
 
     @_builtins.property
     def gossip_peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___GossipPeer]:
@@ -904,29 +909,30 @@ class Assignment(_message.Message):
 
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ManagerAddress]:
-        """where to go when this one dies"""
+        """managers to reconnect to"""
 
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignedTask]:
-        """all of this node's tasks that should exist"""
+        """all tasks and attachments of this node that have not ended"""
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignedNetwork]:
-        """exactly the networks of those tasks"""
+        """the networks on which this node has endpoints"""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScopeKeys]:
-        """Exactly the scopes this node is entitled to. To a worker that made an offer they are not sent like this, but as
-        sealed_keys, so that what TLS leaves in its memory opens nothing (core/network/keys/key_chain.py).
+        """The keys of exactly the scopes that this node is entitled to. A worker that made a key offer gets
+        sealed_keys instead, so that TLS buffers left in its memory reveal no key
+        (core/network/keys/key_chain.py).
         """
 
     @_builtins.property
     def blobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___AssignedBlob]:
-        """exactly those that its tasks use; what they hold went ahead"""
+        """exactly those that its tasks use; their data was sent earlier as SealedBlobs"""
 
     @_builtins.property
     def ended_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """that the managers remember: keep their logs, and nobody else's"""
+        """ended tasks that the managers still list; the worker keeps only their logs"""
 
     def __init__(
         self,
@@ -1040,7 +1046,7 @@ class AssignedNetwork(_message.Message):
     SERVICES_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
     unchanged: _builtins.bool
-    """since this session's last assignment: only the network's id is given"""
+    """same as in this session's previous assignment; only the network's id is set"""
     @_builtins.property
     def network(self) -> _types_pb2.Network: ...
     @_builtins.property
@@ -1049,7 +1055,7 @@ class AssignedNetwork(_message.Message):
 
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkService]:
-        """what has a name on it; whose a task is, its id says (core/ids.py)"""
+        """the services on the network; a task's id identifies its service (core/ids.py)"""
 
     def __init__(
         self,
@@ -1082,11 +1088,11 @@ class NetworkService(_message.Message):
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """virtual ones, at most one of each IP version; none: those of its tasks"""
+        """virtual IPs, at most one per IP version; none = resolve to its tasks' addresses"""
 
     @_builtins.property
     def ports(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.PublishedPort]:
-        """those that every node answers; they lead to its tasks on the mesh"""
+        """ports published on every node through the routing mesh"""
 
     def __init__(
         self,
@@ -1119,7 +1125,7 @@ class NetworkPeer(_message.Message):
     data_path_address: _builtins.str
     data_path_udp: _builtins.bool
     pair_key: _builtins.bytes
-    """its X25519 public key; empty: its release has none"""
+    """X25519 public key; empty from a 0.1.0 worker"""
     def __init__(
         self,
         *,
@@ -1159,7 +1165,7 @@ Global___Keys: _TypeAlias = Keys  # noqa: Y015
 
 @_typing.final
 class AssignedBlob(_message.Message):
-    """what a secret or config holds: the same for ever"""
+    """the data of a secret or config, which never changes"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1167,7 +1173,7 @@ class AssignedBlob(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     data: _builtins.bytes
-    """in an assignment on its way: empty"""
+    """empty in an Assignment on the wire"""
     def __init__(
         self,
         *,

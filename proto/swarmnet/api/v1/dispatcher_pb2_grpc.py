@@ -27,8 +27,9 @@ if _version_not_supported:
 
 
 class DispatcherStub:
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     def __init__(self, channel):
@@ -65,48 +66,50 @@ class DispatcherStub:
 
 
 class DispatcherServicer:
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     def Session(self, request_iterator, context):
-        """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
-        whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-        does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
-        key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+        """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
+        after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
+        harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+        pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request, context):
-        """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
-        in the node's next assignment when this returns. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-        attachable; FAILED_PRECONDITION when the node cannot have the task.
+        """Creates an attachment: a command or container of the worker's host on an attachable network. When the
+        call returns, the attachment is a task in the node's next assignment. FAILED_PRECONDITION with reason
+        SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
-        pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
+        """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
+        would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Detach(self, request, context):
-        """Whoever ran the command has gone: the task is to end. Nothing happens for one that is over, or no such task.
+        """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ServeExec(self, request_iterator, context):
-        """The worker's end of a Control.ExecSession, for which it was asked with an ExecQuestion. It goes over a connection of its
-        own, so that nothing that a program writes can keep the session waiting. Up: the session's id, then what the program
-        writes. Down: an empty message once the two ends are joined, then what is for the program.
+        """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
+        that a program's output cannot delay the Session stream. The worker sends the session id, then the
+        program's output. The manager sends an empty message once both ends are connected, then the program's
+        input.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -149,8 +152,9 @@ def add_DispatcherServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Dispatcher:
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     @staticmethod

@@ -28,8 +28,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DispatcherStub:
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     @_typing.overload
@@ -37,61 +38,65 @@ class DispatcherStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DispatcherAsyncStub: ...
     Session: _grpc.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]
-    """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
-    whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-    does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
-    key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+    """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
+    after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
+    harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+    pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
-    """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
-    in the node's next assignment when this returns. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-    attachable; FAILED_PRECONDITION when the node cannot have the task.
+    """Creates an attachment: a command or container of the worker's host on an attachable network. When the
+    call returns, the attachment is a task in the node's next assignment. FAILED_PRECONDITION with reason
+    SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
     """
     AttachWith: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
-    pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
+    """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
+    would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
     """
     Detach: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]
-    """Whoever ran the command has gone: the task is to end. Nothing happens for one that is over, or no such task."""
+    """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
     ServeExec: _grpc.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]
-    """The worker's end of a Control.ExecSession, for which it was asked with an ExecQuestion. It goes over a connection of its
-    own, so that nothing that a program writes can keep the session waiting. Up: the session's id, then what the program
-    writes. Down: an empty message once the two ends are joined, then what is for the program.
+    """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
+    that a program's output cannot delay the Session stream. The worker sends the session id, then the
+    program's output. The manager sends an empty message once both ends are connected, then the program's
+    input.
     """
 
 @_typing.type_check_only
 class DispatcherAsyncStub(DispatcherStub):
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Session: _aio.StreamStreamMultiCallable[_dispatcher_pb2.WorkerMessage, _dispatcher_pb2.ManagerMessage]  # type: ignore[assignment]
-    """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
-    whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-    does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
-    key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+    """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
+    after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
+    harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+    pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
     """
     Attach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
-    """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
-    in the node's next assignment when this returns. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-    attachable; FAILED_PRECONDITION when the node cannot have the task.
+    """Creates an attachment: a command or container of the worker's host on an attachable network. When the
+    call returns, the attachment is a task in the node's next assignment. FAILED_PRECONDITION with reason
+    SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
     """
     AttachWith: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AttachTaskRequest, _dispatcher_pb2.AttachTaskResponse]  # type: ignore[assignment]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
-    pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
+    """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
+    would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
     """
     Detach: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.DetachTaskRequest, _dispatcher_pb2.DetachTaskResponse]  # type: ignore[assignment]
-    """Whoever ran the command has gone: the task is to end. Nothing happens for one that is over, or no such task."""
+    """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
     ServeExec: _aio.StreamStreamMultiCallable[_execution_pb2.ExecOutput, _execution_pb2.ExecInput]  # type: ignore[assignment]
-    """The worker's end of a Control.ExecSession, for which it was asked with an ExecQuestion. It goes over a connection of its
-    own, so that nothing that a program writes can keep the session waiting. Up: the session's id, then what the program
-    writes. Down: an empty message once the two ends are joined, then what is for the program.
+    """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
+    that a program's output cannot delay the Session stream. The worker sends the session id, then the
+    program's output. The manager sends an empty message once both ends are connected, then the program's
+    input.
     """
 
 class DispatcherServicer(metaclass=_abc_1.ABCMeta):
-    """One stream per worker, to any manager; a follower hands it on to the leader. When it breaks the worker opens
-    another one, to another manager; its tasks and their traffic go on meanwhile.
+    """The service that workers call. Each worker keeps one Session stream to any manager; a follower forwards it
+    to the leader. If the stream breaks, the worker connects to another manager. Its tasks and their traffic
+    continue meanwhile.
     """
 
     @_abc_1.abstractmethod
@@ -100,10 +105,10 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_dispatcher_pb2.WorkerMessage],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.ManagerMessage], _abc.AsyncIterator[_dispatcher_pb2.ManagerMessage]]:
-        """Up: Hello first, then reports and heartbeats. Down: a complete Assignment first, then complete ones again
-        whenever something of it changed: an Assignment says all that the node is to have, so that a lost or late one
-        does no harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a pair
-        key or signing key, if the node has had one or the cluster version is 0.2 or higher.
+        """The worker sends a Hello, then reports and heartbeats. The manager sends an Assignment, and another one
+        after each change. Every Assignment is the node's complete desired state, so a lost or late one does no
+        harm. FAILED_PRECONDITION for a worker below the cluster version. PERMISSION_DENIED for a Hello without a
+        pair key or signing key, if the node has had one or the cluster version is 0.2 or higher.
         """
 
     @_abc_1.abstractmethod
@@ -112,9 +117,9 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.AttachTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.AttachTaskResponse, _abc.Awaitable[_dispatcher_pb2.AttachTaskResponse]]:
-        """Somebody on the worker's host runs a command on an attachable network: makes a task for it, on this node, which is
-        in the node's next assignment when this returns. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-        attachable; FAILED_PRECONDITION when the node cannot have the task.
+        """Creates an attachment: a command or container of the worker's host on an attachable network. When the
+        call returns, the attachment is a task in the node's next assignment. FAILED_PRECONDITION with reason
+        SWARM_SCOPED if the network is not attachable; FAILED_PRECONDITION if the node cannot run the attachment.
         """
 
     @_abc_1.abstractmethod
@@ -123,8 +128,8 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.AttachTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.AttachTaskResponse, _abc.Awaitable[_dispatcher_pb2.AttachTaskResponse]]:
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: a 0.1.0 manager, which would
-        pass that over, answers UNIMPLEMENTED. INVALID_ARGUMENT for what a service alone can ask for.
+        """Like Attach, and also applies the request's `spec`. It is a separate call so that a 0.1.0 manager, which
+        would ignore `spec`, returns UNIMPLEMENTED. INVALID_ARGUMENT for an option that only services can have.
         """
 
     @_abc_1.abstractmethod
@@ -133,7 +138,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request: _dispatcher_pb2.DetachTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.DetachTaskResponse, _abc.Awaitable[_dispatcher_pb2.DetachTaskResponse]]:
-        """Whoever ran the command has gone: the task is to end. Nothing happens for one that is over, or no such task."""
+        """Stops and removes an attachment of this node. Does nothing if it has ended or does not exist."""
 
     @_abc_1.abstractmethod
     def ServeExec(
@@ -141,9 +146,10 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_execution_pb2.ExecOutput],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_execution_pb2.ExecInput], _abc.AsyncIterator[_execution_pb2.ExecInput]]:
-        """The worker's end of a Control.ExecSession, for which it was asked with an ExecQuestion. It goes over a connection of its
-        own, so that nothing that a program writes can keep the session waiting. Up: the session's id, then what the program
-        writes. Down: an empty message once the two ends are joined, then what is for the program.
+        """The worker's end of a Control.ExecSession, requested by an ExecQuestion. It uses its own connection, so
+        that a program's output cannot delay the Session stream. The worker sends the session id, then the
+        program's output. The manager sends an empty message once both ends are connected, then the program's
+        input.
         """
 
 def add_DispatcherServicer_to_server(servicer: DispatcherServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

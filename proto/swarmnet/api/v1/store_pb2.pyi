@@ -22,9 +22,9 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Command(_message.Message):
-    """What the managers write to Raft's log and snapshots; it never leaves them, and it is sealed on disk.
-    A command is decided before it is proposed: ids, times and random bytes are in it, so that applying it is
-    the same everywhere. Its preconditions say what it was decided on; if one no longer holds, nothing of it is applied.
+    """The contents of the Raft log and of snapshots. They never leave the managers and are encrypted on disk. A
+    command contains all its ids, times and random bytes, so every manager applies it the same way. If one of
+    its preconditions no longer holds, none of it is applied.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -36,9 +36,9 @@ class Command(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """the same id is applied once; the first answer is given again"""
+    """a command with a known id is not applied again; the first result is returned"""
     request_digest: _builtins.bytes
-    """of the call (core/store/calls.py); it does not affect what is applied"""
+    """digest of the API call (core/store/calls.py); does not affect what is applied"""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -47,7 +47,7 @@ class Command(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]: ...
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Event]:
-        """besides those that the changes make; their ids and times are left out"""
+        """in addition to the events derived from the changes; without ids and times"""
 
     def __init__(
         self,
@@ -75,11 +75,11 @@ class Precondition(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """name of the table"""
+    """table name"""
     id: _builtins.str
-    """object, or empty: the whole table"""
+    """object id; empty = the whole table"""
     version: _builtins.int
-    """0 = absent; of a table: index of its last change"""
+    """0 = absent; for a table, the index of its last change"""
     def __init__(
         self,
         *,
@@ -113,7 +113,7 @@ class Change(_message.Message):
     EVENT_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
     remove: _builtins.bool
-    """only the id counts"""
+    """remove the object; only its id is read"""
     @_builtins.property
     def cluster(self) -> _types_pb2.Cluster: ...
     @_builtins.property
@@ -169,7 +169,7 @@ Global___Change: _TypeAlias = Change  # noqa: Y015
 
 @_typing.final
 class ClusterSecrets(_message.Message):
-    """One object, id = the cluster's."""
+    """The cluster's secrets. There is one object, with the cluster's id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -189,9 +189,9 @@ class ClusterSecrets(_message.Message):
     endpoint_private_key: _builtins.bytes
     """Ed25519, 32 bytes"""
     next_root_key_pem: _builtins.bytes
-    """of Cluster.root_rotation, while there is one"""
+    """key of the new root, during a root rotation"""
     next_endpoint_private_key: _builtins.bytes
-    """while Cluster.endpoint_keys has a next one"""
+    """set while Cluster.endpoint_keys has a next key"""
     id_key: _builtins.bytes
     """32 bytes, for ids of objects (core/store/calls.py); from cluster version 0.3"""
     unlock_key: _builtins.bytes
@@ -221,7 +221,7 @@ Global___ClusterSecrets: _TypeAlias = ClusterSecrets  # noqa: Y015
 
 @_typing.final
 class ScopeSecrets(_message.Message):
-    """The secrets of a KeyScope's live epochs; same id."""
+    """The secrets of a KeyScope's live epochs, under the scope's id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -301,7 +301,7 @@ Global___ScopeSecrets: _TypeAlias = ScopeSecrets  # noqa: Y015
 
 @_typing.final
 class SecretData(_message.Message):
-    """What a Secret holds; same id."""
+    """The data of a Secret, under the secret's id."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -356,7 +356,7 @@ class Snapshot(_message.Message):
     ERASED_INDEX_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     erased_index: _builtins.int
-    """of the last command that took a secret out of the state"""
+    """index of the last command that removed secret data from the state"""
     @_builtins.property
     def objects(self) -> _containers.RepeatedCompositeFieldContainer[Global___Change]: ...
     @_builtins.property
@@ -407,7 +407,7 @@ Global___AppliedRequest: _TypeAlias = AppliedRequest  # noqa: Y015
 
 @_typing.final
 class KeyEncryptionFile(_message.Message):
-    """The file `kek` of a manager's state directory, which is not replicated: what opens its other files."""
+    """The file `kek` in a manager's state directory: the keys that decrypt its other files. It is not replicated."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -415,10 +415,10 @@ class KeyEncryptionFile(_message.Message):
     LOCKED_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
-    """Cluster.lock_generation that it follows"""
+    """the Cluster.lock_generation that the file reflects"""
     locked: _builtins.bool
     keys: _builtins.bytes
-    """KeyEncryptionKeys; if locked, sealed under the unlock key"""
+    """KeyEncryptionKeys; encrypted with the unlock key if locked"""
     def __init__(
         self,
         *,
@@ -436,6 +436,8 @@ Global___KeyEncryptionFile: _TypeAlias = KeyEncryptionFile  # noqa: Y015
 
 @_typing.final
 class KeyEncryptionKeys(_message.Message):
+    """32 bytes each; the last one is the newest, and encrypts"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     KEYS_FIELD_NUMBER: _builtins.int

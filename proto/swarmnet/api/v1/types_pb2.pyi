@@ -45,7 +45,7 @@ class _NodeState:
 class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     NODE_STATE_UNKNOWN: _NodeState.ValueType  # 0
-    """not heard of for a heartbeat since a new leader started"""
+    """no contact for one heartbeat period since a new leader started"""
     NODE_STATE_READY: _NodeState.ValueType  # 1
     NODE_STATE_DOWN: _NodeState.ValueType  # 2
     """silent for three heartbeats"""
@@ -53,7 +53,7 @@ class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.V
 class NodeState(_NodeState, metaclass=_NodeStateEnumTypeWrapper): ...
 
 NODE_STATE_UNKNOWN: NodeState.ValueType  # 0
-"""not heard of for a heartbeat since a new leader started"""
+"""no contact for one heartbeat period since a new leader started"""
 NODE_STATE_READY: NodeState.ValueType  # 1
 NODE_STATE_DOWN: NodeState.ValueType  # 2
 """silent for three heartbeats"""
@@ -89,18 +89,18 @@ class _ServiceModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ServiceMo
     SERVICE_MODE_REPLICATED: _ServiceMode.ValueType  # 0
     SERVICE_MODE_GLOBAL: _ServiceMode.ValueType  # 1
     SERVICE_MODE_REPLICATED_JOB: _ServiceMode.ValueType  # 2
-    """so many tasks complete, then it is over"""
+    """runs until `replicas` tasks have completed"""
     SERVICE_MODE_GLOBAL_JOB: _ServiceMode.ValueType  # 3
-    """one completes on each node, also on those that come later"""
+    """one task completes on each node, including nodes that join later"""
 
 class ServiceMode(_ServiceMode, metaclass=_ServiceModeEnumTypeWrapper): ...
 
 SERVICE_MODE_REPLICATED: ServiceMode.ValueType  # 0
 SERVICE_MODE_GLOBAL: ServiceMode.ValueType  # 1
 SERVICE_MODE_REPLICATED_JOB: ServiceMode.ValueType  # 2
-"""so many tasks complete, then it is over"""
+"""runs until `replicas` tasks have completed"""
 SERVICE_MODE_GLOBAL_JOB: ServiceMode.ValueType  # 3
-"""one completes on each node, also on those that come later"""
+"""one task completes on each node, including nodes that join later"""
 Global___ServiceMode: _TypeAlias = ServiceMode  # noqa: Y015
 
 class _RestartCondition:
@@ -129,14 +129,14 @@ class _FailureActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Failure
     FAILURE_ACTION_PAUSE: _FailureAction.ValueType  # 0
     FAILURE_ACTION_CONTINUE: _FailureAction.ValueType  # 1
     FAILURE_ACTION_ROLLBACK: _FailureAction.ValueType  # 2
-    """of an update only"""
+    """for updates only, not for rollbacks"""
 
 class FailureAction(_FailureAction, metaclass=_FailureActionEnumTypeWrapper): ...
 
 FAILURE_ACTION_PAUSE: FailureAction.ValueType  # 0
 FAILURE_ACTION_CONTINUE: FailureAction.ValueType  # 1
 FAILURE_ACTION_ROLLBACK: FailureAction.ValueType  # 2
-"""of an update only"""
+"""for updates only, not for rollbacks"""
 Global___FailureAction: _TypeAlias = FailureAction  # noqa: Y015
 
 class _UpdateOrder:
@@ -165,17 +165,17 @@ class _MountType:
 class _MountTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MountType.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     MOUNT_TYPE_VOLUME: _MountType.ValueType  # 0
-    """a named directory of the node, made when it is first used"""
+    """a named directory on the node, created at first use"""
     MOUNT_TYPE_BIND: _MountType.ValueType  # 1
-    """a path of the node"""
+    """a path on the node"""
     MOUNT_TYPE_TMPFS: _MountType.ValueType  # 2
 
 class MountType(_MountType, metaclass=_MountTypeEnumTypeWrapper): ...
 
 MOUNT_TYPE_VOLUME: MountType.ValueType  # 0
-"""a named directory of the node, made when it is first used"""
+"""a named directory on the node, created at first use"""
 MOUNT_TYPE_BIND: MountType.ValueType  # 1
-"""a path of the node"""
+"""a path on the node"""
 MOUNT_TYPE_TMPFS: MountType.ValueType  # 2
 Global___MountType: _TypeAlias = MountType  # noqa: Y015
 
@@ -186,16 +186,16 @@ class _EndpointMode:
 class _EndpointModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EndpointMode.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ENDPOINT_MODE_VIP: _EndpointMode.ValueType  # 0
-    """the service's name is one address, balanced in the kernel"""
+    """the service's name resolves to one virtual IP, balanced in the kernel"""
     ENDPOINT_MODE_DNSRR: _EndpointMode.ValueType  # 1
-    """its name is the addresses of its tasks"""
+    """the name resolves to the addresses of its tasks"""
 
 class EndpointMode(_EndpointMode, metaclass=_EndpointModeEnumTypeWrapper): ...
 
 ENDPOINT_MODE_VIP: EndpointMode.ValueType  # 0
-"""the service's name is one address, balanced in the kernel"""
+"""the service's name resolves to one virtual IP, balanced in the kernel"""
 ENDPOINT_MODE_DNSRR: EndpointMode.ValueType  # 1
-"""its name is the addresses of its tasks"""
+"""the name resolves to the addresses of its tasks"""
 Global___EndpointMode: _TypeAlias = EndpointMode  # noqa: Y015
 
 class _PortProtocol:
@@ -222,14 +222,14 @@ class _PublishModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PublishMo
     PUBLISH_MODE_INGRESS: _PublishMode.ValueType  # 0
     """on every node"""
     PUBLISH_MODE_HOST: _PublishMode.ValueType  # 1
-    """on the nodes that have a task of it"""
+    """on the nodes that run a task of the service"""
 
 class PublishMode(_PublishMode, metaclass=_PublishModeEnumTypeWrapper): ...
 
 PUBLISH_MODE_INGRESS: PublishMode.ValueType  # 0
 """on every node"""
 PUBLISH_MODE_HOST: PublishMode.ValueType  # 1
-"""on the nodes that have a task of it"""
+"""on the nodes that run a task of the service"""
 Global___PublishMode: _TypeAlias = PublishMode  # noqa: Y015
 
 class _UpdateState:
@@ -241,7 +241,7 @@ class _UpdateStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UpdateSta
     UPDATE_STATE_NONE: _UpdateState.ValueType  # 0
     UPDATE_STATE_UPDATING: _UpdateState.ValueType  # 1
     UPDATE_STATE_PAUSED: _UpdateState.ValueType  # 2
-    """too many new tasks failed; goes on with the next update"""
+    """too many new tasks failed; the next update resumes it"""
     UPDATE_STATE_COMPLETED: _UpdateState.ValueType  # 3
     UPDATE_STATE_ROLLBACK_STARTED: _UpdateState.ValueType  # 4
     UPDATE_STATE_ROLLBACK_PAUSED: _UpdateState.ValueType  # 5
@@ -252,7 +252,7 @@ class UpdateState(_UpdateState, metaclass=_UpdateStateEnumTypeWrapper): ...
 UPDATE_STATE_NONE: UpdateState.ValueType  # 0
 UPDATE_STATE_UPDATING: UpdateState.ValueType  # 1
 UPDATE_STATE_PAUSED: UpdateState.ValueType  # 2
-"""too many new tasks failed; goes on with the next update"""
+"""too many new tasks failed; the next update resumes it"""
 UPDATE_STATE_COMPLETED: UpdateState.ValueType  # 3
 UPDATE_STATE_ROLLBACK_STARTED: UpdateState.ValueType  # 4
 UPDATE_STATE_ROLLBACK_PAUSED: UpdateState.ValueType  # 5
@@ -280,9 +280,9 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_REJECTED: _TaskState.ValueType  # 8
     """the node could not start it: message says why"""
     TASK_STATE_ORPHANED: _TaskState.ValueType  # 9
-    """its node is gone"""
+    """its node is down or was removed"""
     TASK_STATE_REMOVE: _TaskState.ValueType  # 10
-    """desired only: stop it, then forget it"""
+    """desired state only: stop the task, then delete it"""
 
 class TaskState(_TaskState, metaclass=_TaskStateEnumTypeWrapper):
     """a task only ever moves down this list"""
@@ -302,9 +302,9 @@ TASK_STATE_FAILED: TaskState.ValueType  # 7
 TASK_STATE_REJECTED: TaskState.ValueType  # 8
 """the node could not start it: message says why"""
 TASK_STATE_ORPHANED: TaskState.ValueType  # 9
-"""its node is gone"""
+"""its node is down or was removed"""
 TASK_STATE_REMOVE: TaskState.ValueType  # 10
-"""desired only: stop it, then forget it"""
+"""desired state only: stop the task, then delete it"""
 Global___TaskState: _TypeAlias = TaskState  # noqa: Y015
 
 class _EpochRole:
@@ -315,7 +315,7 @@ class _EpochRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EpochRole.V
     DESCRIPTOR: _descriptor.EnumDescriptor
     EPOCH_ROLE_UNSPECIFIED: _EpochRole.ValueType  # 0
     EPOCH_ROLE_NEXT: _EpochRole.ValueType  # 1
-    """installed everywhere, used by nobody"""
+    """being installed; not yet used to send"""
     EPOCH_ROLE_CURRENT: _EpochRole.ValueType  # 2
     """used to send"""
     EPOCH_ROLE_PREVIOUS: _EpochRole.ValueType  # 3
@@ -325,7 +325,7 @@ class EpochRole(_EpochRole, metaclass=_EpochRoleEnumTypeWrapper): ...
 
 EPOCH_ROLE_UNSPECIFIED: EpochRole.ValueType  # 0
 EPOCH_ROLE_NEXT: EpochRole.ValueType  # 1
-"""installed everywhere, used by nobody"""
+"""being installed; not yet used to send"""
 EPOCH_ROLE_CURRENT: EpochRole.ValueType  # 2
 """used to send"""
 EPOCH_ROLE_PREVIOUS: EpochRole.ValueType  # 3
@@ -339,21 +339,23 @@ class _KeyDerivation:
 class _KeyDerivationEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_KeyDerivation.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     KEY_DERIVATION_EPOCH: _KeyDerivation.ValueType  # 0
-    """its secret"""
+    """the epoch secret"""
     KEY_DERIVATION_PAIRS: _KeyDerivation.ValueType  # 1
-    """its secret, and what only the two nodes share by their pair keys"""
+    """the epoch secret and the secret that two nodes derive from their pair keys"""
     KEY_DERIVATION_GOSSIP: _KeyDerivation.ValueType  # 2
-    """of no epoch: a manager that says this knows PAIRS in the scope "gossip", too"""
+    """never used by an epoch: a manager reports it if it supports PAIRS in the scope "gossip" """
 
 class KeyDerivation(_KeyDerivation, metaclass=_KeyDerivationEnumTypeWrapper):
-    """What the keys of an epoch are made of (core/network/keys/derivation.py): those of ESP, and in the scope "gossip" those of gossip in all scopes."""
+    """The inputs of an epoch's keys (core/network/keys/derivation.py). It applies to ESP keys and, for the scope
+    "gossip", to the gossip keys of all scopes.
+    """
 
 KEY_DERIVATION_EPOCH: KeyDerivation.ValueType  # 0
-"""its secret"""
+"""the epoch secret"""
 KEY_DERIVATION_PAIRS: KeyDerivation.ValueType  # 1
-"""its secret, and what only the two nodes share by their pair keys"""
+"""the epoch secret and the secret that two nodes derive from their pair keys"""
 KEY_DERIVATION_GOSSIP: KeyDerivation.ValueType  # 2
-"""of no epoch: a manager that says this knows PAIRS in the scope "gossip", too"""
+"""never used by an epoch: a manager reports it if it supports PAIRS in the scope "gossip" """
 Global___KeyDerivation: _TypeAlias = KeyDerivation  # noqa: Y015
 
 class _RotationPhase:
@@ -364,21 +366,21 @@ class _RotationPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rotatio
     DESCRIPTOR: _descriptor.EnumDescriptor
     ROTATION_PHASE_STABLE: _RotationPhase.ValueType  # 0
     ROTATION_PHASE_PREPARE: _RotationPhase.ValueType  # 1
-    """next is being installed"""
+    """the next epoch is being installed"""
     ROTATION_PHASE_SWITCH: _RotationPhase.ValueType  # 2
-    """senders move to it"""
+    """senders switch to it"""
     ROTATION_PHASE_RETIRE: _RotationPhase.ValueType  # 3
-    """previous is being dropped"""
+    """the previous epoch is being removed"""
 
 class RotationPhase(_RotationPhase, metaclass=_RotationPhaseEnumTypeWrapper): ...
 
 ROTATION_PHASE_STABLE: RotationPhase.ValueType  # 0
 ROTATION_PHASE_PREPARE: RotationPhase.ValueType  # 1
-"""next is being installed"""
+"""the next epoch is being installed"""
 ROTATION_PHASE_SWITCH: RotationPhase.ValueType  # 2
-"""senders move to it"""
+"""senders switch to it"""
 ROTATION_PHASE_RETIRE: RotationPhase.ValueType  # 3
-"""previous is being dropped"""
+"""the previous epoch is being removed"""
 Global___RotationPhase: _TypeAlias = RotationPhase  # noqa: Y015
 
 class _EventType:
@@ -410,10 +412,11 @@ Global___EventType: _TypeAlias = EventType  # noqa: Y015
 
 @_typing.final
 class Meta(_message.Message):
-    """The objects that the managers replicate. Ids are 25 characters of base36. None of them holds a secret:
-    epoch secrets, join token secrets and the root's private key are objects of store.proto, which no API returns.
+    """The objects that the managers replicate. Ids are 25 characters of base36. None of them holds key material:
+    epoch secrets, join token secrets and the root's private key are in store.proto, whose objects no API
+    returns.
 
-    What every object carries. The store maintains it.
+    The metadata of every object, maintained by the store.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -424,7 +427,7 @@ class Meta(_message.Message):
     UPDATED_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     version: _builtins.int
-    """Raft index of the last change; the precondition of the next one"""
+    """Raft index of the last change; the precondition of the next change"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -447,7 +450,7 @@ Global___Meta: _TypeAlias = Meta  # noqa: Y015
 
 @_typing.final
 class Cluster(_message.Message):
-    """exactly one; its id is the O of every certificate"""
+    """there is exactly one; its id is the organization (O) of every certificate"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -480,22 +483,22 @@ class Cluster(_message.Message):
     root_digest: _builtins.str
     """50 base36 characters, as in join tokens"""
     endpoint_public_key: _builtins.bytes
-    """Ed25519, 32 bytes: signs endpoints (core/network/endpoints.py)"""
+    """Ed25519, 32 bytes; verifies endpoints (core/network/endpoints.py)"""
     subnet_prefix_length: _builtins.int
     """default 24"""
     encrypt_by_default: _builtins.bool
     """networks are encrypted unless the operator says encrypted=false"""
     last_node_index: _builtins.int
-    """given out last: the next one is above it, so that a freed one rests"""
+    """the last one allocated; allocation continues above it, so that freed indices are reused last"""
     last_network_index: _builtins.int
     autolock: _builtins.bool
     """a restarted manager needs the unlock key"""
     lock_generation: _builtins.int
-    """counts changes of that, and of the unlock key"""
+    """incremented when autolock or the unlock key changes"""
     task_history: _builtins.int
-    """ended tasks that are kept of each place; default 5"""
+    """ended tasks kept per slot or node; default 5"""
     stranded: _builtins.bool
-    """workers that are not heard of now are to be marked so"""
+    """workers that do not reconnect now are to be marked as stranded"""
     cluster_version: _builtins.int
     """The newest release that every node supports, as 1000 * major + minor: 3 is 0.3. It rises when all managers and workers
     support a higher one, and never falls. Older nodes are refused. 0 until a manager of 0.3.0 or later has led.
@@ -514,15 +517,15 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def rotation_deadline(self) -> _duration_pb2.Duration:
-        """a node that has not acknowledged by then is fenced; default 5 min"""
+        """a node that has not acknowledged a rotation step by then is fenced; default 5 min"""
 
     @_builtins.property
     def retire_grace(self) -> _duration_pb2.Duration:
-        """an epoch nobody sends with is received this much longer; default 10 s"""
+        """how long an old epoch is still received after all senders switched; default 10 s"""
 
     @_builtins.property
     def certificate_lifetime(self) -> _duration_pb2.Duration:
-        """of the nodes' certificates, from the next one on; default 90 days"""
+        """of node certificates issued from now on; default 90 days"""
 
     @_builtins.property
     def root_rotation(self) -> Global___RootRotation:
@@ -534,14 +537,14 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def reconnect_limit(self) -> _duration_pb2.Duration:
-        """stranded workers are given up after it; default 1 h"""
+        """stranded workers are marked down after this time; default 1 h"""
 
     @_builtins.property
     def endpoint_keys(self) -> Global___EndpointKeys: ...
     @_builtins.property
     def unlisted_clients_before(self) -> _timestamp_pb2.Timestamp:
-        """When an upgraded swarm began to list keys. A client's certificate from before is listed at its first use. Unset: none
-        is, as in a new swarm and from the start of a root rotation on.
+        """When an upgraded swarm began to list certificate keys. An older client certificate is listed at its first
+        use. Unset in a new swarm and from the start of a root rotation: no certificate is listed that way.
         """
 
     def __init__(
@@ -584,8 +587,8 @@ Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
 
 @_typing.final
 class EndpointKeys(_message.Message):
-    """How endpoint_public_key is replaced: workers hear of the next one before it signs, and believe the former one until
-    all that it signed is signed anew.
+    """The state of a replacement of endpoint_public_key. Workers get the next key before it signs, and trust the
+    former key until every endpoint has been signed again.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -596,16 +599,16 @@ class EndpointKeys(_message.Message):
     CHANGED_AT_FIELD_NUMBER: _builtins.int
     ERA_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """counts the keys that have signed"""
+    """number of completed replacements"""
     next_public_key: _builtins.bytes
-    """it signs nothing yet; empty: there is none"""
+    """announced, not yet used for signing; empty = none"""
     former_public_key: _builtins.bytes
-    """still believed; empty: there is none"""
+    """still trusted; empty = none"""
     era: _builtins.int
-    """counts how often the swarm went on from an older state"""
+    """how often the swarm was recovered or restored from an older state"""
     @_builtins.property
     def changed_at(self) -> _timestamp_pb2.Timestamp:
-        """when the last of these was set"""
+        """when either of them was last set"""
 
     def __init__(
         self,
@@ -626,8 +629,8 @@ Global___EndpointKeys: _TypeAlias = EndpointKeys  # noqa: Y015
 
 @_typing.final
 class Rekeying(_message.Message):
-    """Every scope is to rotate, since a manager went that knew all their keys. They are asked for it a few at a time, in the
-    order of their ids: all of them would be too much for one change.
+    """A rotation of every scope, for example after the removal of a manager, which knew all keys. Scopes are
+    processed a few at a time in id order, because all of them would not fit into one command.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -637,9 +640,9 @@ class Rekeying(_message.Message):
     KEEP_GOSSIP_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     after: _builtins.str
-    """up to this one they are asked"""
+    """the last scope whose rotation was requested"""
     keep_gossip: _builtins.bool
-    """but for gossip's"""
+    """do not rotate the gossip scope"""
     def __init__(
         self,
         *,
@@ -657,9 +660,10 @@ Global___Rekeying: _TypeAlias = Rekeying  # noqa: Y015
 
 @_typing.final
 class RootRotation(_message.Message):
-    """The root certificate is being replaced. Certificates are issued by the new root, and come with cross_signed_pem, so
-    that who trusts only the old root believes them too. It ends when every node has such a certificate: the new root
-    becomes the cluster's, the old one counts for nothing any more, and join tokens are new, as they name the root.
+    """A replacement of the root certificate. New certificates are issued by the new root and come with
+    cross_signed_pem, so that peers which trust only the old root accept them. When every node has one, the new
+    root becomes the cluster's, the old root is no longer trusted, and the join tokens change, because they
+    contain the root's digest.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -694,7 +698,7 @@ Global___RootRotation: _TypeAlias = RootRotation  # noqa: Y015
 
 @_typing.final
 class Client(_message.Message):
-    """Who has a client's certificate: an operator's CLI, or a program."""
+    """The holder of a client certificate: an operator's CLI or a program."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -714,16 +718,16 @@ class Client(_message.Message):
     read_only: _builtins.bool
     """its role is swarmnet-reader"""
     made_by: _builtins.str
-    """the client or host that asked for it; empty: 0.1.0 made it"""
+    """the client or host that created it; empty = created by 0.1.0"""
     removed: _builtins.bool
-    """whatever certificate it has is refused"""
+    """all its certificates are refused"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp:
-        """of one that 0.1.0 made: when it first called"""
+        """for a client created by 0.1.0, the time of its first call"""
 
     @_builtins.property
     def renewed_at(self) -> _timestamp_pb2.Timestamp:
-        """when its last certificate was issued; unset: not known"""
+        """when its last certificate was issued; unset = unknown"""
 
     @_builtins.property
     def expires_at(self) -> _timestamp_pb2.Timestamp:
@@ -769,7 +773,7 @@ class ListedKey(_message.Message):
     role: Global___Role.ValueType
     """of a node's certificate"""
     pending: _builtins.bool
-    """certified, and the node has not reported that it uses it"""
+    """certified, but the node has not yet reported using it"""
     @_builtins.property
     def issued_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -790,7 +794,7 @@ Global___ListedKey: _TypeAlias = ListedKey  # noqa: Y015
 
 @_typing.final
 class GenericResource(_message.Message):
-    """e.g. GPUs: each has a name, or they are only counted"""
+    """e.g. GPUs; either named or only counted"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -859,41 +863,41 @@ class NodeCapabilities(_message.Message):
     ENGINE_LABELS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     esp: _builtins.bool
-    """the kernel can do AES-GCM ESP, tried by really adding an SA"""
+    """the kernel supports AES-GCM ESP, tested by adding an SA"""
     esp_reason: _builtins.str
-    """else: the kernel's words, and what to load"""
+    """if not: the kernel's error and the modules to load"""
     kernel: _builtins.str
     """uname -r"""
     manager: _builtins.bool
-    """a swarmnet-manager on its host is in no swarm: it can be promoted"""
+    """its host runs a swarmnet-manager that is in no swarm, so it can be promoted"""
     manager_reason: _builtins.str
-    """else: why not"""
+    """if not: the reason"""
     nano_cpus: _builtins.int
-    """of the host: what reservations are held against"""
+    """of the host; reservations are counted against it"""
     memory_bytes: _builtins.int
     os: _builtins.str
-    """"linux"; empty of workers that do not say it, which are the same"""
+    """"linux"; empty from older workers, which also run Linux"""
     architecture: _builtins.str
     """uname -m, e.g. x86_64"""
     unreachable: _builtins.str
-    """why other nodes do not reach its tasks, as its worker sees it"""
+    """why other nodes cannot reach its tasks, as diagnosed by the worker"""
     disk_low: _builtins.str
-    """the disk of its state directory is nearly full: which, and the limit"""
+    """set if the disk of its state directory is nearly full; names the disk and the limit"""
     cluster_version: _builtins.int
     """The highest Cluster.cluster_version that the node supports; 0 from 0.1.0 and 0.2.0. The only capability of a manager.
     It is a capability because leaders of those releases, too, store what a worker sends here.
     """
     @_builtins.property
     def images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """names in the worker's image store; "host" is always there"""
+        """names in the worker's image store; always includes "host" """
 
     @_builtins.property
     def executors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """"process", later "docker" """
+        """"process", and "docker" if the worker has an engine"""
 
     @_builtins.property
     def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """what services may ask of it: those of core/orchestrator/node_features.py"""
+        """the service options that it supports (core/orchestrator/node_features.py)"""
 
     @_builtins.property
     def generic_resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___GenericResource]:
@@ -901,7 +905,7 @@ class NodeCapabilities(_message.Message):
 
     @_builtins.property
     def engine_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """as its worker was started with; a node's labels are its managers' word"""
+        """from the worker's configuration; Node.labels are set through the managers"""
 
     def __init__(
         self,
@@ -1003,39 +1007,41 @@ class Node(_message.Message):
     fenced: _builtins.bool
     """missed a rotation's deadline: no keys, no tasks until it registers again"""
     bootstrap_address: _builtins.str
-    """manager: host:port that serves the root certificate and CSRs"""
+    """manager: host:port that serves the root certificate and accepts CSRs"""
     certificate_generation: _builtins.int
-    """serials below are refused once a node is removed or its role changed"""
+    """lower serial numbers are refused after the node's removal or role change"""
     data_path_udp: _builtins.bool
-    """worker: its ESP goes in UDP, both ways (RFC 3948)"""
+    """worker: sends and receives ESP in UDP (RFC 3948)"""
     desired_role: Global___Role.ValueType
-    """as the operator wants it; unset: the role it has"""
+    """requested by an operator; unset = its current role"""
     demoted: _builtins.bool
-    """no manager any more, and its worker has not registered yet"""
+    """no longer a manager, and its worker has not registered yet"""
     unconfirmed: _builtins.bool
-    """worker of a restored swarm that may have been removed since: see RestoreRequest"""
+    """worker of a restored swarm that may have been removed after the backup: see RestoreRequest"""
     stranded: _builtins.bool
-    """Worker: no manager is at an address that it was told, and it was not heard of since. It keeps its tasks for the
-    cluster's reconnect_limit, and is not waited for with keys.
+    """Worker: no manager listens at any address that it knows, and it has not reconnected. It keeps its tasks
+    for the cluster's reconnect_limit, and key rotations do not wait for it.
     """
     host_manager_id: _builtins.str
-    """Worker: the manager on its host, which told so itself; no worker can. With it, it counts as a manager for constraints."""
+    """Worker: the manager on the same host, as reported by that manager, never by a worker. If set, constraints
+    treat the worker as a manager.
+    """
     drained_by_force: _builtins.bool
-    """no tasks and no networks' keys, whatever it says, until it is available again"""
+    """holds no tasks and no network keys, whatever it reports, until it is no longer drained"""
     name_taken: _builtins.bool
-    """another worker had its hostname first: constraints to that pass it over"""
+    """another worker had this hostname first, so constraints on the hostname do not match this node"""
     certificate_root: _builtins.str
-    """As the node told last, in its present role; empty before that.
-    digest of the root that issued the certificate that it uses
+    """As last reported by the node in its current role; empty before that.
+    digest of the root that issued its current certificate
     """
     lock_generation: _builtins.int
-    """manager: the one of the cluster that its disk follows"""
+    """manager: the Cluster.lock_generation that its disk reflects"""
     pair_key: _builtins.bytes
-    """worker: X25519 public key, beside its certificate's; empty from 0.1.0"""
+    """worker: X25519 public key, separate from its certificate; empty from 0.1.0"""
     key_derivation: Global___KeyDerivation.ValueType
-    """manager: GOSSIP from 0.2.0 on, which tells it from 0.1.0"""
+    """manager: GOSSIP from 0.2.0 on, which distinguishes it from 0.1.0"""
     signing_key: _builtins.bytes
-    """worker: Ed25519 public key, of what others pass on of it by gossip; empty from 0.1.0"""
+    """worker: Ed25519 public key that verifies its gossip data; empty from 0.1.0"""
     listed_keys_stale: _builtins.bool
     """the state was restored: the node may report a newer certificate"""
     signs_hello: _builtins.bool
@@ -1050,7 +1056,7 @@ class Node(_message.Message):
     def certificate_expires_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def trusted_roots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """digests of the roots that it believes"""
+        """digests of the roots that it trusts"""
 
     @_builtins.property
     def listed_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedKey]:
@@ -1175,14 +1181,14 @@ class Network(_message.Message):
     scope: _builtins.str
     """"swarm" """
     mtu: _builtins.int
-    """of its tasks, bytes; 0 = as large as each underlay allows"""
+    """of its endpoints, in bytes; 0 = the largest that each underlay allows"""
     ingress: _builtins.bool
-    """the routing mesh's: leads to published ports, and has no names"""
+    """the network of the routing mesh; carries published ports and has no DNS names"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
     def subnets(self) -> _containers.RepeatedCompositeFieldContainer[Global___Subnet]:
-        """empty until the allocator has filled it, unless the operator gave one"""
+        """allocated from the address pools unless the operator gave them"""
 
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1192,7 +1198,7 @@ class Network(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def sent_spec(self) -> Global___NetworkSpec:
-        """as its client sent it; unset as in Service"""
+        """the spec as the client sent it; unset in the same cases as in Service"""
 
     def __init__(
         self,
@@ -1224,7 +1230,7 @@ Global___Network: _TypeAlias = Network  # noqa: Y015
 
 @_typing.final
 class NetworkSpec(_message.Message):
-    """What a client says a network is to be: the fields of CreateNetworkRequest, with the same numbers."""
+    """A network as a client requested it: the fields of CreateNetworkRequest, with the same numbers."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1341,12 +1347,12 @@ class Subnet(_message.Message):
     AUX_ADDRESSES_FIELD_NUMBER: _builtins.int
     cidr: _builtins.str
     gateway: _builtins.str
-    """the first address, if no other was asked for; reserved, nothing answers there"""
+    """the first address by default; reserved, but nothing answers there"""
     ip_range: _builtins.str
-    """CIDR: tasks and services get addresses of this part; empty = of all"""
+    """CIDR from which tasks and services get addresses; empty = the whole subnet"""
     @_builtins.property
     def aux_addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """by name: nobody gets these"""
+        """reserved addresses, by name"""
 
     def __init__(
         self,
@@ -1366,7 +1372,7 @@ Global___Subnet: _TypeAlias = Subnet  # noqa: Y015
 
 @_typing.final
 class Config(_message.Message):
-    """a small blob with labels, by name, as docker has it"""
+    """a small named blob with labels, as in docker"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1398,9 +1404,9 @@ class Config(_message.Message):
     name: _builtins.str
     """unique among configs"""
     data: _builtins.bytes
-    """1 to 512,000 bytes; not secret, never logged; the same for ever"""
+    """1 to 512,000 bytes; immutable; not secret, but never logged"""
     template_driver: _builtins.str
-    """"golang": each task gets it with its placeholders filled in (core/orchestrator/templates.py)"""
+    """"golang": placeholders are expanded for each task (core/orchestrator/templates.py)"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -1424,7 +1430,7 @@ Global___Config: _TypeAlias = Config  # noqa: Y015
 
 @_typing.final
 class RestartPolicy(_message.Message):
-    """read from the service: a change of it makes no new tasks"""
+    """read from the service, so changing it replaces no tasks"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1433,7 +1439,7 @@ class RestartPolicy(_message.Message):
     MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
     WINDOW_FIELD_NUMBER: _builtins.int
     condition: Global___RestartCondition.ValueType
-    """of a job ANY becomes ON_FAILURE"""
+    """for a job, ANY means ON_FAILURE"""
     max_attempts: _builtins.int
     """0 = no limit"""
     @_builtins.property
@@ -1442,7 +1448,7 @@ class RestartPolicy(_message.Message):
 
     @_builtins.property
     def window(self) -> _duration_pb2.Duration:
-        """attempts before it count no more; 0 = all count"""
+        """only attempts within this window count; 0 = all count"""
 
     def __init__(
         self,
@@ -1462,7 +1468,7 @@ Global___RestartPolicy: _TypeAlias = RestartPolicy  # noqa: Y015
 
 @_typing.final
 class UpdatePolicy(_message.Message):
-    """how tasks give way to those of another spec"""
+    """how tasks are replaced after the spec changes"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1473,18 +1479,18 @@ class UpdatePolicy(_message.Message):
     MAX_FAILURE_RATIO_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
     parallelism: _builtins.int
-    """places at a time; 0 = all at once; default 1"""
+    """tasks replaced at a time; 0 = all; default 1"""
     failure_action: Global___FailureAction.ValueType
     max_failure_ratio: _builtins.float
-    """failures to bear, by the service's tasks: 0 to 1"""
+    """tolerated failures as a fraction of the service's tasks: 0 to 1"""
     order: Global___UpdateOrder.ValueType
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
-        """from a new task's start until the next place; 1 s at least if monitored"""
+        """from a new task's start to the next replacement; at least 1 s if monitored"""
 
     @_builtins.property
     def monitor(self) -> _duration_pb2.Duration:
-        """a new task that ends so soon has failed; default 5 s"""
+        """a new task that ends within this time has failed; default 5 s"""
 
     def __init__(
         self,
@@ -1544,12 +1550,12 @@ class Resources(_message.Message):
     pids: _builtins.int
     """limits only"""
     swap_bytes: _builtins.int
-    """limits only, beside memory_bytes; -1 = no limit; unset = the node's own"""
+    """limits only, in addition to memory_bytes; -1 = no limit; unset = the node's default"""
     swappiness: _builtins.int
-    """limits only: 0 to 100; unset = the node's own"""
+    """limits only: 0 to 100; unset = the node's default"""
     @_builtins.property
     def generic(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """reservations only: how many of a kind"""
+        """reservations only: count by kind"""
 
     def __init__(
         self,
@@ -1633,27 +1639,27 @@ class Mount(_message.Message):
     VOLUME_NOCOPY_FIELD_NUMBER: _builtins.int
     type: Global___MountType.ValueType
     source: _builtins.str
-    """volume: its name, empty = one for this task only; bind: absolute path"""
+    """volume: its name, or empty for an anonymous one; bind: absolute path"""
     target: _builtins.str
     """absolute path in the task"""
     read_only: _builtins.bool
     tmpfs_size_bytes: _builtins.int
-    """0 = no limit of its own"""
+    """0 = no limit"""
     tmpfs_mode: _builtins.int
     """0 = 1777"""
     bind_propagation: _builtins.str
-    """e.g. rslave: with what the node mounts there later; empty = rprivate"""
+    """e.g. rslave, which also shows later mounts of the node; empty = rprivate"""
     volume_driver: _builtins.str
-    """empty = local; others are an engine's"""
+    """empty = local; other drivers need a Docker engine"""
     volume_nocopy: _builtins.bool
-    """a new volume stays empty; those of processes always do"""
+    """do not fill a new volume from the image; the process executor never does"""
     @_builtins.property
     def volume_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """the driver's; of local: type, device, o (core/orchestrator/mounts.py)"""
+        """driver options; for local: type, device, o (core/orchestrator/mounts.py)"""
 
     @_builtins.property
     def volume_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """of a volume that is made for it; one that exists keeps its own"""
+        """for a new volume; an existing one keeps its labels"""
 
     def __init__(
         self,
@@ -1691,7 +1697,7 @@ class HealthCheck(_message.Message):
     START_PERIOD_FIELD_NUMBER: _builtins.int
     START_INTERVAL_FIELD_NUMBER: _builtins.int
     retries: _builtins.int
-    """failures in a row that make it unhealthy; default 3"""
+    """consecutive failures that make a task unhealthy; default 3"""
     @_builtins.property
     def test(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """CMD and argv, or CMD-SHELL and a line for /bin/sh, or NONE"""
@@ -1706,11 +1712,11 @@ class HealthCheck(_message.Message):
 
     @_builtins.property
     def start_period(self) -> _duration_pb2.Duration:
-        """failures before it is over do not count; default 0 s"""
+        """failures during this period do not count; default 0 s"""
 
     @_builtins.property
     def start_interval(self) -> _duration_pb2.Duration:
-        """between checks until then; default 5 s"""
+        """between checks during start_period; default 5 s"""
 
     def __init__(
         self,
@@ -1732,7 +1738,7 @@ Global___HealthCheck: _TypeAlias = HealthCheck  # noqa: Y015
 
 @_typing.final
 class FileReference(_message.Message):
-    """a secret or config, as a file of the task"""
+    """a secret or config, mounted as a file in the task"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1743,11 +1749,11 @@ class FileReference(_message.Message):
     GID_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """name or id on the way in, id in the store"""
+    """name or id in a request, id in the store"""
     name: _builtins.str
-    """as it was when the service was made"""
+    """the name when the service was created"""
     target: _builtins.str
-    """absolute; of a secret also relative to /run/secrets"""
+    """absolute; for a secret, also relative to /run/secrets"""
     uid: _builtins.str
     gid: _builtins.str
     mode: _builtins.int
@@ -1781,7 +1787,7 @@ class PublishedPort(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     published: _builtins.int
-    """0 on the way in = the managers choose one"""
+    """0 in a request = the managers choose one"""
     target: _builtins.int
     protocol: Global___PortProtocol.ValueType
     mode: Global___PublishMode.ValueType
@@ -1826,7 +1832,7 @@ Global___EndpointSpec: _TypeAlias = EndpointSpec  # noqa: Y015
 
 @_typing.final
 class NetworkAliases(_message.Message):
-    """more names of the service on one of its networks"""
+    """additional DNS names of the service on one of its networks"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1836,7 +1842,7 @@ class NetworkAliases(_message.Message):
     """as in ServiceSpec.networks"""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """several services may have the same one: it is all of them"""
+        """services may share an alias, which then resolves to all of them"""
 
     def __init__(
         self,
@@ -1854,7 +1860,7 @@ Global___NetworkAliases: _TypeAlias = NetworkAliases  # noqa: Y015
 
 @_typing.final
 class Ulimit(_message.Message):
-    """of each process; -1 = none"""
+    """per process; -1 = unlimited"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1862,7 +1868,7 @@ class Ulimit(_message.Message):
     SOFT_FIELD_NUMBER: _builtins.int
     HARD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """as getrlimit(2) has it, e.g. nofile"""
+    """as in getrlimit(2), e.g. nofile"""
     soft: _builtins.int
     hard: _builtins.int
     def __init__(
@@ -1882,7 +1888,7 @@ Global___Ulimit: _TypeAlias = Ulimit  # noqa: Y015
 
 @_typing.final
 class DnsConfig(_message.Message):
-    """for names that are not the swarm's, but for `hosts`"""
+    """all but `hosts` apply only to names outside the swarm"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1892,7 +1898,7 @@ class DnsConfig(_message.Message):
     HOSTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def servers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """addresses, asked from the node's network; none = the node's own"""
+        """addresses, queried from the node's network; none = the node's"""
 
     @_builtins.property
     def search(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1904,7 +1910,7 @@ class DnsConfig(_message.Message):
 
     @_builtins.property
     def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """NAME:ADDRESS, answered before all other names"""
+        """NAME:ADDRESS; takes precedence over all other names"""
 
     def __init__(
         self,
@@ -1995,10 +2001,10 @@ class ServiceSpec(_message.Message):
     OPEN_STDIN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     image: _builtins.str
-    """"host": the host's programs"""
+    """"host" = run the host's own programs"""
     mode: Global___ServiceMode.ValueType
     replicas: _builtins.int
-    """of a replicated job: tasks to complete"""
+    """for a replicated job, the number of tasks to complete"""
     max_replicas_per_node: _builtins.int
     """0 = no limit"""
     stop_signal: _builtins.str
@@ -2010,27 +2016,27 @@ class ServiceSpec(_message.Message):
     workdir: _builtins.str
     """empty = the image's"""
     force_update: _builtins.int
-    """counted up to have every task replaced"""
+    """increment to replace every task"""
     read_only: _builtins.bool
-    """the files of its image; those of a process always are"""
+    """read-only root file system; always so with the process executor"""
     init: _builtins.bool
-    """a first process that reaps; tasks that are processes always have one"""
+    """run an init process that reaps zombies; the process executor always does"""
     registry_auth: _builtins.str
-    """the managers' own: the credentials that its image is pulled with"""
+    """set by the managers: id of the credentials for pulling the image"""
     as_given: _builtins.bytes
-    """The managers' own: as it was sent, in another form than this message's, for clients who expect it back. That of docker's
-    API is the only one. Gone once somebody changes the spec in another form; tasks do not have it.
+    """Set by the managers: the spec as sent to the Docker API, for clients that expect it back. Cleared when
+    the spec is changed through another API. Tasks do not have it.
     """
     mesh: _builtins.bool
-    """the managers' own: its tasks answer on every node's published ports"""
+    """set by the managers: this is the routing mesh's service, which serves published ports"""
     max_concurrent: _builtins.int
     """replicated jobs: tasks at a time; 0 = all"""
     tty: _builtins.bool
-    """containers only: its output is a terminal"""
+    """containers only: allocate a terminal"""
     oom_score_adj: _builtins.int
-    """-1000 to 1000: who is killed first where a host has no memory left"""
+    """-1000 to 1000; higher is killed first when the host runs out of memory"""
     open_stdin: _builtins.bool
-    """containers only: its input stays open, and nothing comes of it"""
+    """containers only: keep stdin open, without input"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """argv; empty = the image's own"""
@@ -2041,7 +2047,7 @@ class ServiceSpec(_message.Message):
 
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """names or ids on the way in, ids in the store"""
+        """names or ids in a request, ids in the store"""
 
     @_builtins.property
     def restart(self) -> Global___RestartPolicy: ...
@@ -2063,7 +2069,7 @@ class ServiceSpec(_message.Message):
     def limits(self) -> Global___Resources: ...
     @_builtins.property
     def reservations(self) -> Global___Resources:
-        """a node has to have as much left"""
+        """a node must have this much unreserved"""
 
     @_builtins.property
     def placement_preferences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2081,11 +2087,11 @@ class ServiceSpec(_message.Message):
     def endpoint(self) -> Global___EndpointSpec: ...
     @_builtins.property
     def entrypoint(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """in place of the image's, whose command is then left out, too"""
+        """replaces the image's entrypoint, and drops the image's command"""
 
     @_builtins.property
     def cap_add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """e.g. IPC_LOCK: those of core/orchestrator/privileges.py"""
+        """e.g. IPC_LOCK; see core/orchestrator/privileges.py"""
 
     @_builtins.property
     def cap_drop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2101,11 +2107,11 @@ class ServiceSpec(_message.Message):
     def dns(self) -> Global___DnsConfig: ...
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """of its processes beside the user's own: names of its image, or numbers"""
+        """supplementary groups: names from the image, or numbers"""
 
     @_builtins.property
     def container_labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """KEY=VALUE, for the engine's tools; processes have none"""
+        """KEY=VALUE, on the engine's containers; unused by the process executor"""
 
     @_builtins.property
     def aliases(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkAliases]: ...
@@ -2113,7 +2119,7 @@ class ServiceSpec(_message.Message):
     def log_driver(self) -> Global___LogDriver: ...
     @_builtins.property
     def sent(self) -> Global___SentFields:
-        """in the managers' state only: what Service.sent_spec is made of"""
+        """stored only: the data from which Service.sent_spec is rebuilt"""
 
     def __init__(
         self,
@@ -2176,7 +2182,7 @@ Global___ServiceSpec: _TypeAlias = ServiceSpec  # noqa: Y015
 
 @_typing.final
 class SentFields(_message.Message):
-    """of a spec that is not as its client sent it"""
+    """the difference between a stored spec and the one that its client sent"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2184,11 +2190,11 @@ class SentFields(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """the fields that the managers changed"""
+        """numbers of the fields that the managers changed"""
 
     @_builtins.property
     def values(self) -> Global___ServiceSpec:
-        """these fields as they were sent, as far as they were"""
+        """the values sent for those fields"""
 
     def __init__(
         self,
@@ -2206,7 +2212,7 @@ Global___SentFields: _TypeAlias = SentFields  # noqa: Y015
 
 @_typing.final
 class LogDriver(_message.Message):
-    """where what a task writes is kept"""
+    """where a task's output is stored"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2233,7 +2239,7 @@ class LogDriver(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """empty = the node's own; others than json-file and local are an engine's"""
+    """empty = the node's default; drivers other than json-file and local need a Docker engine"""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """e.g. max-size: 10m"""
@@ -2254,7 +2260,7 @@ Global___LogDriver: _TypeAlias = LogDriver  # noqa: Y015
 
 @_typing.final
 class RegistryAuth(_message.Message):
-    """of who may pull an image: a name and password, or a token"""
+    """credentials for pulling an image: a username and password, or a token"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2291,7 +2297,7 @@ class UpdateStatus(_message.Message):
     state: Global___UpdateState.ValueType
     message: _builtins.str
     failures: _builtins.int
-    """new tasks that failed and were replaced since"""
+    """new tasks of this update that failed and were replaced"""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -2315,7 +2321,7 @@ Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
 
 @_typing.final
 class VirtualAddress(_message.Message):
-    """of a service on one network, balanced to its tasks there"""
+    """a service's virtual IP on one network, balanced over its tasks there"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2326,7 +2332,7 @@ class VirtualAddress(_message.Message):
     address: _builtins.str
     """CIDR; IPv6 only on a network without IPv4"""
     address_v6: _builtins.str
-    """beside an IPv4 one; CIDR"""
+    """CIDR, on a dual-stack network"""
     def __init__(
         self,
         *,
@@ -2355,14 +2361,14 @@ class Service(_message.Message):
     RUN_AT_FIELD_NUMBER: _builtins.int
     SENT_SPEC_FIELD_NUMBER: _builtins.int
     spec_version: _builtins.int
-    """counts the specs that tasks are made of, rollbacks too"""
+    """incremented with each new task spec, including rollbacks"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
     def spec(self) -> Global___ServiceSpec: ...
     @_builtins.property
     def previous_spec(self) -> Global___ServiceSpec:
-        """what a rollback goes back to; unset: there is none"""
+        """the target of a rollback; unset = none"""
 
     @_builtins.property
     def update_status(self) -> Global___UpdateStatus: ...
@@ -2372,13 +2378,13 @@ class Service(_message.Message):
 
     @_builtins.property
     def run_at(self) -> _timestamp_pb2.Timestamp:
-        """job: when it was begun anew; spec_version counts these"""
+        """job: when its current run began; each run increments spec_version"""
 
     @_builtins.property
     def sent_spec(self) -> Global___ServiceSpec:
-        """`spec` exactly as its client sent it: without the managers' defaults, with names where it gave names. A rollback brings
-        back the one of that spec, and ScaleService changes the replicas in both. Without `as_given`. Unset: the managers made the
-        service, or its spec came while there was a 0.1.0 manager.
+        """`spec` exactly as the client sent it: without defaults, with names where it gave names, and without
+        `as_given`. A rollback restores the earlier one, and ScaleService changes the replicas in both. Unset if
+        the managers created the service, or if the spec was stored while the swarm had a 0.1.0 manager.
         """
 
     def __init__(
@@ -2403,7 +2409,7 @@ Global___Service: _TypeAlias = Service  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):
-    """by name, as docker has it; its data no API returns"""
+    """as in docker; no API returns its data"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2434,7 +2440,7 @@ class Secret(_message.Message):
     name: _builtins.str
     """unique among secrets"""
     template_driver: _builtins.str
-    """as of a Config"""
+    """as in Config"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2457,7 +2463,7 @@ Global___Secret: _TypeAlias = Secret  # noqa: Y015
 
 @_typing.final
 class Attachment(_message.Message):
-    """a task's place on one network"""
+    """the interface of an endpoint on its network"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2471,13 +2477,13 @@ class Attachment(_message.Message):
     address: _builtins.str
     """CIDR, e.g. 10.0.1.3/24; IPv6 only on a network without IPv4"""
     mac: _builtins.str
-    """02:42: and the address"""
+    """02:42: followed by the last four bytes of the address"""
     signature: _builtins.bytes
-    """of the managers (core/network/endpoints.py); made once the node is known"""
+    """by the managers (core/network/endpoints.py); set once the node is known"""
     address_v6: _builtins.str
-    """beside an IPv4 one, which it ends in, on a network that has both; CIDR"""
+    """CIDR, on a dual-stack network; ends in the IPv4 address"""
     signed_by: _builtins.int
-    """EndpointKeys.number + 1; 0: of a release that put no number into it"""
+    """EndpointKeys.number + 1; 0 = signed by a release without endpoint numbers"""
     def __init__(
         self,
         *,
@@ -2519,9 +2525,9 @@ class Task(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     GENERIC_RESOURCES_FIELD_NUMBER: _builtins.int
     service_id: _builtins.str
-    """empty: an attachment, for a command that somebody runs on the node"""
+    """empty for an attachment: a command or container started on the node itself"""
     slot: _builtins.int
-    """from 1, replicated services"""
+    """from 1, for replicated services"""
     node_id: _builtins.str
     spec_version: _builtins.int
     state: Global___TaskState.ValueType
@@ -2531,16 +2537,16 @@ class Task(_message.Message):
     """e.g. why it is pending or why it failed"""
     exit_code: _builtins.int
     after: _builtins.str
-    """id of the task that has to have ended before this one gets a node"""
+    """id of a task that must end before this one is scheduled"""
     kept: _builtins.bool
-    """older than the spec that it has, which changed nothing for it"""
+    """it was given a newer spec in place, because the change did not affect it"""
     superseded: _builtins.bool
-    """it was told to stop because its successor runs already"""
+    """it is being stopped because its replacement is already running"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
     def spec(self) -> Global___ServiceSpec:
-        """as it was when the task was made"""
+        """the service's spec when the task was created"""
 
     @_builtins.property
     def state_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -2552,11 +2558,11 @@ class Task(_message.Message):
 
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
-        """when it came to run; unset: it never did"""
+        """when it started running; unset = never"""
 
     @_builtins.property
     def generic_resources(self) -> _containers.RepeatedCompositeFieldContainer[Global___GenericResource]:
-        """its own of those that its node has"""
+        """the node's generic resources that are assigned to it"""
 
     def __init__(
         self,
@@ -2590,7 +2596,7 @@ Global___Task: _TypeAlias = Task  # noqa: Y015
 
 @_typing.final
 class LogLine(_message.Message):
-    """of what a task wrote"""
+    """a line of a task's output"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2601,11 +2607,11 @@ class LogLine(_message.Message):
     CONTINUED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     error: _builtins.bool
-    """to its standard error"""
+    """written to stderr"""
     data: _builtins.bytes
-    """without the end of the line"""
+    """without the line ending"""
     continued: _builtins.bool
-    """the line was too long: the next one goes on with it"""
+    """the line was too long and continues in the next LogLine"""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -2637,13 +2643,13 @@ class Epoch(_message.Message):
     number: _builtins.int
     role: Global___EpochRole.ValueType
     derivation: Global___KeyDerivation.ValueType
-    """for its whole life"""
+    """fixed for the epoch's lifetime"""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def unpaired(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Of an epoch of PAIRS: ids of the nodes that used it before they had a pair key. All keys from and to them are as of
-        EPOCH until the next one, as are those of nodes without a pair key. In the scope "gossip": all that have no signing key.
+        """For PAIRS: ids of the nodes that used this epoch before they had a pair key. Like nodes without a pair
+        key, they use EPOCH keys in both directions. In the scope "gossip": all nodes without a signing key.
         """
 
     def __init__(
@@ -2665,7 +2671,7 @@ Global___Epoch: _TypeAlias = Epoch  # noqa: Y015
 
 @_typing.final
 class KeyScope(_message.Message):
-    """id in meta: "gossip" or a network id; its secrets are not here"""
+    """the rotation state of "gossip" or of a network, whose id it has; without secrets"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2682,9 +2688,9 @@ class KeyScope(_message.Message):
     reason: _builtins.str
     """of the rotation in progress: "scheduled", "requested", "node removed", ..."""
     again: _builtins.bool
-    """asked for once more while one was in progress"""
+    """another rotation was requested during this one"""
     again_reason: _builtins.str
-    """why; empty if a 0.1.0 manager was asked"""
+    """reason for that request; empty if a 0.1.0 manager took it"""
     @_builtins.property
     def meta(self) -> Global___Meta: ...
     @_builtins.property
@@ -2693,7 +2699,7 @@ class KeyScope(_message.Message):
 
     @_builtins.property
     def due_at(self) -> _timestamp_pb2.Timestamp:
-        """next rotation by time"""
+        """time of the next scheduled rotation"""
 
     @_builtins.property
     def phase_started_at(self) -> _timestamp_pb2.Timestamp: ...
@@ -2724,22 +2730,22 @@ Global___KeyScope: _TypeAlias = KeyScope  # noqa: Y015
 
 @_typing.final
 class Event(_message.Message):
-    """What happened in the swarm, for operators and auditors: committed in the same change as what it tells of, so exactly
-    once, in order, and never lost with a leader. No key, token or other secret is in one.
+    """An entry of the audit log. It is committed together with the change that it describes, so events occur
+    exactly once, in order, and survive a leader change. No event contains a key, token or other secret.
 
-    About keys (`type` KEY), each with its reason:
+    Actions of key events (`type` KEY), each with a reason:
 
-      create       the leader has made an epoch's secret
-      issue        from here on the managers send it to these nodes; nobody gets one before that is committed
-      switch       it is the one to send with
-      acknowledge  all of these nodes, those of its holders that are up, send with it
-      retire       it is dropped, its secret erased from the managers' state
+      create       the leader created an epoch's secret
+      issue        the managers send the epoch to these nodes from now on, and never before this event
+      switch       the epoch is now used to send
+      acknowledge  these nodes, which are all its holders that are up, send with it
+      retire       the epoch is removed and its secret erased from the managers' state
       withdraw     a node is no longer entitled to it
-      fence        a node lost all of them because it did not acknowledge a step in time
-      rotate       somebody asked for a new one
-      refuse       calls were turned away, `count` of them since the last such event
+      fence        a node lost all its keys because it did not acknowledge a step in time
+      rotate       a new epoch was requested
+      refuse       calls were refused, `count` of them since the last such event
 
-    The others have docker's words: create, update, remove.
+    Other types use docker's actions: create, update, remove.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2776,18 +2782,18 @@ class Event(_message.Message):
     action: _builtins.str
     reason: _builtins.str
     count: _builtins.int
-    """of refusals"""
+    """number of refusals"""
     @_builtins.property
     def meta(self) -> Global___Meta:
-        """id: 20 hexadecimal digits that ascend; created_at: when"""
+        """id: 20 hexadecimal digits, ascending; created_at: time of the event"""
 
     @_builtins.property
     def subjects(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventSubject]:
-        """what it is about: several that changed alike in one change"""
+        """the objects that one command changed in the same way"""
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """ids of the nodes concerned"""
+        """ids of the affected nodes"""
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
@@ -2819,7 +2825,7 @@ class EventSubject(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """of a key event the scope: "gossip" or a network's id"""
+    """for a key event, the scope: "gossip" or a network id"""
     name: _builtins.str
     epoch: _builtins.int
     def __init__(
