@@ -18,7 +18,8 @@ from bench.report import Report, Target, new_parser, parse, reporting
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.schema import new_state
+from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.control.networks import put_network
 from swarmnet.manager.loops.loop import AGAIN
@@ -38,7 +39,7 @@ class Swarm:
     """A replicated state in memory with the leader's loops, at rest."""
 
     def __init__(self, networks: int) -> None:
-        self.state = State()
+        self.state = new_state()
         keys = KeyManager(Acknowledgements(self.state))
         self._plans = [each.plan for each in (Orchestrator(), Allocator(), Scheduler(), Reaper(), keys)]
         local.fill(self.state, *(local.node(f"w{n}", n) for n in range(1, WORKERS + 1)))

@@ -26,6 +26,7 @@ from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.ids import make_id, make_task_id
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
 from swarmnet.core.network.networks import give_numbers
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store import backup
 from swarmnet.core.store.state import Applied, Object, State, Transaction
@@ -99,7 +100,7 @@ class Made:
 def make(shape: Shape) -> Made:
     """Takes some seconds for 30,000 tasks."""
     cluster_id = _new_id()
-    made = Made(State(), Authority.create(cluster_id, datetime.now(UTC)), cluster_id)
+    made = Made(new_state(), Authority.create(cluster_id, datetime.now(UTC)), cluster_id)
     manager = types.Node(meta=types.Meta(id=_new_id()), role=types.ROLE_MANAGER, hostname="gone")
     wishes = checked(local.InitRequest())
     made.commit(

@@ -87,8 +87,8 @@ def _watch_stores(log_entries: int) -> list[Any]:
 
     made: list[Any] = []
 
-    def watched() -> store.Store:
-        made.append(store.Store())
+    def watched(state: Any) -> store.Store:
+        made.append(store.Store(state))
         return made[-1]  # type: ignore[no-any-return]
 
     vars(active)["Store"] = watched

@@ -12,6 +12,7 @@ from tests.unit.raft_opened import keys_in
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.core.identity.unlock_key import parse_unlock_key
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store import backup
 from swarmnet.core.store.secrecy import secrets_in
@@ -34,7 +35,7 @@ def state_of(host: Host, folder: Path) -> State:
 
 def state_in(file: Path) -> State:
     """What is in a backup that was made with the passphrase above."""
-    state = State()
+    state = new_state()
     state.restore(content_of(file))
     return state
 

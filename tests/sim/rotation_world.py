@@ -37,8 +37,9 @@ from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, spi, split_spi
 from swarmnet.core.network.keys.epoch_pair_keys import decode
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.registration import register
@@ -95,7 +96,7 @@ class World:
     ) -> None:
         """`keyless`: workers of release 0.1.0, which has no pair keys. Without them, and if `upgraded`,
         the cluster version is the current one from the start."""
-        self.state, self.now = State(), local.NOW
+        self.state, self.now = new_state(), local.NOW
         self.workers = {name: SimWorker(name, n, folder / name) for n, name in enumerate(names, 1)}
         self.sessions: dict[str, Session] = {}
         self.returned_at: dict[str, int] = {}

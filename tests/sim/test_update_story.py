@@ -14,6 +14,7 @@ from tests.unit.willing_workers import BAD, LOOPS, policy, running, update, web,
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.loops.loop import Plan
@@ -52,7 +53,7 @@ def _check(state: State, parallelism: int) -> None:
 def test_an_update_ends_the_same_whoever_leads(seed: int, ends: str) -> None:
     chance = random.Random(f"{seed} {ends}")
     parallelism = chance.choice((1, 2))
-    state = State()
+    state = new_state()
     nodes = [local.node(f"w{n}", n) for n in range(1, 4)]
     rolls_back = policy(parallelism=parallelism, failure_action=types.FAILURE_ACTION_ROLLBACK)
     service = local.service(

@@ -15,6 +15,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
+from swarmnet.core.schema import new_state
 from swarmnet.manager.control.noun import Ask, ControlContext, Talk
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.raft.member import Member
@@ -97,7 +98,7 @@ class WatchContext:
 
 def make_swarm() -> Store:
     """Two workers, two managers, the networks `front` and `plain`, and the service `web` on `front`."""
-    made = Store()
+    made = Store(new_state())
     made.attach(LocalRaft(made))
     web = service("web", 2, ["net-front"])
     here = types.Node(

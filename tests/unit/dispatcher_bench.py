@@ -13,6 +13,7 @@ from tests.unit.obedient_worker import ObedientWorker
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.store import Store
@@ -39,7 +40,7 @@ class Bench:
     """A dispatcher whose loops run, with a hand-driven clock."""
 
     def __init__(self) -> None:
-        self.store = Store(lambda: local.NOW)
+        self.store = Store(new_state(), lambda: local.NOW)
         self.raft = local.LocalRaft(self.store)
         self.store.attach(self.raft)
         self.now = 1000.0

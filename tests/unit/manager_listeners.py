@@ -18,6 +18,7 @@ from swarmnet.api.v1 import control_pb2, dispatcher_pb2, local_pb2, local_pb2_gr
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.client.pipe import Pipe
 from swarmnet.core.errors import NotFound, SwarmnetError, Unauthenticated
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
@@ -161,7 +162,7 @@ class MadeUpSwarm:
 
     def servicer(self, service: str) -> object:
         if service == BOOTSTRAP:
-            store = Store()
+            store = Store(new_state())
             return BootstrapService(store, Issuer(store, list), lambda: ROOT.root_pem)
         assert service in {CONTROL, DISPATCHER, AUTHORITY}
         return self.answers

@@ -19,6 +19,7 @@ from swarmnet.client.pipe import Pipe
 from swarmnet.core.compat.version import CURRENT, check_supported, requested_version
 from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
 from swarmnet.core.identity.listed_keys import credential_in
+from swarmnet.core.schema import new_state
 from swarmnet.host import disk
 from swarmnet.host.manual import page
 from swarmnet.host.node.channel import answer_of
@@ -90,7 +91,7 @@ class ActiveManager:
             key_derivation=types.KEY_DERIVATION_GOSSIP,  # else a 0.2.0 leader assumes release 0.1.0
         )
         self.node_id, self.cluster_id = credentials.node_id, credentials.cluster_id
-        self.store = Store()
+        self.store = Store(new_state())
         self.refused: Counter[str] = Counter()
         self.peers = Peers(self.node_id, lambda: self.credentials)
         me = settings.member(self.node_id)

@@ -107,8 +107,8 @@ class Subscription:
 class Store:
     """A State machine for Raft (apply, freeze, restore), and the transactions of this manager."""
 
-    def __init__(self, clock: Callable[[], float] = time.time) -> None:
-        self.state = State()
+    def __init__(self, state: State, clock: Callable[[], float] = time.time) -> None:
+        self.state = state
         self._raft: Proposer | None = None
         self._barrier: SharedBarrier | None = None
         self._subscriptions: dict[type[Object], list[Subscription]] = defaultdict(list)

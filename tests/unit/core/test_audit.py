@@ -13,6 +13,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import KEPT_EVENT_BYTES
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.core.store import events
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
@@ -83,7 +84,7 @@ def test_a_rotation_that_waits_for_another_is_told_with_its_own_reason(steps_bef
 
 
 def test_what_changes_alike_in_one_change_is_one_event() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/24", 1), local.network("b", "10.0.2.0/24", 2))
     before = state.index
 
@@ -233,7 +234,7 @@ def test_events_have_ascending_ids_and_the_time_of_their_change() -> None:
     ids = [each.meta.id for each in state.all(types.Event)]
     assert ids == sorted(set(ids))
     assert {each.meta.created_at.seconds for each in state.all(types.Event)} == {int(local.NOW)}
-    restored = State()
+    restored = new_state()
     restored.restore(state.freeze()())
     assert list(restored.all(types.Event)) == list(state.all(types.Event))
 
@@ -255,7 +256,7 @@ def test_the_oldest_of_a_sort_go_first_and_no_other(monkeypatch: pytest.MonkeyPa
     state = Swarm().state
     rest = told(state)
     refused(state, 2)
-    restored = State()
+    restored = new_state()
     restored.restore(state.freeze()())
     for replica in (state, restored):
         refused(replica, 2)
@@ -287,7 +288,7 @@ def test_one_worker_or_reader_pushes_out_only_its_own_events(
     monkeypatch: pytest.MonkeyPatch, category: str, valuable: types.Event, noise: types.Event
 ) -> None:
     monkeypatch.setitem(events._CAPACITIES, category, 8)
-    state, restored = State(), State()
+    state, restored = new_state(), new_state()
 
     def tell(replica: State, event: types.Event, count: int) -> None:
         for _ in range(count):
@@ -305,7 +306,7 @@ def test_one_worker_or_reader_pushes_out_only_its_own_events(
 
 
 def test_few_large_events_are_kept_by_their_size() -> None:
-    state, long = State(), "x" * (KEPT_EVENT_BYTES // 64)
+    state, long = new_state(), "x" * (KEPT_EVENT_BYTES // 64)
     for number in range(1, 41):
         local.put(state, local.network(f"{long}{number}", index=number))  # the event has its name and its id
     kept = list(state.all(types.Event))

@@ -10,7 +10,7 @@ from tests.unit.raft_cluster import Lines, cluster
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import LaterRelease
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 
 UNKNOWN = b"\x9a\x3e\x03new"
 """A field with the number 995, of three bytes."""
@@ -21,7 +21,7 @@ def network(raw: bytes = b"") -> types.Network:
 
 
 def test_fields_that_it_does_not_know_stay_in_objects_that_it_keeps() -> None:
-    state, later = State(), State()
+    state, later = new_state(), new_state()
     state.apply(1, store.Command(changes=[store.Change(network=network(UNKNOWN))]).SerializeToString())
     later.restore(state.freeze()())
     assert [each.SerializeToString().endswith(UNKNOWN) for each in later.all(types.Network)] == [True]
@@ -37,7 +37,7 @@ def test_fields_that_it_does_not_know_stay_in_objects_that_it_keeps() -> None:
     ],
 )
 def test_of_a_command_with_an_unknown_kind_of_object_nothing_is_applied(command: store.Command) -> None:
-    state = State()
+    state = new_state()
     with pytest.raises(LaterRelease, match="later release") as refused:
         state.apply(1, command.SerializeToString())
     assert "Upgrade this manager" in refused.value.hint

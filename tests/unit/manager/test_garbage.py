@@ -16,7 +16,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.schema import new_state
+from swarmnet.core.store.state import Transaction
 from swarmnet.manager import garbage
 
 pytestmark = pytest.mark.slow
@@ -118,7 +119,7 @@ async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_
 
 
 async def test_it_never_looks_at_the_objects_of_the_state(blocks: list[int]) -> None:
-    state = State()
+    state = new_state()
     transaction = Transaction(state)
     for number in range(20):
         transaction.put(types.Task(meta=types.Meta(id=f"t{number}"), service_id="s", node_id="n"))

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 from swarmnet.host.metrics import expose
 from swarmnet.manager.dispatcher.liveness import Liveness
 from swarmnet.manager.lag import REMEMBERED_S, LoopLag
@@ -68,7 +68,7 @@ def test_who_could_not_be_heard_is_not_down() -> None:
     """A manager that the machine lets stand still, and workers that go on telling it that they live."""
     clock = Clock()
     lag, liveness = LoopLag(clock), Liveness()
-    state = State()
+    state = new_state()
     fill(state, *(node(f"w{n}", n) for n in (1, 2)))
 
     def down() -> set[str]:

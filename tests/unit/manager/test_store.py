@@ -9,6 +9,7 @@ from tests.unit.local_raft import LocalRaft, fill, network, put
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound, OutcomeUnknown
+from swarmnet.core.schema import new_state
 from swarmnet.core.store import events
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.orchestrator.allocator import allocate_network
@@ -32,7 +33,7 @@ class LateRaft(LocalRaft):
 
 @pytest.fixture
 def raft() -> LateRaft:
-    store = Store()
+    store = Store(new_state())
     raft = LateRaft(store)
     store.attach(raft)
     return raft

@@ -16,6 +16,7 @@ from opentelemetry.trace import NoOpTracer
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotFound
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event
 from swarmnet.host.tracing import Tracing
 from swarmnet.manager.network.rotation_spans import RotationSpans
@@ -120,7 +121,7 @@ def test_a_rotation_is_a_span_with_its_steps_in_it(
     told: InMemorySpanExporter,
 ) -> None:
     assert tracing.tracer is not None
-    following = RotationSpans(Store(), tracing.tracer)
+    following = RotationSpans(Store(new_state()), tracing.tracer)
     scopes = [
         types.KeyScope(
             meta=types.Meta(id="net", updated_at=Timestamp(seconds=at)),

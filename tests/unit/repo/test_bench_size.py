@@ -6,8 +6,9 @@ from bench.size_state import Shape, make
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.state import State, Transaction
+from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.orchestrator import scheduler
 from swarmnet.manager.orchestrator.allocator import Allocator
@@ -29,7 +30,7 @@ def test_the_leaders_loops_have_nothing_to_do() -> None:
 
 def test_it_is_as_large_as_it_says() -> None:
     made = make(SHAPE)
-    state = State()
+    state = new_state()
     state.restore(made.state.freeze()())
     assert len(list(state.all(types.Task))) == SHAPE.services * SHAPE.replicas
     assert len(made.workers) == SHAPE.workers

@@ -122,3 +122,8 @@ def _removed(client: types.Client) -> types.Client:
     gone.CopyFrom(client)
     gone.removed = True
     return gone
+
+
+def client_conflict_keys(old: store.ScopeSecrets | None, new: store.ScopeSecrets) -> list[tuple[str, ...]]:
+    """Return ("clients",) if the write adds a client."""
+    return [("clients",)] if old is None and new.HasField("client") else []

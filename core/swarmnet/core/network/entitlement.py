@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.placement import Placement
 
 if TYPE_CHECKING:
     from swarmnet.core.store.state import State
@@ -31,7 +32,7 @@ def entitled(state: State, scope_id: str) -> frozenset[str]:
     """Ids of the nodes that hold the scope's keys now."""
     if scope_id == GOSSIP_SCOPE:
         return frozenset(node.meta.id for node in state.all(types.Node) if may_gossip(node))
-    found = (state.get(types.Node, node_id) for node_id in state.placement.nodes_on(scope_id))
+    found = (state.get(types.Node, node_id) for node_id in state.get_index(Placement).nodes_on(scope_id))
     return frozenset(node.meta.id for node in found if node is not None and may_hold_networks(node))
 
 
@@ -40,5 +41,5 @@ def scopes_of(state: State, node_id: str) -> frozenset[str]:
     node = state.get(types.Node, node_id)
     if node is None or not may_gossip(node):
         return frozenset()
-    networks = state.placement.networks_on(node_id) if may_hold_networks(node) else set()
+    networks = state.get_index(Placement).networks_on(node_id) if may_hold_networks(node) else set()
     return frozenset({GOSSIP_SCOPE} | networks)

@@ -17,6 +17,12 @@ def is_on_node(task: types.Task) -> bool:
     return bool(task.node_id) and types.TASK_STATE_ASSIGNED <= task.state <= types.TASK_STATE_RUNNING
 
 
+def task_conflict_keys(old: types.Task | None, new: types.Task) -> Iterable[tuple[str, ...]]:
+    """Return ("keys", NODE) if the write assigns a task with networks, which may entitle the node to keys."""
+    was_assigned = old is not None and is_on_node(old)
+    return (("keys", new.node_id),) if not was_assigned and is_on_node(new) and new.spec.networks else ()
+
+
 def host_ports(task: types.Task) -> set[tuple[int, int]]:
     """The protocols and numbers of the ports that the task publishes on its node alone."""
     ports = task.spec.endpoint.ports

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.store.state import Transaction
 
 What: TypeAlias = Literal["name", "network", "config", "secret", "credentials", "port"]
 """The kinds of things that a service refers to by their ids; a port by `port_entry`, its own name by
@@ -36,6 +37,20 @@ def references(service: types.Service) -> set[Reference]:
             refs.add(("credentials", spec.registry_auth))
     refs.update(("port", port_entry(each)) for each in service.spec.endpoint.ports if each.published)
     return refs
+
+
+def service_conflict_keys(old: types.Service | None, new: types.Service) -> Iterable[tuple[str, ...]]:
+    """Return ("uses", WHAT, ID) for each reference that the write adds to a service."""
+    before = references(old) if old is not None else set()
+    return [("uses", *each) for each in references(new) - before]
+
+
+def services_using(transaction: Transaction, what: What, id_: str) -> list[types.Service]:
+    """Return the services that refer to an object. The commit is rejected if another starts to first."""
+    transaction.require_unchanged("uses", what, id_)
+    stored = transaction.get_index(References).users(what, id_).values()
+    found = transaction.with_changes(types.Service, stored)
+    return [each for each in found if (what, id_) in references(each)] if transaction.changed else found
 
 
 class References:

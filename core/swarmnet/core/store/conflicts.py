@@ -14,18 +14,17 @@ no scope has, because managers of all releases must apply every command the same
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Any, Final, TypeAlias
 from zlib import crc32
 
 from swarmnet.api.v1 import store_pb2 as store
-from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.placement import is_on_node
-from swarmnet.core.orchestrator.references import references
 from swarmnet.core.store.objects import NAMES, Object
 
 CONFLICTS: Final = "scope_secrets"
-_CONFLICTING: Final = frozenset(("network", "config", "secret", "service", "task", "node", "scope_secrets"))
-"""Tables whose objects are in entries."""
+ConflictKeys: TypeAlias = Callable[[Any, Any], Iterable[tuple[str, ...]]]
+"""A function that takes the old object (None if new) and the new one, and returns the keys it adds to."""
+_UNIQUELY_NAMED: Final = frozenset(("network", "config", "secret", "node"))
+"""Tables with the conflict key (TABLE, NAME). Service names are case-insensitive and have their own keys."""
 _PREFIX: Final = "~"
 _ROWS: Final = 4096
 
@@ -40,33 +39,23 @@ def is_row(table: str, id_: str) -> bool:
 
 
 def changed_rows(
-    changes: Mapping[tuple[str, str], store.Change], stored: Callable[[str, str], Object | None]
+    changes: Mapping[tuple[str, str], store.Change],
+    stored: Callable[[str, str], Object | None],
+    conflict_keys: Mapping[str, ConflictKeys],
 ) -> set[str]:
-    """Ids of the rows of all entries that the changes add something to. `changes` are by table and id;
-    `stored` returns the object that is there now."""
+    """Return the ids of the conflict rows whose versions the changes must raise.
+
+    `changes` is keyed by table and id, `conflict_keys` by table. `stored` returns the current object.
+    """
     rows: set[str] = set()
     for (table, id_), change in changes.items():
-        if table in _CONFLICTING and not change.remove:
-            for entry in _gained(table, stored(table, id_), getattr(change, table)):
-                rows.add(row_of(*entry))
+        if change.remove:
+            continue
+        if table in _UNIQUELY_NAMED:
+            old, name = stored(table, id_), NAMES[table](getattr(change, table))
+            if old is None or NAMES[table](old) != name:
+                rows.add(row_of(table, name))
+        if (keys_of := conflict_keys.get(table)) is not None:
+            for key in keys_of(stored(table, id_), getattr(change, table)):
+                rows.add(row_of(*key))
     return rows
-
-
-def _gained(table: str, old: Object | None, new: Object) -> Iterable[tuple[str, ...]]:
-    """The entries that the object is put into, which it was not in before.
-
-    (TABLE, NAME)        a network, config, secret or node has that name
-    ("uses", WHAT, ID)   a service refers to it (references.py)
-    ("keys", NODE)       the node is given a task that is on a network, and with it maybe other keys
-    ("clients",)         there is one more client (clients.py)
-    """
-    if isinstance(new, store.ScopeSecrets):
-        return (("clients",),) if old is None and new.HasField("client") else ()
-    if isinstance(new, types.Task):
-        was_there = isinstance(old, types.Task) and is_on_node(old)
-        return (("keys", new.node_id),) if not was_there and is_on_node(new) and new.spec.networks else ()
-    if isinstance(new, types.Service):
-        before = references(old) if isinstance(old, types.Service) else set()
-        return [("uses", *each) for each in references(new) - before]
-    name_of = NAMES[table]
-    return () if old is not None and name_of(old) == name_of(new) else ((table, name_of(new)),)

@@ -11,22 +11,18 @@ snapshot is a shallow copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.audit import Audit
 from swarmnet.core.errors import LaterRelease
-from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.network.numbering import Numbering
-from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.references import References, What, references
-from swarmnet.core.store.conflicts import CONFLICTS, changed_rows, is_row, row_of
+from swarmnet.core.store.conflicts import CONFLICTS, ConflictKeys, changed_rows, is_row, row_of
 from swarmnet.core.store.events import EventLog, Facts, LoggedEvent, logged_event, stamp
 from swarmnet.core.store.history import History
 from swarmnet.core.store.objects import (
@@ -54,17 +50,39 @@ __all__ = [
     "M",
     "Object",
     "Rejected",
+    "Schema",
     "State",
     "Transaction",
     "Written",
     "told_change",
 ]
 
+T = TypeVar("T")
+
+
+class Auditor(Protocol):
+    """Derives the audit events of one command."""
+
+    def facts(self, changes: Sequence[Event]) -> list[Facts]: ...
+
+
+@dataclass(frozen=True)
+class Schema:
+    """The parts of the state that higher layers define. core/schema.py assembles them."""
+
+    indexes: Mapping[type[Any], Mapping[str, Callable[[Any, Any, Any], None]]]
+    """For each index class and table, the function `(index, old, new)` that applies a change of an object."""
+    conflict_keys: Mapping[str, ConflictKeys]
+    """For each table, the conflict keys that a write adds to (conflicts.py). Unique names need no entry."""
+    audit: Callable[[State, Sequence[Written]], Auditor]
+    """Called with a command's writes before they are applied."""
+
 
 class State:
     """The tables. `apply` is deterministic and never raises for a command that State itself encoded."""
 
-    def __init__(self) -> None:
+    def __init__(self, schema: Schema) -> None:
+        self.schema = schema
         self._clear()
 
     def _clear(self) -> None:
@@ -73,22 +91,16 @@ class State:
         self._versions: dict[str, int] = dict.fromkeys(TABLES.values(), 0)
         self._requests = AppliedRequests()
         self._event_log = EventLog()
-        self.placement = Placement()
-        """Which node has which tasks."""
-        self.references = References()
-        """What services refer to."""
         self._rows: dict[str, int] = {}
         """Versions of the rows that stand for entries: conflicts.py."""
-        self.numbering = Numbering()
-        self.addresses = TakenAddresses()
-        """The addresses of tasks and services, by network."""
-        self._indexes: dict[str, Sequence[Callable[[Any, Any], None]]] = {
-            "network": (self.numbering.replace_network,),
-            "node": (self.numbering.replace_node,),
-            "service": (self.references.replace, self.addresses.replace),
-            "task": (self.placement.replace, self.addresses.replace),
+        self._indexes: dict[type[Any], Any] = {}
+        self._updaters: dict[str, list[tuple[Callable[[Any, Any, Any], None], Any]]] = {
+            name: [] for name in self._tables
         }
-        """The indexes to update with each change of an object, by table."""
+        for kind, updaters in self.schema.indexes.items():
+            self._indexes[kind] = kind()
+            for table, update in updaters.items():
+                self._updaters[table].append((update, self._indexes[kind]))
         self.history = History(WATCHABLE)
         self.index = 0
         self.erased_index = 0
@@ -96,6 +108,10 @@ class State:
 
     def get(self, kind: type[M], id_: str) -> M | None:
         return cast("M | None", self._tables[TABLES[kind]].get(id_))
+
+    def get_index(self, kind: type[T]) -> T:
+        """Return the index of this class. `restore` replaces it with a new one."""
+        return cast("T", self._indexes[kind])
 
     def stored(self, table: str, id_: str) -> Object | None:
         return self._tables[table].get(id_)
@@ -151,7 +167,7 @@ class State:
         for condition in command.preconditions[:]:
             if self._version_of(condition.kind, condition.id) != condition.version:
                 return Rejected(condition.kind, condition.id)
-        audit, at = Audit(self, written), command.at
+        audit, at = self.schema.audit(self, written), command.at
         changes = [event for each in written if (event := self._change(each, index, at)) is not None]
         self.history.add(changes, len(raw))
         events = self._tell(audit.facts(changes), command.events[:], index, at)
@@ -215,8 +231,8 @@ class State:
             self._tables[table][new.meta.id] = new
         elif old is not None:
             del self._tables[table][old.meta.id]
-        for keep_up in self._indexes.get(table, ()):
-            keep_up(old, new)
+        for update, index in self._updaters[table]:
+            update(index, old, new)
         if (name_of := NAMES.get(table)) is None:
             return
         names = self._named[table]
@@ -270,7 +286,7 @@ def _written(change: store.Change) -> Written:
 class Transaction:
     """A decision in the making. Reads through it see its own changes and become preconditions.
 
-    `get`, `with_name`, `users` and `all` promise that what they return stays so until the commit; `peek`,
+    `get`, `with_name` and `all` promise that what they return stays so until the commit; `peek`,
     `named`, `scan` and the indexes promise nothing. `all` is for what really rests on every object there
     is.
 
@@ -290,25 +306,9 @@ class Transaction:
         assert cluster is not None, "no cluster object in a swarm"
         return cluster
 
-    @property
-    def placement(self) -> Placement:
-        """Which node had which tasks before this transaction, without a precondition."""
-        return self._state.placement
-
-    @property
-    def addresses(self) -> TakenAddresses:
-        """The addresses that tasks and services had before this transaction, without a precondition."""
-        return self._state.addresses
-
-    @property
-    def numbering(self) -> Numbering:
-        """The numbers of networks and nodes before this transaction, without a precondition."""
-        return self._state.numbering
-
-    @property
-    def references(self) -> References:
-        """What services referred to before this transaction, without a precondition, unlike `users`."""
-        return self._state.references
+    def get_index(self, kind: type[T]) -> T:
+        """Return the index of this class. It does not reflect this transaction and adds no precondition."""
+        return self._state.get_index(kind)
 
     @property
     def history(self) -> History:
@@ -336,31 +336,25 @@ class Transaction:
     def with_name(self, kind: type[M], name: str) -> list[M]:
         """Every object with this name: a network, config, secret or node. The commit is rejected if another
         one gets the name before it."""
-        self._rest_on(TABLES[kind], name)
+        self.require_unchanged(TABLES[kind], name)
         return self.named(kind, name)
-
-    def users(self, what: What, id_: str) -> list[types.Service]:
-        """The services that refer to the object. The commit is rejected if another one refers to it
-        before."""
-        self._rest_on("uses", what, id_)
-        found = self._as_changed(types.Service, self._state.references.users(what, id_).values())
-        return [each for each in found if (what, id_) in references(each)] if self._changes else found
 
     def rest_on_keys(self, node_id: str) -> None:
         """Rejects the commit if the node gets a task on a network before it."""
-        self._rest_on("keys", node_id)
+        self.require_unchanged("keys", node_id)
 
     def rest_on_clients(self) -> None:
         """Rejects the commit if another client is added before it."""
-        self._rest_on("clients")
+        self.require_unchanged("clients")
 
-    def _rest_on(self, *entry: str) -> None:
-        row = row_of(*entry)
+    def require_unchanged(self, *conflict_key: str) -> None:
+        """Reject the commit if another command adds to this conflict key first (conflicts.py)."""
+        row = row_of(*conflict_key)
         self._read.setdefault((CONFLICTS, row), self._state.version_of_row(row))
 
     def scan(self, kind: type[M]) -> list[M]:
         """Every object of the kind, without a precondition."""
-        return self._as_changed(kind, self._state.all(kind))
+        return self.with_changes(kind, self._state.all(kind))
 
     def ids(self, kind: type[Object]) -> list[str]:
         """The ids of `scan`. Before the first change no object is read for them."""
@@ -373,10 +367,10 @@ class Transaction:
     def named(self, kind: type[M], name: str) -> list[M]:
         """Every object with that name, without a precondition. Only for kinds that have names."""
         name_of = NAMES[TABLES[kind]]
-        found = self._as_changed(kind, self._state.named(kind, name))
+        found = self.with_changes(kind, self._state.named(kind, name))
         return [each for each in found if name_of(each) == name] if self._changes else found
 
-    def _as_changed(self, kind: type[M], stored: Iterable[M]) -> list[M]:
+    def with_changes(self, kind: type[M], stored: Iterable[M]) -> list[M]:
         """The stored objects that this transaction does not change, and all objects of the kind that it
         puts."""
         if not self._changes:
@@ -388,7 +382,7 @@ class Transaction:
 
     def put_objects(self, kind: type[M]) -> list[M]:
         """The objects of the kind that this transaction puts."""
-        return self._as_changed(kind, ())
+        return self.with_changes(kind, ())
 
     def edit(self, obj: M) -> M:
         """A copy that may be modified and then put."""
@@ -426,7 +420,7 @@ class Transaction:
             command.preconditions.add(kind=kind, id=id_, version=version)
         for change in self._changes.values():
             command.changes.add().CopyFrom(change)  # `extend` encodes and decodes it
-        for row in changed_rows(self._changes, self._state.stored):
+        for row in changed_rows(self._changes, self._state.stored, self._state.schema.conflict_keys):
             command.changes.add().scope_secrets.meta.id = row
         command.events.extend(self._events)
         return command

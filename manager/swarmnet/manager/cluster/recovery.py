@@ -23,6 +23,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.clients import remove_all_clients
 from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.ids import make_id
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.backup import Backup
 from swarmnet.core.store.state import Applied, State, Transaction
@@ -162,7 +163,7 @@ def refound(settings: Settings, node_id: str, kek: SecretBytes) -> Refounded:
 
 def _state_of(stored: directory.Storage) -> State:
     """The state that the snapshot and all of the journal make, agreed on or not."""
-    state, covered = State(), entries.FIRST_INDEX
+    state, covered = new_state(), entries.FIRST_INDEX
     if stored.snapshot is not None:
         state.restore(stored.snapshot.state)
         covered = stored.snapshot.last.index
@@ -256,11 +257,11 @@ def _write_log(
 
 
 def _state_in(backup: Backup) -> State:
-    state = State()
+    state = new_state()
     try:
         state.restore(backup.state)
     except DecodeError:
-        state = State()
+        state = new_state()
     if state.cluster() is None:
         raise InvalidArgument(
             "the backup opens, but holds no swarm",

@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.configs import ConfigNoun
 from swarmnet.manager.control.networks import NetworkNoun
@@ -85,7 +86,7 @@ class Lists(NodeNoun, NetworkNoun, ConfigNoun, SecretNoun, ServiceNoun):
         state = self._store.state
         services = dict.fromkeys(lookup.service(state, ref).meta.id for ref in request.services)
         nodes = {lookup.node(state, ref).meta.id for ref in request.nodes}
-        task_ids = [id_ for each in services for id_ in state.placement.tasks_of(each)]
+        task_ids = [id_ for each in services for id_ in state.get_index(Placement).tasks_of(each)]
 
         async def get(id_: str) -> control.ListTasksResponse | None:
             task = state.get(types.Task, id_)

@@ -7,6 +7,7 @@ from typing import NoReturn, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.store.state import TABLES, State, Transaction
 
@@ -55,7 +56,9 @@ def running_tasks(state: State, ref: str) -> list[types.Task]:
 def named_tasks(state: State, name: str) -> list[types.Task]:
     """Tasks with this name, e.g. web.1, also those that ended."""
     services = state.named(types.Service, name.rpartition(".")[0])
-    tasks = chain.from_iterable(state.placement.tasks_of(each.meta.id).values() for each in services)
+    tasks = chain.from_iterable(
+        state.get_index(Placement).tasks_of(each.meta.id).values() for each in services
+    )
     return [task for task in tasks if title(state, task) == name]
 
 

@@ -141,7 +141,7 @@ def put_network(transaction: Transaction, network: types.Network, now: float) ->
 
 def _check_unused(transaction: Transaction, network: types.Network) -> None:
     check_unused(transaction, network, "network", lambda spec: spec.networks)
-    tasks = _tasks_on(transaction.placement, network.meta.id)
+    tasks = _tasks_on(transaction.get_index(Placement), network.meta.id)
     where = f"network {network.name} is in use by task"
     for task in tasks:
         if is_attachment(task) and task.desired_state == types.TASK_STATE_RUNNING:

@@ -7,7 +7,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job, seats
-from swarmnet.core.orchestrator.references import name_entry
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -165,7 +166,7 @@ class ServiceNoun(Noun):
     def _service_view(self, service: types.Service) -> control.ServiceView:
         view = _view(self._store.state, service)
         tell_service(view.service)
-        tasks = self._store.state.placement.tasks_of(service.meta.id).values()
+        tasks = self._store.state.get_index(Placement).tasks_of(service.meta.id).values()
         view.hints.extend(sorted({hint for task in tasks if (hint := self._context.hint(task))}))
         return view
 
@@ -181,7 +182,7 @@ def _given(request: control.CreateServiceRequest | control.UpdateServiceRequest)
 def _check_name_free(transaction: Transaction, name: str) -> None:
     """AlreadyExists if the name is taken. Tasks look names up by DNS, which does not tell large letters from
     small ones."""
-    taken = next((each.spec.name for each in transaction.users("name", name_entry(name))), None)
+    taken = next((each.spec.name for each in services_using(transaction, "name", name_entry(name))), None)
     if taken is not None:
         alike = "" if taken == name else f", and {name} is the same name in DNS"
         raise AlreadyExists(
@@ -265,7 +266,7 @@ def _check_same(service: types.Service, spec: types.ServiceSpec) -> None:
 
 
 def _view(state: State, service: types.Service) -> control.ServiceView:
-    tasks = state.placement.tasks_of(service.meta.id).values()
+    tasks = state.get_index(Placement).tasks_of(service.meta.id).values()
     wanted = [task for task in tasks if task.desired_state == types.TASK_STATE_RUNNING]
     if is_job(service.spec):
         done = jobs.completed(service, tasks)

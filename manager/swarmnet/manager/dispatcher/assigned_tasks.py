@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.template_expansion import fill_task
 
@@ -27,11 +28,11 @@ class AssignedTasks:
 
     def missing(self, node_id: str) -> Iterable[str]:
         """Ids of the node's tasks that are still to be made."""
-        return self._state.placement.tasks_on(node_id).keys() - self._made.get(node_id, {}).keys()
+        return self._state.get_index(Placement).tasks_on(node_id).keys() - self._made.get(node_id, {}).keys()
 
     def make(self, node_id: str, task_id: str) -> None:
         """Does nothing for a task that the node has no longer."""
-        if (task := self._state.placement.tasks_on(node_id).get(task_id)) is not None:
+        if (task := self._state.get_index(Placement).tasks_on(node_id).get(task_id)) is not None:
             alone = dispatcher.Assignment()
             _fill(alone.tasks.add(), self._state, task)
             self._made.setdefault(node_id, {})[task_id] = alone.SerializeToString()
@@ -40,7 +41,7 @@ class AssignedTasks:
         """An encoded Assignment with all tasks of the node, in the order of their ids."""
         for task_id in self.missing(node_id):
             self.make(node_id, task_id)
-        ids = sorted(self._state.placement.tasks_on(node_id))
+        ids = sorted(self._state.get_index(Placement).tasks_on(node_id))
         return b"".join([self._made[node_id][each] for each in ids])
 
     def are_alike(self, one: types.Task, other: types.Task) -> bool:

@@ -19,7 +19,8 @@ from swarmnet.core.limits import HEARTBEAT_PERIOD_S
 from swarmnet.core.network.entitlement import may_hold_networks
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator import contents
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.references import References
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
@@ -89,8 +90,8 @@ class Assignments:
         self._unprepared: dict[str, list[Callable[[], object]]] = {}
         """By node, what `prepare` has not come to."""
         self._tasks = AssignedTasks(state)
-        self._names = ServiceNames(state.references)
-        self._workers = Workers(state.all(types.Node), state.placement)
+        self._names = ServiceNames(state.get_index(References))
+        self._workers = Workers(state.all(types.Node), state.get_index(Placement))
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
         self._vouchers = Vouchers(state)
         self._common = _common(state.cluster())
@@ -164,7 +165,7 @@ class Assignments:
         self._renew_bases(node_ids)
         now = self._workers.get(node_id)
         if _as_peer(before) != _as_peer(now):
-            for network_id in self._state.placement.networks_on(node_id):
+            for network_id in self._state.get_index(Placement).networks_on(node_id):
                 node_ids |= self._renew_network(network_id)
         return node_ids
 
@@ -174,7 +175,7 @@ class Assignments:
         for network_id in self._names.replace(old, new):
             node_ids |= self._renew_network(network_id)
         if node_ids and old is not None:  # its tasks have its name
-            tasks = self._state.placement.tasks_of(old.meta.id).values()
+            tasks = self._state.get_index(Placement).tasks_of(old.meta.id).values()
             self._tasks.forget(tasks)
             self._renew_bases(each.node_id for each in tasks)
         return node_ids
@@ -238,7 +239,7 @@ class Assignments:
 
     def _base(self, node: types.Node) -> dispatcher.Assignment:
         node_id = node.meta.id
-        tasks = self._state.placement.tasks_on(node_id)
+        tasks = self._state.get_index(Placement).tasks_on(node_id)
         base = dispatcher.Assignment(
             node_id=node_id,
             node_index=node.index,
@@ -247,7 +248,7 @@ class Assignments:
             gossip_peers=self._gossip_peers_of(node),
             voucher=self._vouchers.of(node),
             managers=self.managers,
-            ended_tasks=self._state.placement.ended_on(node_id),
+            ended_tasks=self._state.get_index(Placement).ended_on(node_id),
             heartbeat_period_ms=self._common.heartbeat_period_ms,
             become_manager=is_leaving_work(node) and not tasks,
             root_certificate_pem=self._common.root_certificates_pem,

@@ -24,7 +24,9 @@ from swarmnet.core.errors import (
     SwarmScoped,
 )
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
+from swarmnet.core.network.addresses import TakenAddresses
 from swarmnet.core.orchestrator.attached import OF_A_COMMAND
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of, find_created
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control import lookup
@@ -163,7 +165,7 @@ def _make(
 def _check_quota(transaction: Transaction, task: types.Task, network: types.Network) -> None:
     """ResourceExhausted unless the node may have one more attachment. A node gets at most half of the
     addresses that other nodes and services have left on the network."""
-    placement, node_id = transaction.placement, task.node_id
+    placement, node_id = transaction.get_index(Placement), task.node_id
     own = [each for each in placement.tasks_on(node_id).values() if is_attachment(each)]
     own += [each for each in placement.unplaced_of("").values() if each.node_id == node_id]
     hint = "End some of its commands or containers, or use another node."
@@ -175,7 +177,7 @@ def _check_quota(transaction: Transaction, task: types.Task, network: types.Netw
         )
     here = [each for each in own if network.meta.id in each.spec.networks]
     needed = len(here) + sum(not each.attachments for each in here) + 1
-    free = transaction.addresses.on(network.meta.id).free_places(network.subnets)
+    free = transaction.get_index(TakenAddresses).on(network.meta.id).free_places(network.subnets)
     if here and sum(1 for _ in islice(free, needed)) < needed:
         raise ResourceExhausted(
             f"this node has {len(here)} attachments on network {network.name}; the remaining addresses are "

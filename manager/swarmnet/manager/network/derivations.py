@@ -16,6 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State, Transaction
 
 _PAIRS: Final = types.KEY_DERIVATION_PAIRS
@@ -45,7 +46,9 @@ def name_derivation(
 
 
 def _holders_have_pair_keys(transaction: Transaction, network_id: str) -> bool:
-    found = (transaction.peek(types.Node, each) for each in transaction.placement.nodes_on(network_id))
+    found = (
+        transaction.peek(types.Node, each) for each in transaction.get_index(Placement).nodes_on(network_id)
+    )
     return all(node.pair_key for node in found if node is not None and may_hold_networks(node))
 
 
@@ -78,7 +81,7 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
     """Called when the node gets its first pair key: in the epochs that it may use already its keys stay as
     they are."""
     transaction.rest_on_keys(node_id)
-    for network_id in sorted(transaction.placement.networks_on(node_id))[:_NOTED_AT_ONCE]:
+    for network_id in sorted(transaction.get_index(Placement).networks_on(node_id))[:_NOTED_AT_ONCE]:
         scope = transaction.get(types.KeyScope, network_id)
         if scope is None or not any(epoch.derivation == _PAIRS for epoch in scope.epochs):
             continue
@@ -92,4 +95,4 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
 
 def size_of_unpaired(state: State, node_id: str) -> int:
     """Bytes that `keep_unpaired` puts into a command, at most."""
-    return _SCOPE_BYTES * min(len(state.placement.networks_on(node_id)), _NOTED_AT_ONCE)
+    return _SCOPE_BYTES * min(len(state.get_index(Placement).networks_on(node_id)), _NOTED_AT_ONCE)

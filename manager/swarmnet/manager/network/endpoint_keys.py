@@ -31,7 +31,7 @@ from swarmnet.core.ids import NO_SERVICE, service_mark
 from swarmnet.core.moment import steady
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.endpoints import Endpoint, public_key, sign_all
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.calls import ID_KEY_BYTES
 from swarmnet.core.store.state import Transaction
@@ -155,7 +155,7 @@ class EndpointKeys:
         signed by the present key."""
         if self._signed_by != signed_by:
             self._signed_by = signed_by
-            placement = transaction.placement
+            placement = transaction.get_index(Placement)
             self._unsigned = deque(chain.from_iterable(map(placement.tasks_of, placement.services())))
         batch, changed = Batch(), list[types.Task]()
         for _ in range(min(len(self._unsigned), _TASKS_AT_ONCE)):

@@ -22,7 +22,7 @@ from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.rotation import Ack, LastSteps, Step, Terms
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.loops.loop import Batch
@@ -105,7 +105,7 @@ def _held_by(transaction: Transaction, node_id: str) -> set[str]:
     node = transaction.get(types.Node, node_id)
     held = {GOSSIP_SCOPE} if node is not None and may_gossip(node) else set()
     if node is not None and may_hold_networks(node):
-        held |= transaction.placement.networks_on(node_id)
+        held |= transaction.get_index(Placement).networks_on(node_id)
     return held
 
 
@@ -279,7 +279,11 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
             }
         case (types.Node() | None) as old, (types.Node() | None) as new if _rights(old) != _rights(new):
             known = new if new is not None else old
-            return () if known is None else (GOSSIP_SCOPE, *transaction.placement.networks_on(known.meta.id))
+            return (
+                ()
+                if known is None
+                else (GOSSIP_SCOPE, *transaction.get_index(Placement).networks_on(known.meta.id))
+            )
     return ()
 
 
@@ -302,7 +306,9 @@ def _waited_on(transaction: Transaction, scope_id: str) -> frozenset[str]:
     """Ids of the holders that are up."""
     if scope_id == GOSSIP_SCOPE:
         return up(filter(may_gossip, transaction.scan(types.Node)))
-    found = (transaction.peek(types.Node, each) for each in transaction.placement.nodes_on(scope_id))
+    found = (
+        transaction.peek(types.Node, each) for each in transaction.get_index(Placement).nodes_on(scope_id)
+    )
     return up(each for each in found if each is not None and may_hold_networks(each))
 
 

@@ -21,10 +21,11 @@ from swarmnet.core.limits import (
     MAX_NODES,
     SUBNET_PREFIX_LENGTH,
 )
-from swarmnet.core.network.addresses import bare, free_subnet, next_index
+from swarmnet.core.network.addresses import TakenAddresses, bare, free_subnet, next_index
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.networks import give_numbers
-from swarmnet.core.network.numbering import TakenBlocks
+from swarmnet.core.network.numbering import Numbering, TakenBlocks
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.restarts import WAITS
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
@@ -41,7 +42,7 @@ def allocate_network(transaction: Transaction, network: types.Network) -> None:
     ResourceExhausted when there is no index or subnet left.
     """
     cluster, networks = transaction.edit(transaction.cluster()), transaction.put_objects(types.Network)
-    used = transaction.numbering.networks | {each.index for each in networks}
+    used = transaction.get_index(Numbering).networks | {each.index for each in networks}
     cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
     transaction.put(cluster)
     give_numbers(network, cluster.last_network_index)
@@ -49,14 +50,14 @@ def allocate_network(transaction: Transaction, network: types.Network) -> None:
         pools = list(cluster.address_pools) or [ADDRESS_POOL]
         prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH
         just_made = TakenBlocks(subnet.cidr for each in networks for subnet in each.subnets)
-        taken = transaction.numbering.subnets, transaction.numbering.underlay, just_made
+        taken = transaction.get_index(Numbering).subnets, transaction.get_index(Numbering).underlay, just_made
         network.subnets.append(free_subnet(pools, prefix_length, taken))
 
 
 def next_node_index(transaction: Transaction) -> int:
     """The index of a node that is about to be put; of two at once, one is decided anew."""
     cluster = transaction.edit(transaction.cluster())
-    used = transaction.numbering.nodes
+    used = transaction.get_index(Numbering).nodes
     cluster.last_node_index = next_index(used, cluster.last_node_index, MAX_NODES, "nodes")
     transaction.put(cluster)
     return cluster.last_node_index
@@ -95,7 +96,7 @@ class Allocator:
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
     ids = transaction.ids(types.Service)
-    return chain(ids, transaction.placement.services_unplaced())
+    return chain(ids, transaction.get_index(Placement).services_unplaced())
 
 
 def _changed_networks(change: Event) -> Iterable[str]:
@@ -125,7 +126,7 @@ class _Pass:
         problems: dict[int, str] = {}
         """Why tasks cannot have their addresses, by version of the spec: its tasks all have the same
         networks."""
-        for task in self._transaction.placement.unplaced_of(service_id).values():
+        for task in self._transaction.get_index(Placement).unplaced_of(service_id).values():
             if self.batch.full:
                 return True
             if task.state == types.TASK_STATE_NEW and is_wanted(task):
@@ -183,7 +184,7 @@ class _Pass:
         all are used up."""
         if network_id not in self._free:
             network = self._transaction.get(types.Network, network_id)
-            taken = self._transaction.addresses.on(network_id)
+            taken = self._transaction.get_index(TakenAddresses).on(network_id)
             self._free[network_id] = taken.free_places(network.subnets) if network is not None else iter(())
         if not (place := next(self._free[network_id], ())):
             self._short[network_id][service_id] = None

@@ -23,7 +23,7 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import make_task_id
 from swarmnet.core.orchestrator import restarts
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.cluster.roles import is_leaving_work, is_on_managers_host
@@ -71,7 +71,7 @@ class Orchestrator:
             taken.append(id_)
             if _depends_on_nodes(transaction.peek(types.Service, id_)):
                 self._by_nodes.add(id_)
-            tasks += 1 + len(transaction.placement.tasks_of(id_))
+            tasks += 1 + len(transaction.get_index(Placement).tasks_of(id_))
             if tasks >= _TASKS_AT_ONCE:
                 break
         return taken
@@ -80,7 +80,7 @@ class Orchestrator:
         match change.old, change.new:
             case (types.Node() | None) as old, (types.Node() | None) as new if _meaning(old) != _meaning(new):
                 node = new if new is not None else old
-                on_it = transaction.placement.tasks_on(node.meta.id) if node is not None else {}
+                on_it = transaction.get_index(Placement).tasks_on(node.meta.id) if node is not None else {}
                 return {*self._by_nodes, *(task.service_id for task in on_it.values())}
             case (_, types.Task() as task) | (types.Task() as task, None):
                 return (task.service_id,)
@@ -90,7 +90,7 @@ class Orchestrator:
 
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
-    return chain(transaction.ids(types.Service), transaction.placement.services())
+    return chain(transaction.ids(types.Service), transaction.get_index(Placement).services())
 
 
 def _meaning(node: types.Node | None) -> tuple[object, ...]:
@@ -124,7 +124,9 @@ class _Pass:
         found = ((id_, transaction.peek(types.Service, id_)) for id_ in service_ids)
         self._services = {id_: each for id_, each in found if each is not None}
         self._tasks = {
-            id_: task for each in service_ids for id_, task in transaction.placement.tasks_of(each).items()
+            id_: task
+            for each in service_ids
+            for id_, task in transaction.get_index(Placement).tasks_of(each).items()
         }
         self._good: dict[str, bool] = {}
 

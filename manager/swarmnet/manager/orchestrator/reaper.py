@@ -9,6 +9,8 @@ from itertools import islice
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import TASK_HISTORY
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.references import References
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import BATCH, SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue, soonest
@@ -58,7 +60,7 @@ def _changed_services(change: Event, _: Transaction) -> Iterable[str] | None:
 
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
-    return transaction.placement.services()
+    return transaction.get_index(Placement).services()
 
 
 def _left_credentials(change: Event, _: Transaction) -> Iterable[str]:
@@ -83,12 +85,15 @@ def _over_of(transaction: Transaction, service_id: str) -> Iterator[types.Task]:
     service = transaction.peek(types.Service, service_id)
     attempts = service.spec.restart.max_attempts if service is not None else 0
     needed = max(_history_limit(transaction.cluster()), attempts, 1)
-    return _over(transaction.placement.tasks_of(service_id).values(), needed)
+    return _over(transaction.get_index(Placement).tasks_of(service_id).values(), needed)
 
 
 def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData | None:
     """The data, if it is of no secret, and of no service as it is or as it was before its last change."""
-    used = transaction.references.users("credentials", id_) or transaction.peek(types.Secret, id_) is not None
+    used = (
+        transaction.get_index(References).users("credentials", id_)
+        or transaction.peek(types.Secret, id_) is not None
+    )
     return None if used else transaction.peek(store.SecretData, id_)
 
 

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.generic_resources import choose
-from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.loops.loop import Batch
@@ -81,7 +81,7 @@ class Scheduler:
             case types.Task() as old, (types.Task() | None) as new if is_on_node(old):
                 if new is not None and is_on_node(new):
                     runs = new.state == types.TASK_STATE_RUNNING != old.state
-                    waiting = runs and transaction.placement.unplaced_of(new.service_id)
+                    waiting = runs and transaction.get_index(Placement).unplaced_of(new.service_id)
                     return (new.service_id,) if waiting else ()
                 self._changed.add(old.node_id)
                 return (old.service_id,)
@@ -140,7 +140,7 @@ Untold: TypeAlias = tuple[types.Task, str]
 
 
 def _all_waiting(transaction: Transaction) -> Iterable[str]:
-    return transaction.placement.services_unplaced()
+    return transaction.get_index(Placement).services_unplaced()
 
 
 _Load: TypeAlias = tuple[bool, tuple[int, ...], int, int, int]
@@ -192,7 +192,7 @@ class _Pass:
 
     @cached_property
     def _usage(self) -> Usage:
-        return Usage(self._transaction.placement, self.now)
+        return Usage(self._transaction.get_index(Placement), self.now)
 
     @cached_property
     def _workers(self) -> list[types.Node]:
@@ -212,7 +212,7 @@ class _Pass:
 
     def pending(self, service_id: str) -> Iterator[types.Task]:
         """Tasks of the service that only need a node."""
-        for task in self._transaction.placement.unplaced_of(service_id).values():
+        for task in self._transaction.get_index(Placement).unplaced_of(service_id).values():
             if task.state == types.TASK_STATE_PENDING and is_wanted(task):
                 yield task
 
@@ -250,7 +250,9 @@ class _Pass:
             return False
         if (known := self._predecessors.get(task.service_id)) is None:
             placed = (each for each in self._placed if each.service_id == task.service_id)
-            known = Predecessors([*self._transaction.placement.tasks_of(task.service_id).values(), *placed])
+            known = Predecessors(
+                [*self._transaction.get_index(Placement).tasks_of(task.service_id).values(), *placed]
+            )
             self._predecessors[task.service_id] = known
 
         def would_fit(before: types.Task) -> bool:

@@ -9,8 +9,9 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addresses import next_subnet
-from swarmnet.core.network.numbering import Ranges
-from swarmnet.core.store.state import Rejected, State, Transaction
+from swarmnet.core.network.numbering import Numbering, Ranges
+from swarmnet.core.schema import new_state
+from swarmnet.core.store.state import Rejected, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator.allocator import allocate_network
 
@@ -46,7 +47,7 @@ def made(transaction: Transaction, name: str) -> types.Network:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_new_network_gets_the_first_subnet_that_is_free(seed: int) -> None:
-    chance, state = random.Random(seed), State()
+    chance, state = random.Random(seed), new_state()
     local.fill(state, local.node("w1", 1, data_path_address="10.0.3.7"))
     for number in range(60):
         networks = list(state.all(types.Network))
@@ -63,7 +64,7 @@ def test_a_new_network_gets_the_first_subnet_that_is_free(seed: int) -> None:
 
 
 def test_two_networks_of_one_command_share_nothing() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     first, second = local.commit(state, lambda t: (made(t, "a"), made(t, "b")))
     assert first.index != second.index
@@ -71,7 +72,7 @@ def test_two_networks_of_one_command_share_nothing() -> None:
 
 
 def test_of_two_networks_that_are_made_at_once_one_is_decided_anew() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     together = Transaction(state), Transaction(state)
     for transaction, name in zip(together, "ab", strict=True):
@@ -82,10 +83,13 @@ def test_of_two_networks_that_are_made_at_once_one_is_decided_anew() -> None:
 
 
 def test_nodes_are_found_by_their_address() -> None:
-    state = State()
+    state = new_state()
     local.put(state, local.node("w1", 1), local.node("w2", 2))
-    assert list(state.numbering.nodes_at("192.0.2.2")) == ["node-w2"]
+    assert list(state.get_index(Numbering).nodes_at("192.0.2.2")) == ["node-w2"]
     local.edit(state, types.Node, "node-w2", lambda each: setattr(each, "data_path_address", "192.0.2.1"))
-    assert list(state.numbering.nodes_at("192.0.2.1")) == ["node-w1", "node-w2"]
+    assert list(state.get_index(Numbering).nodes_at("192.0.2.1")) == ["node-w1", "node-w2"]
     local.remove(state, types.Node, "node-w1")
-    assert (list(state.numbering.nodes_at("192.0.2.1")), state.numbering.nodes) == (["node-w2"], {2})
+    assert (list(state.get_index(Numbering).nodes_at("192.0.2.1")), state.get_index(Numbering).nodes) == (
+        ["node-w2"],
+        {2},
+    )

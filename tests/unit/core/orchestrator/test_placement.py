@@ -10,8 +10,9 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import Taken, free_places
-from swarmnet.core.orchestrator.placement import Load, is_on_node
+from swarmnet.core.network.addresses import Taken, TakenAddresses, free_places
+from swarmnet.core.orchestrator.placement import Load, Placement, is_on_node
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 
 NETWORKS = "net-a", "net-b"
@@ -59,7 +60,7 @@ def free(taken: Taken) -> list[str]:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_what_is_kept_up_is_what_there_is(seed: int) -> None:
-    chance, state = random.Random(seed), State()
+    chance, state = random.Random(seed), new_state()
     for _ in range(60):
         id_ = f"t{chance.randrange(12)}"
         known = state.get(types.Task, id_)
@@ -71,7 +72,7 @@ def test_what_is_kept_up_is_what_there_is(seed: int) -> None:
             made.meta.CopyFrom(known.meta)
         local.put(state, made)
         tasks = list(state.all(types.Task))
-        placement = state.placement
+        placement = state.get_index(Placement)
         assert {each.meta.id for each in placement.unplaced()} == {t.meta.id for t in tasks if t.state < 2}
         for service_id in (f"svc-{n}" for n in range(10)):
             waiting = {t.meta.id for t in tasks if t.service_id == service_id and t.state < 2}
@@ -94,7 +95,7 @@ def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task])
                 (ended if task.state > types.TASK_STATE_RUNNING else held)[attachment.address[:-3]] += 1
     subnets = [types.Subnet(cidr="10.0.1.0/28")]
     expected = [each for (each,) in free_places(subnets, held, ended)]
-    assert free(state.addresses.on(network_id)) == expected
+    assert free(state.get_index(TakenAddresses).on(network_id)) == expected
     never = [f"10.0.1.{n}/28" for n in range(2, 15) if f"10.0.1.{n}" not in held | ended]
     assert expected[: len(never)] == never
     assert {each[:-3] for each in expected[len(never) :]} == ended.keys() - held.keys()

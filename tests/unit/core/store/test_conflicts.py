@@ -10,6 +10,8 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.identity.clients import add_client
+from swarmnet.core.orchestrator.references import services_using
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import TABLES, Applied, Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 
@@ -20,10 +22,10 @@ def create(name: str, *networks: str, port: int = 0) -> Decision:
     """A service; its name and its port are free."""
 
     def decide(transaction: Transaction) -> None:
-        assert transaction.users("name", name) == []
+        assert services_using(transaction, "name", name) == []
         made = local.service(name, networks=networks)
         if port:
-            assert transaction.users("port", f"0/{port}") == []
+            assert services_using(transaction, "port", f"0/{port}") == []
             made.spec.endpoint.ports.add(published=port)
         for network_id in networks:
             assert transaction.get(types.Network, network_id) is not None
@@ -34,7 +36,7 @@ def create(name: str, *networks: str, port: int = 0) -> Decision:
 
 def remove_network(transaction: Transaction) -> None:
     """Nobody uses it."""
-    assert transaction.users("network", "net-a") == []
+    assert services_using(transaction, "network", "net-a") == []
     network = transaction.get(types.Network, "net-a")
     assert network is not None
     transaction.remove(network)
@@ -85,7 +87,7 @@ def together(state: State, *decisions: Decision) -> list[bool]:
 
 @pytest.fixture
 def state() -> State:
-    made = State()
+    made = new_state()
     local.put(made, local.network("a"), local.node("w1", 1))
     return made
 
@@ -144,10 +146,10 @@ def test_the_release_before_keeps_the_same_and_gives_it_back(state: State) -> No
     create("web")(transaction)
     command = transaction.command(stamp(local.NOW))
     assert command is not None
-    taken_over = State()
+    taken_over = new_state()
     taken_over.restore(as_the_release_before(command.SerializeToString()).SerializeToString())
     late = Transaction(state)
-    late.users("name", "web")
+    services_using(late, "name", "web")
     late.put(local.network("late"))
     decided = late.command(stamp(local.NOW))
     assert decided is not None
@@ -159,7 +161,7 @@ def test_a_snapshot_has_the_rows(state: State) -> None:
     late = Transaction(state)
     create("web")(late)
     local.commit(state, create("web"))
-    copy = State()
+    copy = new_state()
     copy.restore(state.freeze()())
     command = late.command(stamp(local.NOW))
     assert command is not None

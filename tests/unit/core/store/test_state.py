@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Applied, Rejected, State, Transaction
 from swarmnet.host import switch_interval
 from swarmnet.host.switch_interval import joined
@@ -40,7 +41,7 @@ def put(state: State, *names: str, request_id: str = "") -> Applied | Rejected |
 
 
 def test_an_object_knows_the_index_and_time_of_its_changes() -> None:
-    state = State()
+    state = new_state()
     put(state, "a")
     transaction = Transaction(state)
     stored = transaction.get(types.Network, "a")
@@ -55,7 +56,7 @@ def test_an_object_knows_the_index_and_time_of_its_changes() -> None:
 
 
 def test_what_a_decision_read_must_still_be_so() -> None:
-    state = State()
+    state = new_state()
     put(state, "a")
     late = Transaction(state)
     assert late.get(types.Network, "a") is not None
@@ -68,7 +69,7 @@ def test_what_a_decision_read_must_still_be_so() -> None:
 
 
 def test_ids_are_those_of_all_objects_in_their_order() -> None:
-    state = State()
+    state = new_state()
     for id_ in "bca":
         put(state, id_)
     transaction = Transaction(state)
@@ -79,7 +80,7 @@ def test_ids_are_those_of_all_objects_in_their_order() -> None:
 
 
 def test_absence_is_a_precondition_too() -> None:
-    state = State()
+    state = new_state()
     first, second = Transaction(state), Transaction(state)
     for transaction in (first, second):
         assert transaction.get(types.Network, "a") is None
@@ -89,7 +90,7 @@ def test_absence_is_a_precondition_too() -> None:
 
 
 def test_reading_a_whole_table_is_a_precondition_and_scanning_it_is_none() -> None:
-    state = State()
+    state = new_state()
     strict, loose = Transaction(state), Transaction(state)
     assert strict.all(types.Network) == []
     assert loose.scan(types.Network) == []
@@ -101,7 +102,7 @@ def test_reading_a_whole_table_is_a_precondition_and_scanning_it_is_none() -> No
 
 
 def test_a_repeated_request_is_applied_once_and_answered_alike() -> None:
-    state = State()
+    state = new_state()
     first = put(state, "a", request_id="r1")
     again = put(state, "b", request_id="r1")
     assert isinstance(first, Applied)
@@ -110,7 +111,7 @@ def test_a_repeated_request_is_applied_once_and_answered_alike() -> None:
 
 
 def test_a_transaction_sees_its_own_changes() -> None:
-    state = State()
+    state = new_state()
     put(state, "a", "b")
     transaction = Transaction(state)
     transaction.put(network("c"))
@@ -121,13 +122,13 @@ def test_a_transaction_sees_its_own_changes() -> None:
 
 
 def test_nothing_changed_is_no_command() -> None:
-    transaction = Transaction(State())
+    transaction = Transaction(new_state())
     transaction.all(types.Network)
     assert transaction.command(AT) is None
 
 
 def test_events_tell_the_old_and_the_new() -> None:
-    state = State()
+    state = new_state()
     made = put(state, "a")
     assert isinstance(made, Applied)
     (event,) = made.events
@@ -142,7 +143,7 @@ def test_events_tell_the_old_and_the_new() -> None:
 
 @given(st.lists(st.lists(st.sampled_from("abcd"), min_size=1, max_size=3, unique=True), max_size=12))
 def test_a_restored_snapshot_is_the_state_it_was_taken_of(puts: list[list[str]]) -> None:
-    state, copy = State(), State()
+    state, copy = new_state(), new_state()
     for number, names in enumerate(puts):
         put(state, *names, request_id=f"r{number}")
     encode = state.freeze()
@@ -157,7 +158,7 @@ def test_who_encodes_a_snapshot_rests_so_that_other_threads_run(monkeypatch: pyt
     readings = count(step=0.0001)
     clock = SimpleNamespace(monotonic=lambda: next(readings), sleep=rests.append)
     monkeypatch.setattr(switch_interval, "time", clock)
-    state = State()
+    state = new_state()
     put(state, *(f"n{number}" for number in range(100)))
     assert state.freeze(joined)() == state.freeze()()
     assert len(rests) == pytest.approx(104 / 6, abs=2)  # each of 104 parts takes 0.1 ms, a turn 0.5
@@ -165,7 +166,7 @@ def test_who_encodes_a_snapshot_rests_so_that_other_threads_run(monkeypatch: pyt
 
 def test_the_parts_of_a_snapshot_are_made_one_by_one() -> None:
     """Compiled, too: the event loop of a manager waits while a part is made, and a large state has many."""
-    state, copy = State(), State()
+    state, copy = new_state(), new_state()
     put(state, "a", "b", "c")
 
     def join(parts: Iterable[bytes]) -> bytes:
@@ -197,7 +198,7 @@ def names(reader: State | Transaction, *asked: str) -> list[list[str]]:
 
 
 def test_objects_are_found_by_the_names_they_have_now() -> None:
-    state = State()
+    state = new_state()
     put(state, "a", "b")
     transaction = Transaction(state)
     renamed = transaction.edit(transaction.scan(types.Network)[0])
@@ -211,13 +212,13 @@ def test_objects_are_found_by_the_names_they_have_now() -> None:
     remover.remove(next(iter(state.named(types.Network, "b"))))
     assert names(remover, "b") == [["a"]]
     commit(state, remover)
-    copy = State()
+    copy = new_state()
     copy.restore(state.freeze()())
     assert names(state, "a", "b", "c") == names(copy, "a", "b", "c") == [[], ["a"], []]
 
 
 def test_looking_without_reading_is_no_precondition() -> None:
-    state = State()
+    state = new_state()
     put(state, "a")
     late = Transaction(state)
     assert late.peek(types.Network, "a") is not None
@@ -233,13 +234,13 @@ def test_looking_without_reading_is_no_precondition() -> None:
 
 _RESTORED = """
 import ctypes, sys
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 
 def resident_mib():
     ctypes.CDLL(None).malloc_trim(0)
     return next(int(line.split()[1]) for line in open("/proc/self/status") if "RssAnon" in line) >> 10
 
-state = State()
+state = new_state()
 state.restore(sys.stdin.buffer.read())
 whole = resident_mib()
 configs = state._tables["config"]
@@ -260,7 +261,7 @@ def test_an_object_of_a_snapshot_does_not_keep_the_others_in_memory() -> None:
 
 def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -> None:
     """Compiled, too: it would keep the former version of every object until a manager looks at all."""
-    state = State()
+    state = new_state()
     put(state, "a", "b", request_id="r")
     gc.collect()
     gc.disable()
@@ -273,6 +274,6 @@ def test_a_snapshot_that_was_written_leaves_nothing_to_the_garbage_collector() -
 
 def test_what_encodes_a_snapshot_shows_nothing_of_the_state() -> None:
     """Errors of callbacks name their arguments, and the state has keys."""
-    state = State()
+    state = new_state()
     put(state, "not-to-be-shown")
     assert "not-to-be-shown" not in repr(state.freeze())

@@ -14,6 +14,7 @@ from tests.unit.raft_cluster import cluster
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, Unavailable
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.cluster.addresses import MAX_ADDRESSES, follow_addresses, reconnect
 from swarmnet.manager.raft.member import Member
@@ -35,7 +36,7 @@ class Told:
 
 
 async def test_raft_follows_the_state_when_a_manager_moves() -> None:
-    store, told = Store(lambda: local.NOW), Told()
+    store, told = Store(new_state(), lambda: local.NOW), Told()
     store.attach(local.LocalRaft(store))
 
     async def write(node_id: str, role: types.Role.ValueType, address: str) -> None:

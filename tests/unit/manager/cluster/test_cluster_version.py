@@ -24,6 +24,7 @@ from swarmnet.core.compat.version import (
     format_version,
     supported_version,
 )
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.directories import RELEASE_FILE, claim
@@ -59,7 +60,7 @@ def worker(name: str, version: int, **fields: Any) -> types.Node:
 
 
 def swarm(*nodes: types.Node, version: int = UNKNOWN) -> State:
-    state = State()
+    state = new_state()
     local.fill(state, *nodes, version=version)
     return state
 
@@ -147,7 +148,7 @@ def test_features(version: int, other: types.Node, of_managers: bool, of_all: bo
 async def test_a_manager_applies_it_to_raft_and_its_directory(
     tmp_path: Path, version: int, format_: int
 ) -> None:
-    store = Store()
+    store = Store(new_state())
     local.fill(store.state, version=version)
     wire = Wire(Member("m1", "", ""), None, Counter())  # type: ignore[arg-type]
     claim(tmp_path, "swarmnet-manager")

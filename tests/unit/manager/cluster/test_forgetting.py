@@ -12,6 +12,7 @@ from tests.unit.local_raft import NOW, commit, fill, network, node
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store import secrecy
 from swarmnet.core.store.secrecy import secrets_in
@@ -23,7 +24,7 @@ from swarmnet.manager.store import Store
 
 
 def made() -> State:
-    state = State()
+    state = new_state()
     fill(state, node("w1", 1), network("front"))
     return state
 
@@ -46,7 +47,7 @@ def test_the_state_knows_when_a_secret_left_it_last() -> None:
     assert state.erased_index == after
     commit(state, lambda transaction: transaction.put(types.Network(meta=types.Meta(id="n"), name="n")))
     assert state.erased_index == after
-    restored = State()
+    restored = new_state()
     restored.restore(state.freeze()())
     assert restored.erased_index == after
     commit(state, lambda t: t.remove(store.ScopeSecrets(meta=types.Meta(id="other", version=after))))
@@ -75,7 +76,7 @@ class Files:
 
 
 async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn() -> None:
-    shop = Store()
+    shop = Store(new_state())
     shop.state = made()
     files, waits = Files(shop.state), asyncio.Queue[float]()
     go_on = asyncio.Event()
@@ -110,7 +111,7 @@ async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn()
 
 
 async def test_what_is_left_from_before_a_start_is_forgotten_when_the_workers_are_back() -> None:
-    shop = Store()
+    shop = Store(new_state())
     shop.state = made()
     rekey(shop.state)
     files, seen = Files(shop.state), list[tuple[float, int]]()
@@ -146,7 +147,7 @@ async def renewals_after(shop: Store, files: Files, change: Callable[[], object]
 
 @pytest.mark.parametrize("kind", secrecy._KINDS, ids=lambda kind: kind.__name__)
 async def test_whatever_holds_a_secret_wakes_the_loop_when_it_goes(kind: type[Object]) -> None:
-    shop = Store()
+    shop = Store(new_state())
     held = kind(meta=types.Meta(id="held"))
     (field, *_) = secrecy._SECRETS[kind]
     if field.is_repeated:
@@ -160,7 +161,7 @@ async def test_whatever_holds_a_secret_wakes_the_loop_when_it_goes(kind: type[Ob
 
 async def test_no_change_is_kept_while_there_is_something_to_forget() -> None:
     """Secrets, old and new, would be in it."""
-    shop = Store()
+    shop = Store(new_state())
     held = store.ScopeSecrets(meta=types.Meta(id="held"), secrets={1: b"secret"})
 
     def change() -> None:
@@ -168,7 +169,7 @@ async def test_no_change_is_kept_while_there_is_something_to_forget() -> None:
         apply(shop, held, remove=True)
 
     change()
-    files, kept = Files(State()), list[int]()
+    files, kept = Files(new_state()), list[int]()
 
     async def wait(seconds: float) -> None:
         change()

@@ -9,13 +9,13 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.events import DUPLICATE, OUTDATED
-from swarmnet.core.store.state import State
 from swarmnet.manager.cluster.notices import ManagerNotices
 
 
 async def test_the_leader_tells_it_once_with_the_managers_name() -> None:
-    state, told = State(), asyncio.Queue[list[types.Event]]()
+    state, told = new_state(), asyncio.Queue[list[types.Event]]()
     local.fill(state, local.node("m2", 2))
 
     async def take(events: Sequence[types.Event], request_id: str) -> None:

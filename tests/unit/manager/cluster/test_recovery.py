@@ -17,6 +17,7 @@ from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.identity.clients import counts, put_client
 from swarmnet.core.limits import EPOCHS_SKIPPED
 from swarmnet.core.network.entitlement import may_gossip
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -50,7 +51,7 @@ def manager(name: str, index: int) -> types.Node:
 
 
 def swarm() -> State:
-    state = State()
+    state = new_state()
     fill(state, manager("m1", 1), manager("m2", 2), manager("m3", 3), node("w1", 4), network("front"))
     return state
 

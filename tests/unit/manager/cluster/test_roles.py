@@ -13,6 +13,7 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotLeader, SwarmnetError
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.manager.cluster import role_manager as role_manager_module
 from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.cluster.roles import wanted_role
@@ -63,7 +64,7 @@ def manager(name: str, index: int, wish: types.Role.ValueType = NONE) -> types.N
 
 
 def make(members: Members, *nodes: types.Node) -> tuple[Store, RoleManager]:
-    store = Store(lambda: local.NOW)
+    store = Store(new_state(), lambda: local.NOW)
     store.attach(local.LocalRaft(store))
     local.fill(store.state, *nodes, local.network("net"))
     return store, RoleManager(store, members, ME)

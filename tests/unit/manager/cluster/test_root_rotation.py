@@ -18,6 +18,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.certificates import is_anchored
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import duration
@@ -38,7 +39,7 @@ CONTEXT: Any = None
 
 def swarm(*names: str) -> Store:
     """Workers of these names, whose certificates are of A."""
-    made = Store()
+    made = Store(new_state())
     made.attach(local.LocalRaft(made))
     nodes = [local.node(name, number, certificate_root=A.digest) for number, name in enumerate(names, 1)]
     local.fill(made.state, *nodes)

@@ -13,6 +13,7 @@ from tests.unit.local_raft import LocalRaft, fill, network, put
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.store import Store
@@ -58,7 +59,7 @@ async def test_many_at_a_time_are_the_same(
 
 async def test_since_and_until_bound_the_times() -> None:
     now = [1000.0]
-    swarm = Store(lambda: now[0])
+    swarm = Store(new_state(), lambda: now[0])
     swarm.attach(LocalRaft(swarm))
     fill(swarm.state)
     api = make_api(swarm, MadeUpManagers())

@@ -14,6 +14,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3, supported_version
 from swarmnet.core.errors import FailedPrecondition
+from swarmnet.core.schema import new_state
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority
@@ -35,7 +36,7 @@ class SlowRaft(local.LocalRaft):
 
 
 def swarm() -> Store:
-    made = Store(lambda: local.NOW)
+    made = Store(new_state(), lambda: local.NOW)
     made.attach(SlowRaft(made))
     local.fill(made.state)
     root = Authority.create("cluster", stamp(local.NOW).ToDatetime())
@@ -148,7 +149,7 @@ async def test_a_manager_beside_a_worker_takes_no_name_from_it() -> None:
 
 
 async def test_all_of_very_many_scopes_rotate() -> None:
-    made = Store()
+    made = Store(new_state())
     made.attach(local.LocalRaft(made))
     count = 4000
     local.fill(made.state)

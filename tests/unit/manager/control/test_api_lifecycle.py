@@ -15,6 +15,7 @@ from tests.unit.manager_listeners import CLUSTER
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NoLeader
+from swarmnet.core.schema import new_state
 from swarmnet.manager.cluster.cluster_creation import checked
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.store import Store
@@ -52,7 +53,7 @@ class NoBarrier(LocalRaft):
 
 
 def founded_store(raft: type[LocalRaft] = LocalRaft) -> Store:
-    store = Store()
+    store = Store(new_state())
     store.attach(raft(store))
     fill(store.state)
     return store
@@ -89,7 +90,7 @@ def serves(leadership: Leadership) -> bool:
 
 
 async def test_loops_wait_until_the_cluster_is_founded() -> None:
-    store, loops = Store(), Loops()
+    store, loops = Store(new_state()), Loops()
     store.attach(LocalRaft(store))
     async with followed(store, loops) as leadership:
         leadership.tell(leads=True)

@@ -15,6 +15,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import id_of_request, service_mark
+from swarmnet.core.schema import new_state
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.store import Store
 
@@ -62,7 +63,7 @@ def next_leader(swarm: Store, *, digests: bool = True, request_ids: bool = True)
     if not digests:
         for each in snapshot.requests:
             each.ClearField("digest")
-    other = Store()
+    other = Store(new_state())
     other.attach(local.LocalRaft(other))
     other.state.restore(snapshot.SerializeToString())
     return other

@@ -22,6 +22,7 @@ from swarmnet.core.errors import (
     PermissionDenied,
     Unauthenticated,
 )
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Subject, subject_of
@@ -225,7 +226,7 @@ async def test_a_removed_manager_had_all_keys_and_all_are_replaced() -> None:
 
 def authority(**fields: Any) -> tuple[Store, CertificateService]:
     """For the node "node-x"."""
-    store = Store()
+    store = Store(new_state())
     store.attach(local.LocalRaft(store))
     local.fill(store.state, types.Node(meta=types.Meta(id="node-x"), **fields))
     local.edit(
@@ -323,7 +324,7 @@ AS_WORKER = {"worker", "becoming a manager", "demoted"}
 
 
 def state_with(each: types.Node | None) -> State:
-    state = State()
+    state = new_state()
     if each is not None:
         made = types.Node(meta=types.Meta(id="node-x"))
         made.MergeFrom(each)

@@ -12,6 +12,7 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, State
 from swarmnet.manager.dispatcher import assigned_tasks
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments, NodeAssignment
@@ -22,7 +23,7 @@ NETWORKS, TASKS = 4, 12
 
 
 def world(nodes: int = 6) -> Store:
-    made = Store()
+    made = Store(new_state())
     local.fill(
         made.state,
         *(local.node(f"w{n}", n) for n in range(1, nodes)),

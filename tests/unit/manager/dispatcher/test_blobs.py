@@ -12,8 +12,8 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Internal
 from swarmnet.core.network.keys.key_chain import Opener
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.orchestrator import allocator, scheduler
@@ -87,7 +87,7 @@ async def test_a_worker_that_cannot_open_them_gets_none() -> None:
 
 
 def test_a_node_gets_those_of_its_tasks_until_they_are_to_stop() -> None:
-    state = State()
+    state = new_state()
     secrets = [types.FileReference(id="s", name="password", target="/run/secrets/password")]
     data = [store.SecretData(meta=types.Meta(id=id_), data=PASSWORD) for id_ in ("s", "unused")]
     service = local.service("db", secrets=secrets, constraints=["node.hostname==w1"])

@@ -16,6 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, InvalidArgument, NotLeader, SwarmnetError, Unavailable
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.dispatcher import node_queries as dispatcher_inquiries
@@ -265,7 +266,7 @@ async def test_a_session_that_makes_no_sense_is_refused(
 def test_a_session_that_opens_while_a_new_leader_takes_stock_ends_ready() -> None:
     """It finds its node ready and changes nothing; the stock-taking that did not hear of it commits after."""
     hello = dispatcher.Hello(hostname="w1", gossip_address="192.0.2.1:7946", data_path_address="192.0.2.1")
-    state, liveness = State(), Liveness()
+    state, liveness = new_state(), Liveness()
     local.fill(state, new_worker("w1", 1))
     _commit(state, lambda transaction: register(transaction, "node-w1", hello))
     _commit(state, lambda transaction: liveness.plan(transaction, 0.0))
@@ -293,7 +294,7 @@ def _commit(state: State, decide: Callable[[Transaction], object]) -> object:
 
 
 def test_gossip_seeds_are_the_next_few_ready_nodes_around() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, *(local.node(f"w{n}", n) for n in range(8, 0, -1)))
     local.edit(state, types.Node, "node-w8", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
     sixth = state.get(types.Node, "node-w6")
@@ -307,7 +308,7 @@ def status(task_id: str, state: types.TaskState.ValueType, message: str = "") ->
 
 
 def test_a_status_is_believed_of_the_tasks_own_node_and_only_forward() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, assigned("t", "node-w1"))
     statuses = Statuses(state)
     assert not statuses.offer("node-w2", [status("t", types.TASK_STATE_RUNNING)])
@@ -323,7 +324,7 @@ def test_a_status_is_believed_of_the_tasks_own_node_and_only_forward() -> None:
 
 
 def test_a_long_message_is_cut() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, assigned("t", "node-w1"))
     statuses = Statuses(state)
     statuses.offer("node-w1", [status("t", types.TASK_STATE_FAILED, "x" * 1_000_000)])

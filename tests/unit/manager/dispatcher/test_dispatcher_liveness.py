@@ -9,6 +9,7 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.dispatcher.liveness import CROWD, CROWD_S_PER_WORKER, FINDING_S, Liveness
@@ -21,7 +22,7 @@ FIRST_S = LIMIT_S + FINDING_S
 
 
 def swarm(workers: int, *, period_s: float = PERIOD_S, **described: object) -> State:
-    state = State()
+    state = new_state()
     local.fill(state)
     set_period(state, period_s)
     for first in range(1, workers + 1, 50):

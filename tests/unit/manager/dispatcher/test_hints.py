@@ -7,7 +7,7 @@ from tests.unit.dispatcher_bench import assigned, running
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 from swarmnet.manager.dispatcher.hints import Hints
 
 
@@ -20,7 +20,7 @@ def said(id_: str, hint: str = "") -> dispatcher.TaskStatus:
 
 
 def test_a_hint_lasts_until_the_node_says_otherwise_or_goes() -> None:
-    state = State()
+    state = new_state()
     first, second = task("t1", "node-w1"), task("t2", "node-w2")
     local.fill(state, first, second)
     hints = Hints(state)

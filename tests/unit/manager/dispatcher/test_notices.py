@@ -12,13 +12,13 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 from swarmnet.manager.dispatcher.notices import TOLD_APART, Notices
 
 
 class Desk:
     def __init__(self) -> None:
-        self.state = State()
+        self.state = new_state()
         local.fill(self.state, local.node("w1", 1), local.node("w2", 2), local.network("net"))
         self.told: asyncio.Queue[list[types.Event]] = asyncio.Queue()
         self.notices = Notices(self.state, self.take, window_s=0.01)

@@ -12,6 +12,7 @@ from tests.unit import local_raft as local
 from tests.unit.dispatcher_bench import assigned
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
 from swarmnet.manager.dispatcher.assignment import Assignments, NodeAssignment
@@ -42,7 +43,7 @@ class Bench:
     """A network with a task on each node. `when` has what to do once so many assignments were given."""
 
     def __init__(self) -> None:
-        self.store = Store(lambda: local.NOW)
+        self.store = Store(new_state(), lambda: local.NOW)
         self.store.attach(local.LocalRaft(self.store))
         nodes = (local.node(f"w{n}", n) for n in range(1, len(NODES) + 1))
         tasks = (assigned(f"t-{node}", node, "net-net") for node in NODES)
@@ -126,7 +127,7 @@ async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
 
 
 def _on_twenty_networks() -> Store:
-    store = Store(lambda: local.NOW)
+    store = Store(new_state(), lambda: local.NOW)
     networks = [local.network(f"n{n}", f"10.0.{n}.0/24", n) for n in range(1, 21)]
     tasks = (assigned(f"t-{each.name}", NODES[0], each.meta.id) for each in networks)
     local.fill(store.state, local.node("w1", 1), *networks, *tasks)

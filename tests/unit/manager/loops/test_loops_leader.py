@@ -14,6 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NoLeader, NotLeader, OutcomeUnknown
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.cluster.role_manager import RoleManager
@@ -34,7 +35,7 @@ def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_store() -> tuple[Store, local.LocalRaft]:
-    store = Store(lambda: local.NOW)
+    store = Store(new_state(), lambda: local.NOW)
     raft = local.LocalRaft(store)
     store.attach(raft)
     return store, raft

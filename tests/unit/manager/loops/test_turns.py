@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
+from swarmnet.core.schema import new_state
 from swarmnet.manager.loops.slices import CALLER_TURNS
 from swarmnet.manager.store import Store
 
 
 async def test_a_caller_can_come_in_between_any_two_passes() -> None:
-    turns, turn, worked_in = Store().turns, 0, []
+    turns, turn, worked_in = Store(new_state()).turns, 0, []
 
     async def work() -> None:
         await turns.take()

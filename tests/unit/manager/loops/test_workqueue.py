@@ -10,8 +10,9 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.moment import Moment
+from swarmnet.core.schema import new_state
 from swarmnet.core.store import history
-from swarmnet.core.store.state import Event, State, Transaction
+from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.loops.workqueue import WorkQueue
 
@@ -30,7 +31,7 @@ class Desk:
     """A queue of networks on a state, and what each pass looks at."""
 
     def __init__(self, *names: str) -> None:
-        self.state = State()
+        self.state = new_state()
         self.queue = WorkQueue(types.Network, concerned=concerned, everything=everything)
         self.put(*names)
 
@@ -73,7 +74,7 @@ def test_whoever_may_have_missed_something_looks_at_everything(how: str) -> None
     desk = Desk("a", "b")
     desk.look()
     if how == "another state":
-        restored = State()
+        restored = new_state()
         restored.restore(desk.state.freeze()())
         desk.state = restored
     elif how == "too much happened":

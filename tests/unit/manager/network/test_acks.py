@@ -12,7 +12,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.store.state import State
+from swarmnet.core.schema import new_state
 from swarmnet.manager.loops.slices import SLICE_S
 from swarmnet.manager.network.acks import Acknowledgements
 
@@ -28,7 +28,7 @@ class Slow(Acknowledgements):
 
 
 def slow() -> Slow:
-    state = State()
+    state = new_state()
     local.fill(state)
     return Slow(state)
 
@@ -73,7 +73,7 @@ async def test_what_a_node_said_before_its_session_is_forgotten() -> None:
 
 
 def test_a_scope_counts_as_changed_once_for_each_time_that_a_node_says_something_else() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     acks, told = Acknowledgements(state), []
     for say in (
@@ -89,7 +89,7 @@ def test_a_scope_counts_as_changed_once_for_each_time_that_a_node_says_something
 
 
 def test_a_report_that_leads_to_nothing_is_no_change() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     acks, woken = Acknowledgements(state), []
     acks.on_change = lambda: woken.append(acks.changed())

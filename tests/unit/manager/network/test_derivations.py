@@ -8,6 +8,7 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.network.acks import Acknowledgements
 from swarmnet.manager.network.derivations import note_mute
@@ -33,7 +34,7 @@ def task(number: int) -> types.Task:
 
 def swarm(*managers: types.Node, keys: tuple[bytes, ...]) -> State:
     """Workers with these pair keys, each with a task of the network."""
-    state, numbered = State(), list(enumerate(keys, 1))
+    state, numbered = new_state(), list(enumerate(keys, 1))
     nodes = [local.node(f"w{n}", n, pair_key=key, state=types.NODE_STATE_DOWN) for n, key in numbered]
     local.fill(state, *managers, *nodes, local.network("net"), *(task(n) for n, _ in numbered))
     return state

@@ -16,6 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.moment import Moment
 from swarmnet.core.network.endpoints import Endpoint, number_of, public_key, sign, verify
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.cluster.recovery import become_only_manager
@@ -33,7 +34,7 @@ MANAGER = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hos
 
 def swarm(count: int = 3) -> State:
     """Tasks of a service on a network, on a node."""
-    state = State()
+    state = new_state()
     objects = local.node("w1", 1), local.network("net"), local.service("web", count, ["net-net"])
     local.fill(state, MANAGER, *objects)
     local.edit(state, types.Cluster, "cluster", lambda c: setattr(c, "endpoint_public_key", public_key(OLD)))
@@ -168,7 +169,7 @@ def _replace(task: types.Task, by: types.Attachment) -> None:
 
 
 async def test_it_is_replaced_when_a_manager_is_removed() -> None:
-    made = Store(lambda: local.NOW)
+    made = Store(new_state(), lambda: local.NOW)
     made.state = swarm()
     made.attach(local.LocalRaft(made))
     api = make_api(made, MadeUpManagers())

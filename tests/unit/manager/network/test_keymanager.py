@@ -14,7 +14,8 @@ from swarmnet.core.limits import WORKER_ROTATION_BURST, WORKER_ROTATION_INTERVAL
 from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.store.state import Applied, Rejected, State, Transaction
+from swarmnet.core.schema import new_state
+from swarmnet.core.store.state import Applied, Rejected, Transaction
 from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network.acks import Acknowledgements
@@ -33,7 +34,7 @@ class Swarm:
     """Two workers; the first runs a task on the network."""
 
     def __init__(self) -> None:
-        self.state = State()
+        self.state = new_state()
         self.acks = Acknowledgements(self.state)
         self.keys = KeyManager(self.acks)
         self.now = local.NOW
@@ -137,7 +138,7 @@ def test_the_due_time_starts_a_rotation_and_is_what_the_loop_waits_for() -> None
 
 
 def test_a_step_is_not_looked_at_for_each_of_many_acks(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = State()
+    state = new_state()
     nodes = [f"node-w{n}" for n in range(101, 201)]
     local.fill(state, *(local.node(node_id.removeprefix("node-"), n) for n, node_id in enumerate(nodes, 1)))
     acks = Acknowledgements(state)
@@ -206,14 +207,14 @@ def test_a_shorter_deadline_counts_from_then_on() -> None:
 
 
 def test_any_number_of_scopes_can_fall_due_together() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, *(local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 600)))
     local.settle(state, KeyManager(Acknowledgements(state)).plan, now=local.NOW + local.PERIOD_S)
     assert {scope.epochs[0].number for scope in state.all(types.KeyScope)} == {2}
 
 
 def test_a_pass_looks_at_few_of_many_scopes_and_a_round_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    state = State()
+    state = new_state()
     local.fill(state, *(local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 600)))
     keys, looked_at = KeyManager(Acknowledgements(state)), [0]
 
@@ -269,7 +270,7 @@ def test_a_task_that_comes_meanwhile_brings_a_key_that_has_to_go_too() -> None:
 
 
 def test_any_number_of_silent_nodes_is_fenced_a_few_in_each_command() -> None:
-    state = State()
+    state = new_state()
     images = [f"registry.example.com/a-name-of-usual-length/{number}" for number in range(100)]
     described = types.NodeCapabilities(images=images)
     local.fill(state, local.network("net"))
@@ -286,7 +287,7 @@ def test_any_number_of_silent_nodes_is_fenced_a_few_in_each_command() -> None:
 
 
 def test_a_node_that_has_very_many_keys_can_be_removed() -> None:
-    state = State()
+    state = new_state()
     networks = [local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 601)]
     for first in range(0, 600, 200):
         local.put(state, *networks[first : first + 200])
@@ -300,7 +301,7 @@ def test_a_node_that_has_very_many_keys_can_be_removed() -> None:
 
 def test_a_manager_that_goes_has_every_scope_rekeyed_a_few_at_a_time() -> None:
     """It knew all of them; together they would be too much for one change."""
-    state = State()
+    state = new_state()
     manager = local.node("m1", 1, role=types.ROLE_MANAGER)
     local.fill(state, manager, *(local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 600)))
     asked = local.commit(state, lambda t: rekey_without(t, "node-m1", "node removed"))
@@ -317,7 +318,7 @@ def test_a_manager_that_goes_has_every_scope_rekeyed_a_few_at_a_time() -> None:
 
 
 def test_a_manager_drained_by_force_keeps_only_gossip() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.node("m1", 1, role=types.ROLE_MANAGER), local.network("net"))
     keys = KeyManager(Acknowledgements(state))
     local.commit(state, lambda t: rekey_without(t, "node-m1", "node drained by force", stays=True))
@@ -339,7 +340,7 @@ def test_a_new_leader_goes_on_where_the_old_one_stopped() -> None:
     swarm.settle()
     swarm.acknowledge("node-w1")
     swarm.settle()
-    restored = State()
+    restored = new_state()
     restored.restore(swarm.state.freeze()())
     swarm.state, swarm.acks = restored, Acknowledgements(restored)
     swarm.keys = KeyManager(swarm.acks)
@@ -353,7 +354,7 @@ def test_a_new_leader_goes_on_where_the_old_one_stopped() -> None:
 
 
 def test_a_cluster_that_is_being_made_has_nothing_to_rotate() -> None:
-    assert local.settle(State(), KeyManager(Acknowledgements(State())).plan) is None
+    assert local.settle(new_state(), KeyManager(Acknowledgements(new_state())).plan) is None
 
 
 def is_down(node: types.Node) -> None:

@@ -12,6 +12,7 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, ResourceExhausted
 from swarmnet.core.network.addresses import bare, check_subnets, next_subnet
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.manager.orchestrator import allocator
 from swarmnet.manager.orchestrator.allocator import allocate_network, next_node_index
@@ -80,7 +81,7 @@ def created(state: State, name: str, *, encrypted: bool = True) -> types.Network
 
 
 def test_networks_differ_in_everything() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     a, b, plain = created(state, "a"), created(state, "b"), created(state, "plain", encrypted=False)
     assert [n.index for n in (a, b, plain)] == [1, 2, 3]
@@ -91,7 +92,7 @@ def test_networks_differ_in_everything() -> None:
 
 def test_a_freed_index_rests_until_the_others_have_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(allocator, "MAX_NETWORKS", 3)
-    state = State()
+    state = new_state()
     local.fill(state)
     first = created(state, "a")
     created(state, "b")
@@ -102,7 +103,7 @@ def test_a_freed_index_rests_until_the_others_have_run_out(monkeypatch: pytest.M
 
 
 def test_a_node_gets_an_index_of_its_own() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.node("a", 1), local.node("b", 7))
     assert local.commit(state, next_node_index) == 8
 
@@ -110,7 +111,7 @@ def test_a_node_gets_an_index_of_its_own() -> None:
 def test_a_removed_nodes_index_comes_last_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Others may not have dropped the SAs with its SPIs yet."""
     monkeypatch.setattr(allocator, "MAX_NODES", 9)
-    state = State()
+    state = new_state()
     local.fill(state, local.node("a", 1), local.node("b", 7))
     local.remove(state, types.Node, "node-b")
     given = [local.commit(state, next_node_index) for _ in range(9)]  # none of them is put: all stay free
@@ -121,7 +122,7 @@ def test_a_removed_nodes_index_comes_last_in_turn(monkeypatch: pytest.MonkeyPatc
 
 
 def test_joining_after_the_youngest_node_was_removed_makes_no_spi_again() -> None:
-    state = State()
+    state = new_state()
     local.fill(state)
     first = local.commit(state, next_node_index)
     local.put(state, local.node("a", first))
@@ -143,7 +144,7 @@ def addresses(state: State) -> list[str]:
 
 
 def test_a_new_task_gets_an_address_and_a_mac_on_each_of_its_networks() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a"), local.network("b", "10.0.2.0/24", 2))
     local.put(state, new_task(1, "net-b", "net-a"), new_task(2))
     local.settle(state, ALLOCATE)
@@ -156,7 +157,7 @@ def test_a_new_task_gets_an_address_and_a_mac_on_each_of_its_networks() -> None:
 
 
 def test_a_full_network_is_said_once_and_the_task_goes_on_when_there_is_room() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, *(new_task(n, "net-a") for n in range(6)))
     local.settle(state, ALLOCATE)
@@ -172,7 +173,7 @@ def test_a_full_network_is_said_once_and_the_task_goes_on_when_there_is_room() -
 
 
 def test_an_ended_tasks_address_is_given_again_last() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, new_task(0, "net-a"))
     local.settle(state, ALLOCATE)
@@ -195,7 +196,7 @@ steps = st.lists(
 
 @given(steps)
 def test_no_two_live_tasks_ever_have_one_address(events: list[tuple[str, int, tuple[str, ...]]]) -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"), local.network("b", "10.0.2.0/28", 2))
     for kind, number, networks in events:
         task = state.get(types.Task, f"task-{number:04}")
@@ -215,7 +216,7 @@ def test_no_two_live_tasks_ever_have_one_address(events: list[tuple[str, int, tu
 
 
 def test_a_network_of_both_ip_versions_gives_each_task_one_of_each() -> None:
-    state = State()
+    state = new_state()
     net = local.network("a")
     net.subnets.add(cidr="10.0.2.0/24")
     net.subnets.add(cidr="fd00:1::/64")
@@ -229,7 +230,7 @@ def test_a_network_of_both_ip_versions_gives_each_task_one_of_each() -> None:
 
 
 def test_a_network_of_ipv6_alone() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("six", "fd00:1::/64"))
     local.put(state, new_task(1, "net-six"))
     local.settle(state, ALLOCATE)
@@ -266,7 +267,7 @@ def virtual(state: State, service_id: str = "svc-web") -> list[tuple[str, str, s
 
 
 def test_a_service_has_a_virtual_address_on_each_network_before_its_tasks_have_theirs() -> None:
-    state = State()
+    state = new_state()
     both = local.network("b", "10.0.2.0/24", 2)
     both.subnets.add(cidr="fd00:1::/64")
     local.fill(state, local.network("a"), both, local.service("web", networks=["net-a"]))
@@ -284,7 +285,7 @@ def test_a_service_has_a_virtual_address_on_each_network_before_its_tasks_have_t
 
 
 def test_a_service_without_room_gets_its_address_once_there_is_some() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, *(new_task(n, "net-a") for n in range(5)))
     local.settle(state, ALLOCATE)

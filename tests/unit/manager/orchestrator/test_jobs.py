@@ -9,6 +9,7 @@ from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, create_service, m
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
 from swarmnet.manager.control.servicer import Control
@@ -25,7 +26,7 @@ def swarm(mode: str, **fields: object) -> State:
     job = local.service("job", 0)
     job.spec.MergeFrom(types.ServiceSpec(mode=types.ServiceMode.Value(f"SERVICE_MODE_{mode}_JOB"), **fields))  # type: ignore[arg-type]
     job.spec.restart.condition = types.RESTART_CONDITION_ON_FAILURE
-    state = State()
+    state = new_state()
     local.fill(state, *(local.node(f"w{n}", n) for n in (1, 2, 3)), job)
     local.settle(state, *ALL)
     return state

@@ -10,6 +10,8 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import TASK_HISTORY
+from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.loops.loop import AGAIN, BATCH
@@ -21,7 +23,7 @@ ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().pl
 
 def swarm(*objects: object, workers: int = 3) -> State:
     """All loops have come to rest."""
-    state = State()
+    state = new_state()
     nodes = [local.node(f"w{n}", n) for n in range(1, workers + 1)]
     local.fill(state, *nodes, local.network("net"), *objects)
     local.settle(state, *ALL)
@@ -80,7 +82,7 @@ def test_a_removed_services_tasks_go_with_it() -> None:
 
 
 def test_a_large_service_is_made_in_batches() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.service("web", 2 * BATCH + 50))
     local.commit(state, lambda t: Orchestrator().plan(t, local.NOW))
     assert len(local.tasks(state)) == _CHANGED_AT_ONCE
@@ -324,7 +326,7 @@ _PASS = orchestrator._Pass
 def test_a_pass_looks_at_the_services_that_something_happened_to(monkeypatch: pytest.MonkeyPatch) -> None:
     looks = Looks(monkeypatch)
     plans = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
-    state = State()
+    state = new_state()
     pinned = local.service("pinned", constraints=["node.labels.zone==a"])
     everywhere = local.service("everywhere", 0, mode=types.SERVICE_MODE_GLOBAL)
     others = [local.service(f"s{number}") for number in range(20)]
@@ -334,14 +336,14 @@ def test_a_pass_looks_at_the_services_that_something_happened_to(monkeypatch: py
     local.put(state, local.network("unrelated"))
     local.settle(state, *plans)
     assert looks.take() == set()
-    (task,) = state.placement.tasks_of("svc-s7").values()
+    (task,) = state.get_index(Placement).tasks_of("svc-s7").values()
     local.report(state, task.meta.id, types.TASK_STATE_RUNNING)
     local.settle(state, *plans)
     assert looks.take() == {"svc-s7"}
     local.edit(state, types.Node, task.node_id, lambda node: setattr(node, "message", "of no account"))
     local.settle(state, *plans)
     assert looks.take() == set()
-    here = {each.service_id for each in state.placement.tasks_on(task.node_id).values()}
+    here = {each.service_id for each in state.get_index(Placement).tasks_on(task.node_id).values()}
     local.edit(
         state, types.Node, task.node_id, lambda node: setattr(node, "availability", types.AVAILABILITY_DRAIN)
     )
@@ -352,7 +354,7 @@ def test_a_pass_looks_at_the_services_that_something_happened_to(monkeypatch: py
 def test_much_that_happened_at_once_is_looked_at_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(orchestrator, "_TASKS_AT_ONCE", 10)
     looks, plan = Looks(monkeypatch), Orchestrator().plan
-    state = State()
+    state = new_state()
     local.fill(state, *(local.service(f"s{number}", 0) for number in range(35)))
     passes = []
     while plan(Transaction(state), local.NOW) == AGAIN:

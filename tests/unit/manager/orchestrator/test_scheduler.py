@@ -13,6 +13,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.endpoints import Claim, Endpoint, claim, public_key, verify
 from swarmnet.core.orchestrator.node_features import FEATURES
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
@@ -25,7 +26,7 @@ NO_ESP = types.NodeCapabilities(esp=False, esp_reason="no module esp4\nLoad it."
 
 
 def swarm(*objects: object) -> State:
-    state = State()
+    state = new_state()
     local.fill(state, *objects)
     local.settle(state, *ALL)
     return state
@@ -158,7 +159,7 @@ def test_a_node_that_is_to_be_a_manager_gets_no_task() -> None:
 
 
 def test_a_node_that_changes_meanwhile_gets_no_task_by_an_old_decision() -> None:
-    state = State()
+    state = new_state()
     local.fill(state, local.node("w1", 1), local.service("web"))
     local.settle(state, Orchestrator().plan, allocator.Allocator().plan)
     late = Transaction(state)
@@ -278,7 +279,7 @@ def test_tasks_of_no_service_are_each_looked_at() -> None:
         )
         for network in networks
     ]
-    state = State()
+    state = new_state()
     local.fill(state, plain_node("w1", 1), *networks, *tasks)
     local.settle(state, scheduler.Scheduler().plan)
     states = {task.meta.id: task.state for task in local.tasks(state)}

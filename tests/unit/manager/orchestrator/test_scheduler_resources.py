@@ -10,6 +10,7 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.generic_resources import parse_owned
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.orchestrator import allocator, scheduler
@@ -20,7 +21,7 @@ GIB = 1 << 30
 
 
 def swarm(*objects: object) -> State:
-    state = State()
+    state = new_state()
     local.fill(state, *objects)
     local.settle(state, Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     return state

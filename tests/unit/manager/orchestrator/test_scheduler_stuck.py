@@ -9,6 +9,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.moment import Moment
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator import allocator, scheduler, scheduler_filters
@@ -27,7 +28,7 @@ class Swarm:
     """All loops but the one under test have come to rest."""
 
     def __init__(self, *objects: object) -> None:
-        self.state = State()
+        self.state = new_state()
         self.scheduler = Scheduler()
         self._others = Orchestrator().plan, allocator.Allocator().plan
         local.fill(self.state, *objects)
@@ -158,7 +159,7 @@ def restarting(state: State) -> None:
 
 @pytest.mark.parametrize("set_by_s", [-3600.0, -2.0, 0.0])
 def test_a_restart_is_late_by_no_clock_that_is_set_back(set_by_s: float) -> None:
-    state, plan = State(), Scheduler().plan
+    state, plan = new_state(), Scheduler().plan
     local.fill(state, node(1))
     restarting(state)
 
@@ -176,7 +177,7 @@ def test_a_restart_is_late_by_no_clock_that_is_set_back(set_by_s: float) -> None
 
 
 def test_another_leader_whose_clock_is_behind_waits_no_longer() -> None:
-    state, plan = State(), Scheduler().plan
+    state, plan = new_state(), Scheduler().plan
     local.fill(state, node(1))
     restarting(state)
     behind = local.NOW - 3600
@@ -190,7 +191,7 @@ def test_another_leader_whose_clock_is_behind_waits_no_longer() -> None:
 def test_failures_count_against_a_node_for_minutes_and_for_one_spec(
     ago_s: float, version: int, places: set[str]
 ) -> None:
-    state = State()
+    state = new_state()
     failed = [
         types.Task(
             meta=types.Meta(id=f"failed-{number}"),

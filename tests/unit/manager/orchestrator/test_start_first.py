@@ -10,6 +10,7 @@ from tests.unit.willing_workers import LOOPS, policy, rest, running, update, web
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.generic_resources import parse_owned
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 
 NOW = local.NOW
@@ -28,7 +29,7 @@ NEEDS: dict[str, dict[str, Any]] = {
 
 def swarm(replicas: int, nodes: int = 3, **spec: Any) -> State:
     """Its service runs already."""
-    state = State()
+    state = new_state()
     has = types.NodeCapabilities(
         nano_cpus=3, memory_bytes=1000, generic_resources=parse_owned(["gpu=a", "ssd=3"])
     )

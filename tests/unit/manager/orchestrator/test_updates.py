@@ -11,6 +11,7 @@ from tests.unit.willing_workers import BAD, HOPELESS, LOOPS, finish, policy, res
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.restarts import may_restart
+from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration, stamp
 from swarmnet.manager.control.services import _change, _scale
@@ -22,7 +23,7 @@ OLD, NEW = ["X=old"], ["X=new"]
 
 def swarm(replicas: int = 3, **spec: object) -> State:
     """Its service runs already."""
-    state = State()
+    state = new_state()
     fields: Any = {"env": OLD, "update": policy(), "rollback": policy(), **spec}
     nodes = [local.node(f"w{n}", n, labels={"zone": "ab"[n % 2]}) for n in (1, 2, 3)]
     local.fill(state, *nodes, local.service("web", replicas, **fields))

@@ -43,6 +43,7 @@ from swarmnet.core.errors import (
     Unauthenticated,
     Unavailable,
 )
+from swarmnet.core.schema import new_state
 from swarmnet.core.status import refusal_of
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.tracing import TRACEPARENT, TRACING
@@ -331,7 +332,7 @@ async def test_a_leader_lost_in_the_middle_ends_the_call_as_unavailable(tmp_path
 @pytest.mark.parametrize(("changed", "gone"), [(MANAGER, MANAGER), (WORKER, WORKER), (MANAGER, "")])
 async def test_a_stream_ends_with_the_manager_that_forwards_it(pair: Pair, changed: str, gone: str) -> None:
     """And not by any other change."""
-    store = Store()
+    store = Store(new_state())
     store.attach(LocalRaft(store))
     for node_id in (MANAGER, WORKER):
         await _put(store, types.Node(meta=types.Meta(id=node_id), role=types.ROLE_WORKER))

@@ -26,6 +26,7 @@ from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unauthenticated
 from swarmnet.core.identity.clients import remove_client
+from swarmnet.core.schema import new_state
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.store import Store
 
@@ -55,7 +56,7 @@ class Telling(Answers):
 @asynccontextmanager
 async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterator[tuple[Telling, Any, Store]]:
     """A client's Watch, `through` the manager that leads or one that hands it on."""
-    store = Store()
+    store = Store(new_state())
     store.attach(LocalRaft(store))
     answers = Telling()
     leader, follower = MadeUpSwarm(answers), MadeUpSwarm(leading=False)

@@ -15,6 +15,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Ask, Noun
 from swarmnet.manager.orchestrator.tasks import is_ended
@@ -87,7 +88,7 @@ class LogNoun(Noun):
         state = self._store.state
         if (task := state.peek(types.Task, ref)) is not None:
             return [task]
-        return state.placement.tasks_of(ref).values() or lookup.named_tasks(state, ref)
+        return state.get_index(Placement).tasks_of(ref).values() or lookup.named_tasks(state, ref)
 
 
 def _sorted(piece: control.ServiceLogsPiece) -> control.ServiceLogsPiece:

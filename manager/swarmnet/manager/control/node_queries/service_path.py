@@ -21,6 +21,7 @@ from swarmnet.api.v1.health_pb2 import (
 )
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.network.addresses import bare
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
@@ -40,7 +41,9 @@ class WayNoun(Noun):
         service = lookup.service(state, request.ref)
         name = service.spec.name
         ports = _ports(service, request.ports)
-        running = [each for each in state.placement.tasks_of(service.meta.id).values() if _runs(each)]
+        running = [
+            each for each in state.get_index(Placement).tasks_of(service.meta.id).values() if _runs(each)
+        ]
         if not running:
             raise FailedPrecondition(
                 f"no task of service {name} runs", hint=f"`swarmnet service ps {name}` says why."
@@ -89,7 +92,7 @@ def _hops(
 ) -> Iterator[Hop]:
     """The hops from a node, in the order in which a client takes them."""
     here = sorted(
-        (each for each in state.placement.tasks_on(node_id).values() if _runs(each)),
+        (each for each in state.get_index(Placement).tasks_on(node_id).values() if _runs(each)),
         key=lambda task: task.service_id == service.meta.id,
     )
     virtual = {

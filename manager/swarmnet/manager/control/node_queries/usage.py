@@ -11,6 +11,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.usage_pb2 import TaskUsage, UsageQuestion
 from swarmnet.core.errors import NotFound
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
@@ -57,5 +58,5 @@ def _of_service(state: State, ref: str) -> list[types.Task]:
         raise NotFound(
             f"no such running task or service: {ref}", hint="`swarmnet service ps SERVICE` lists tasks."
         ) from None
-    tasks = state.placement.tasks_of(service_id).values()
+    tasks = state.get_index(Placement).tasks_of(service_id).values()
     return [task for task in tasks if task.state == types.TASK_STATE_RUNNING]

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.orchestrator.tasks import is_wanted
@@ -17,10 +18,10 @@ def uses_on(
 ) -> Mapping[str, list[str]]:
     """The tasks that use each thing on a node, by its name. `named` tells what a spec uses."""
     users: dict[str, set[str]] = defaultdict(set)
-    for task in state.placement.tasks_on(node_id).values():
+    for task in state.get_index(Placement).tasks_on(node_id).values():
         for name in named(task.spec):
             users[name].add(lookup.title(state, task) or task.meta.id)
-    for task_id in state.placement.ended_on(node_id):
+    for task_id in state.get_index(Placement).ended_on(node_id):
         if (ended := state.get(types.Task, task_id)) is not None:
             coming = {name for spec in _specs_to_come(state, ended) for name in named(spec)}
             for name in coming.intersection(named(ended.spec)):
@@ -35,7 +36,7 @@ def _specs_to_come(state: State, ended: types.Task) -> Iterator[types.ServiceSpe
         return
     present, *before = specs_held(service)
     yield from before
-    waiting = state.placement.unplaced_of(ended.service_id).values()
+    waiting = state.get_index(Placement).unplaced_of(ended.service_id).values()
     if is_wanted(ended) or any(_place(each) == _place(ended) for each in waiting):
         yield present
 

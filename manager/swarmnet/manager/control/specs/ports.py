@@ -17,7 +17,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceEx
 from swarmnet.core.limits import PUBLISHED_PORT_FIRST, PUBLISHED_PORT_LAST
 from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.networks import ENCRYPTED
-from swarmnet.core.orchestrator.references import port_entry
+from swarmnet.core.orchestrator.references import References, port_entry, services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.control.networks import put_network
 from swarmnet.manager.control.noun import new_id
@@ -61,9 +61,9 @@ def settle_ports(transaction: Transaction, service_id: str, spec: types.ServiceS
     _choose(transaction, service_id, spec)
     if any(port.mode == types.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):
         answered = mesh is not None and any(
-            each.spec.mesh for each in transaction.users("network", mesh.meta.id)
+            each.spec.mesh for each in services_using(transaction, "network", mesh.meta.id)
         )
-        if not answered and transaction.users("name", INGRESS):
+        if not answered and services_using(transaction, "name", INGRESS):
             raise FailedPrecondition(
                 f"service {INGRESS} is in the way of the routing mesh's", hint="Give it another name."
             )
@@ -120,7 +120,9 @@ def _make_service(transaction: Transaction, mesh: types.Network) -> None:
 def _others_at(transaction: Transaction, port: types.PublishedPort, service_id: str) -> list[types.Service]:
     """The other services that publish the port. If another one comes to publish it meanwhile, this is decided
     anew."""
-    return [each for each in transaction.users("port", port_entry(port)) if each.meta.id != service_id]
+    return [
+        each for each in services_using(transaction, "port", port_entry(port)) if each.meta.id != service_id
+    ]
 
 
 def _check_free(port: types.PublishedPort, others: Iterable[types.Service]) -> None:
@@ -145,7 +147,7 @@ def _choose(transaction: Transaction, service_id: str, spec: types.ServiceSpec) 
             chosen = types.PublishedPort(protocol=port.protocol, published=next(numbers[port.protocol], 0))
             if not chosen.published:
                 raise ResourceExhausted("no published port is left to choose", hint="Name one below 30000.")
-            users = transaction.references.users("port", port_entry(chosen)).keys() - {service_id}
+            users = transaction.get_index(References).users("port", port_entry(chosen)).keys() - {service_id}
             if port_entry(chosen) not in entries and not users:
                 _others_at(transaction, chosen, service_id)
                 port.published = chosen.published

@@ -10,6 +10,7 @@ from typing import Literal
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InUse
+from swarmnet.core.orchestrator.references import services_using
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.orchestrator.updates import specs_held
 
@@ -22,7 +23,7 @@ def check_unused(
 ) -> None:
     """InUse while a service refers to the object. A service that is created meanwhile has read the object:
     one of the two commands is rejected."""
-    services = transaction.users(what, obj.meta.id)
+    services = services_using(transaction, what, obj.meta.id)
     if users := [service.spec.name for service in services if obj.meta.id in ids(service.spec)]:
         way = f"update --{what}-rm {obj.name}" if what != "network" else "rm"
         raise InUse(

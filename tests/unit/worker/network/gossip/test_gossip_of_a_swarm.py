@@ -14,6 +14,7 @@ from swarmnet.core.network.gossip.members import State as Membership
 from swarmnet.core.network.gossip.pairing import PAIRED
 from swarmnet.core.network.gossip.protocol import Gossip
 from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
@@ -28,7 +29,7 @@ def address(name: str) -> str:
 
 
 def swarm() -> State:
-    state = State()
+    state = new_state()
     manager = types.Node(
         meta=types.Meta(id="node-m1"), role=types.ROLE_MANAGER, key_derivation=types.KEY_DERIVATION_GOSSIP
     )

@@ -1,0 +1,37 @@
+"""The schema of the replicated state: its indexes, conflict keys and audit events.
+
+Only this module knows all of them. A reader imports just the index that it needs and calls
+`state.get_index(Index)`, so the network can use the store without depending on the orchestrator.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmnet.core.audit import Audit
+from swarmnet.core.identity.clients import client_conflict_keys
+from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.network.numbering import Numbering
+from swarmnet.core.orchestrator.placement import Placement, task_conflict_keys
+from swarmnet.core.orchestrator.references import References, service_conflict_keys
+from swarmnet.core.store.state import Schema, State
+
+SCHEMA: Final = Schema(
+    indexes={
+        Numbering: {"network": Numbering.replace_network, "node": Numbering.replace_node},
+        References: {"service": References.replace},
+        Placement: {"task": Placement.replace},
+        TakenAddresses: {"service": TakenAddresses.replace, "task": TakenAddresses.replace},
+    },
+    conflict_keys={
+        "service": service_conflict_keys,
+        "task": task_conflict_keys,
+        "scope_secrets": client_conflict_keys,
+    },
+    audit=Audit,
+)
+
+
+def new_state() -> State:
+    """Return an empty replicated state with all its indexes."""
+    return State(SCHEMA)
