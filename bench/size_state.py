@@ -22,13 +22,13 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.backup_pb2 import BackupHeader
+from swarmnet.core import backup
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.ids import make_id, make_task_id
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
 from swarmnet.core.network.networks import give_numbers
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 from swarmnet.core.store.state import Applied, Object, State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.ca.authority import Authority

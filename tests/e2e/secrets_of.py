@@ -11,10 +11,10 @@ from tests.e2e.island import Host
 from tests.unit.raft_opened import keys_in
 
 from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.core import backup
 from swarmnet.core.identity.unlock_key import parse_unlock_key
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 from swarmnet.core.store.secrecy import secrets_in
 from swarmnet.core.store.state import State
 from swarmnet.manager.ca.files import ManagerFiles

@@ -1,4 +1,4 @@
-"""Keys of passphrases without the half second that each takes on purpose (core/store/backup.py).
+"""Keys of passphrases without the half second that each takes on purpose (core/backup.py).
 tests/unit/core/
 test_vectors.py holds the real cost against openssl's."""
 
@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
-from swarmnet.core.store import backup
+from swarmnet.core import backup
 
 
 def make_cheap(monkeypatch: pytest.MonkeyPatch) -> None:

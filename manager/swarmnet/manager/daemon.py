@@ -13,6 +13,7 @@ import structlog
 
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.backup import unseal
 from swarmnet.core.compat.version import CURRENT, cluster_version, describe_node, nodes_below
 from swarmnet.core.errors import (
     BadUnlockKey,
@@ -25,7 +26,6 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.backup import unseal
 from swarmnet.core.store.state import Transaction
 from swarmnet.host.metrics import MetricsServer
 from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request

@@ -15,9 +15,9 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.backup_pb2 import BackupHeader
+from swarmnet.core import backup
 from swarmnet.core.errors import FailedPrecondition, NoLeader, SwarmnetError, Unavailable
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 
 M1, M2, M3 = "m1" + "0" * 23, "m2" + "0" * 23, "m3" + "0" * 23
 PASSPHRASE = "correct horse battery"

@@ -18,6 +18,7 @@ import structlog
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.backup import Backup
 from swarmnet.core.compat.version import CURRENT, check_supported
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.clients import remove_all_clients
@@ -25,7 +26,6 @@ from swarmnet.core.identity.listed_keys import mark_keys_stale
 from swarmnet.core.ids import make_id
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.backup import Backup
 from swarmnet.core.store.state import Applied, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.active import ActiveManager

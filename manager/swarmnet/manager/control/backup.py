@@ -11,9 +11,9 @@ import structlog
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1.backup_pb2 import BackupHeader
+from swarmnet.core import backup
 from swarmnet.core.errors import Internal, InvalidArgument, ResourceExhausted
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 from swarmnet.manager.control.noun import Noun
 
 log = structlog.get_logger()

@@ -9,10 +9,10 @@ from typing import Final, Protocol
 
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.backup import MAX_STATE_BYTES
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.unlock_key import parse_unlock_key
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.backup import MAX_STATE_BYTES
 from swarmnet.host.monitor import log_lines
 
 _MAX_BACKUP_BYTES: Final = MAX_STATE_BYTES + MAX_STATE_BYTES // 1024

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.api.v1 import store_pb2 as store
-from swarmnet.core import ids
+from swarmnet.core import backup, ids
 from swarmnet.core.identity import tokens
 from swarmnet.core.identity.unlock_key import parse_unlock_key, unlock_key_text
 from swarmnet.core.network import endpoints
@@ -31,7 +31,6 @@ from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 from swarmnet.manager.ca.files import Sealed
 from swarmnet.manager.ca.keyfile import KeyFile
 from swarmnet.manager.raft.storage import frames

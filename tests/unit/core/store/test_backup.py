@@ -10,9 +10,9 @@ import pytest
 from tests.unit.cheap_passphrases import make_cheap
 
 from swarmnet.api.v1.backup_pb2 import BackupHeader
+from swarmnet.core import backup
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, SwarmnetError
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store import backup
 
 KEY = SecretBytes(b"k" * 32)
 SALT = bytes(range(32))

@@ -23,6 +23,7 @@ from tests.unit.local_raft import PERIOD_S, put, settle
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.backup import unseal
 from swarmnet.core.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -37,7 +38,6 @@ from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.secret import SecretBytes
-from swarmnet.core.store.backup import unseal
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control import networks

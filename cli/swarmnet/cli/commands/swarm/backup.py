@@ -45,7 +45,7 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
     Example:
       swarmnet swarm backup /srv/swarm-2026-11-25.backup
     """
-    from swarmnet.core.store import backup as format_
+    from swarmnet.core import backup as format_
 
     if os.path.lexists(path):
         raise InvalidArgument(f"{path} exists already", hint="Give the backup a name of its own.")
@@ -84,7 +84,7 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     Example:
       swarmnet swarm restore /srv/swarm-2026-11-25.backup
     """
-    from swarmnet.core.store import backup as format_
+    from swarmnet.core import backup as format_
 
     with _opened(path) as file:
         header = format_.read_header(file.read(_PIECE_BYTES))
