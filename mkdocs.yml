@@ -1,6 +1,8 @@
 site_name: swarmnet
-docs_dir: out/docs
 site_dir: out/site
+exclude_docs: |
+  *.py
+  __pycache__/
 use_directory_urls: false
 theme:
   name: mkdocs
@@ -8,35 +10,18 @@ theme:
   user_color_mode_toggle: true
   highlightjs: false
 markdown_extensions: [tables, fenced_code, {toc: {permalink: true}}]
-validation: {omitted_files: info, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
-  - Begin:
-      - index.md
-      - tutorial.md
-      - from-docker-swarm.md
-      - concepts.md
-  - Use:
-      - services.md
-      - image-store.md
-      - cluster-store.md
-      - troubleshooting.md
-      - monitoring.md
-      - dashboard.md
-      - sizing.md
-  - Operate:
-      - installing.md
-      - operating-managers.md
-      - certificates.md
-  - Security:
-      - security.md
-      - attacks.md
-      - test-vectors.md
-  - Inside:
-      - gossip.md
-      - data-path-speed.md
+  - Getting started: [index.md, tutorial.md, install.md, concepts.md]
+  - Usage: [networks.md, encryption.md, services.md, images.md, docker.md, store-mode.md]
+  - Operations: [cluster.md, certificates.md, recovery.md, upgrade.md, monitoring.md, troubleshooting.md]
+  - Background: [security.md, security-testing.md, performance.md]
   - Reference:
-      - commands.md
-      - options.md
+      - Commands: commands.md
+      - docker-options.md
       - api.md
-      - api-reference.md
-      - log-events.md
+      - API reference: api-reference.md
+      - Metrics: metrics.md
+      - events.md
+      - Log events: log-events.md
+      - wire-formats.md

@@ -1,4 +1,4 @@
-"""The figures of the data path, in a kernel with ESP; see docs/data-path-speed.md.
+"""The figures of the data path, in a kernel with ESP; see docs/performance.md.
 
     make bench-datapath     ARGS=--quick, or "--only traffic"
 

@@ -5,7 +5,7 @@
 #
 # HKDF, scrypt, SHA-256, Ed25519 and AES in counter mode are `openssl`'s; GHASH (NIST SP 800-38D), which `openssl enc`
 # has not, and base 36 are bash arithmetic; CRC-32 is gzip's. First each of them has to give what the RFCs and the
-# papers say; else this ends with status 1. docs/test-vectors.md explains every construction.
+# papers say; else this ends with status 1. docs/wire-formats.md explains every construction.
 set -eu -o pipefail
 LC_ALL=C
 work=$(mktemp -d)

@@ -1,5 +1,5 @@
-"""All attacks as rows, with what docker swarm does with the same ones: docs/security.md says of which
-versions that was measured, and of which it was read.
+"""All attacks as rows, with what docker swarm does with the same ones: docs/security-testing.md says of
+which versions that was measured, and of which it was read.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ def ask(manager: Manager, identity: Identity, command: str) -> None:
     """What grpcurl does: it learns by reflection what the words mean, and makes the call."""
     words = shlex.split(command, comments=True)[1:]
     data = words[words.index("-d") + 1] if "-d" in words else "{}"
-    by_socket = "-unix" in words
+    by_socket = any(word.startswith("unix://") for word in words)
     with blocking_channel(manager.socket if by_socket else manager.address, identity) as channel:
         pool = DescriptorPool(ProtoReflectionDescriptorDatabase(channel))
         if "list" in words:
@@ -85,7 +85,7 @@ async def test_python(manager: Manager, tmp_path: Path) -> None:
         assert running.stdout is not None
         assert (await running.stdout.readline()).decode() == f"{node.node.hostname}\n"
         if ".watch(" in code:
-            assert await running.stdout.readline() == b"from here on, nothing is missed\n"
+            assert await running.stdout.readline() == b"watching\n"
             await manager.create_network("made-meanwhile")
             assert await running.stdout.readline() == b"CREATED made-meanwhile\n"
             running.kill()

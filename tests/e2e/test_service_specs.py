@@ -11,7 +11,7 @@ def shell(*lines: str) -> str:
 
 
 def test_templates_are_filled_in_for_each_task(swarm: Swarm) -> None:
-    """The example of docs/services.md, with a program that says what it got."""
+    """Use the placeholders of docs/services.md in a program that prints their values."""
     secret = "printf horse | swarmnet secret create password -"
     config = "swarmnet config create --template-driver golang url -"
     template = """printf '{{secret "password"}}@{{env "DB"}}'"""

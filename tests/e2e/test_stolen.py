@@ -35,8 +35,7 @@ from swarmnet.core.store.state import State
 from swarmnet.worker.orchestrator.process import taskdir
 
 PAGE: Final = Path(__file__).parents[2] / "docs/security.md"
-HEAD: Final = ("stolen", "networks' keys", "traffic between tasks", "gossip", "services' secrets",
-               "the swarm's own keys")  # fmt: skip
+HEAD: Final = ("Stolen", "Network secrets", "Task traffic", "Gossip", "Service secrets", "Cluster keys")
 PIECE: Final = 16
 _RECORDER: Final = """
 import socket, sys
@@ -258,9 +257,9 @@ def unlock_key(scene: Scene) -> Iterator[bytes]:
 SCENES: Final[Mapping[str, Callable[[Scene], Blocks]]] = {
     "a worker's disk, while that worker runs": lambda scene: disk(scene.worker),
     "a worker's disk, while that worker is down": running_worker,  # the thief runs it
-    "a worker that runs, or root on a task's host": running_worker,
+    "a running worker, or root on a task's host": running_worker,
     "a manager's disk": lambda scene: disk(scene.second),
-    "a manager that runs": lambda scene: memory(scene.first),
+    "a running manager": lambda scene: memory(scene.first),
     "a backup": partial(backup, opened=False),
     "a backup and its passphrase": partial(backup, opened=True),
     "a backup, its passphrase and a worker's disk": lambda scene: chain(
@@ -269,8 +268,8 @@ SCENES: Final[Mapping[str, Callable[[Scene], Blocks]]] = {
     "a worker's join token": running_worker,
     "a manager's join token": lambda scene: disk(scene.second),
     "an operator's certificate": with_certificate,
-    "a certificate that only reads": with_reading_certificate,
-    "all that managers and workers sent": sent,
+    "a read-only certificate": with_reading_certificate,
+    "captured control traffic": sent,
     "an autolocked manager's disk": partial(locked, key=False),
     "an autolocked manager's disk and the unlock key": partial(locked, key=True),
     "an unlock key": unlock_key,

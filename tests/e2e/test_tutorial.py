@@ -35,7 +35,7 @@ def test_the_tutorials_commands_work_in_the_lab_that_it_begins_with() -> None:
 
 
 def test_the_readmes_first_session_makes_a_swarm_of_bare_hosts(tmp_path: Path) -> None:
-    text = (ROOT / "README.md").read_text().partition("## A first session")[2]
+    text = (ROOT / "README.md").read_text().partition("## Quick start")[2]
     session, refusal = re.findall(r"(?:^    .*\n)+", text, re.MULTILINE)[:2]
     init, join, *commands = re.sub(r"^    ", "", session, flags=re.MULTILINE).splitlines()
     with running(tmp_path, "--no-join", "--managers", "1", "--workers", "2") as lab:

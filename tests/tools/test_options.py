@@ -1,4 +1,4 @@
-"""docs/options.md has every option that docker's own help lists."""
+"""docs/docker-options.md has every option that docker's own help lists."""
 
 from __future__ import annotations
 
@@ -56,5 +56,7 @@ def test_every_option_of_dockers_help_is_in_the_table(client: str) -> None:
     refused = {command for command, option in rows if not option}
     assert {(command, option) for command, option in asked - rows.keys() if command not in refused} == set()
     for command, options in listed.items():
-        done = {letter for name, letter in options.items() if letter and rows.get((command, name)) == "done"}
+        done = {
+            letter for name, letter in options.items() if letter and rows.get((command, name)) == "supported"
+        }
         assert done <= letters(command), command

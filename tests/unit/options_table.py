@@ -1,4 +1,4 @@
-"""docs/options.md as rows: what swarmnet makes of each option of docker's commands."""
+"""docs/docker-options.md as rows: what swarmnet makes of each option of docker's commands."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Final, NamedTuple
 
-PAGE: Final = Path(__file__).parents[2] / "docs/options.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/docker-options.md"
 _WORDS: Final = re.compile(r"`([^`]+)`")
 
 

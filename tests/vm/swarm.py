@@ -70,8 +70,8 @@ class Swarm:
         self.on_both(lambda vm: vm.run(start_worker))
 
     def first_session(self) -> None:
-        """Follow the README's "A first session"."""
-        init, join, *others = readme_commands("A first session")
+        """Follow the README's "Quick start"."""
+        init, join, *others = readme_commands("Quick start")
         join = join.replace("SWMTKN-1-…", re.search(r"SWMTKN-\S+", self.vm1.run(init))[0])
         # The manual's advice for slow hosts. The tests also freeze workers for longer than the default 15 s.
         self.vm1.run("swarmnet swarm update --dispatcher-heartbeat 30s")

@@ -1,4 +1,4 @@
-"""What docs/options.md says of docker's options holds: each is typed, or stands in the help."""
+"""What docs/docker-options.md says of docker's options holds: each is typed, or stands in the help."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 
 import pytest
-from tests.unit.options_table import PAGE, table
+from tests.unit.options_table import table
 
 from swarmnet.cli.main import main
 
@@ -14,32 +14,14 @@ ROWS = table()
 
 
 def test_an_option_is_done_or_refused() -> None:
-    assert {row.state for row in ROWS} == {"done", "refused"}
+    assert {row.state for row in ROWS} == {"supported", "refused"}
     assert len({(row.command, row.option) for row in ROWS}) == len(ROWS) > 300
-
-
-def test_the_short_table_says_the_same() -> None:
-    """That of the page for who comes from docker: the commands that refuse something, but for volumes."""
-    by_state = {"done": defaultdict(set), "refused": defaultdict[str, set[str]](set)}
-    for row in ROWS:
-        if row.option and not row.command.startswith("volume "):
-            by_state[row.state][row.command].add(row.option)
-    page = PAGE.with_name("from-docker-swarm.md").read_text()
-    short = page.partition("\n## Docker's options\n")[2].partition("\n## ")[0]
-    lines = re.findall(r"^\| `([\w ]+)` \| (\d+) \| (.+) \|$", short, re.MULTILINE)
-    assert {command for command, _, _ in lines} == by_state["refused"].keys()
-    for command, done, cell in lines:
-        refused = by_state["refused"][command]
-        assert int(done) == len(by_state["done"][command]), command
-        assert set(re.findall(r"`(--[\w-]+)`", cell)) == refused or cell.startswith(f"{len(refused)}, "), (
-            command
-        )
 
 
 def test_what_is_done_is_in_the_help(capsys: pytest.CaptureFixture[str]) -> None:
     done = defaultdict(set)
     for row in ROWS:
-        if row.state == "done":
+        if row.state == "supported":
             done[row.command].add(row.option)
     for command, options in done.items():
         assert main([*command.split(), "--help"]) == 0

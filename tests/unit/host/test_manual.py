@@ -11,6 +11,6 @@ def test_messages_name_a_page_where_it_is_on_this_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manual, "_INSTALLED", tmp_path)
-    assert manual.page("sizing.md") == "docs/sizing.md"
-    (tmp_path / "sizing.md").touch()
-    assert manual.page("sizing.md") == f"{tmp_path}/sizing.md"
+    assert manual.page("install.md") == "docs/install.md"
+    (tmp_path / "install.md").touch()
+    assert manual.page("install.md") == f"{tmp_path}/install.md"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import subprocess
@@ -11,68 +10,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from tests.unit.local_raft import put
+from tests.unit.metric_readings import families, manager_reading, worker_reading
 
-from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.network.gossip.members import Rumor, State
-from swarmnet.core.network.keys.epochs import Role
-from swarmnet.core.store.state import State as Replicated
-from swarmnet.host.metrics import _answer, checked_loopback, expose
+from swarmnet.host.metrics import _answer, checked_loopback
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.raft.status import Measures, RaftStatus
-from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.worker import metrics as of_worker
-from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
-from swarmnet.worker.network.ipsec.xfrm import SaUse
 
 ROOT = Path(__file__).parents[3]
 MONITORING = ROOT / "monitoring"
 PROMTOOL = Path(sys.executable).with_name("promtool")
 
 
-def manager() -> of_manager.Reading:
-    """As it says most: leading, with one of everything."""
-    standing = RaftStatus(1, True, "m1", 1, 1, 1, 1, 1, 0, {"m2": 1})
-    raft = of_manager.RaftReading(standing, Sizes(1, 1), Measures(), {"m2": True})
-    state = Replicated()
-    node = types.Node(hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_DOWN)
-    node.meta.id = "node"
-    node.certificate_expires_at.FromSeconds(7)
-    scope = types.KeyScope(meta=types.Meta(id="gossip"))
-    scope.due_at.FromSeconds(9)
-    task = types.Task(meta=types.Meta(id="task"), state=types.TASK_STATE_RUNNING)
-    for item in (node, scope, task):
-        put(state, item)
-    swarm = asyncio.run(of_manager.read_swarm(state, lambda _: ("node",)))
-    return of_manager.Reading(raft, {"BAD_TOKEN": 3}, lag=LoopLag(), swarm=swarm)
-
-
-def worker() -> of_worker.Reading:
-    """With a tunnel in two epochs."""
-    use = SaUse(packets=5, octets=500, replay_window=1, replayed=2, integrity_failed=4)
-    tunnels = tuple(Tunnel("w2", epoch, Role.CURRENT, (1, 2), use, use) for epoch in (1, 2))
-    member = of_worker.MemberReading(
-        session=True,
-        tasks={"running": 2},
-        members=(Rumor("w1", "", 1, State.ALIVE), Rumor("w2", "", 1, State.DEAD)),
-        gossip={"received": 3},
-        kernel={"XfrmInTmplMismatch": 20, "XfrmInNoPols": 1, "XfrmOutPolBlock": 2, "esp_sas": 4},
-        tunnels=(NetworkTunnels("net", 2, True, tunnels),),
-        certificate_end_s=7,
-    )
-    return of_worker.Reading(member)
-
-
 def samples(reading: Any) -> dict[str, float]:
-    families = text_string_to_metric_families(expose(reading, ROOT).decode())
-    return {f"{s.name}{s.labels or ''}": s.value for family in families for s in family.samples}
+    return {f"{s.name}{s.labels or ''}": s.value for family in families(reading) for s in family.samples}
 
 
 def test_a_manager_tells_of_the_swarm() -> None:
-    told = samples(manager())
+    told = samples(manager_reading())
     assert told["swarmnet_workers{'state': 'down'}"] == 1
     assert told["swarmnet_tasks{'state': 'running'}"] == 1
     assert told["swarmnet_key_rotation_due_timestamp_seconds{'scope': 'gossip'}"] == 9
@@ -91,7 +47,7 @@ def test_a_reading_is_of_its_moment_though_the_loop_goes_on() -> None:
 
 
 def test_a_worker_tells_of_its_tunnels_and_of_what_its_guards_dropped() -> None:
-    told = samples(worker())
+    told = samples(worker_reading())
     assert told["swarmnet_tunnel_epoch{'network': 'net', 'peer': 'w2'}"] == 2
     assert told["swarmnet_tunnel_received_packets{'network': 'net', 'peer': 'w2'}"] == 10
     assert told["swarmnet_tunnel_replayed_packets{'network': 'net', 'peer': 'w2'}"] == 6
@@ -110,14 +66,18 @@ def test_who_asks_is_answered_also_when_the_kernel_is_not_there() -> None:
 
 
 def test_a_worker_is_ready_with_a_swarm_and_a_manager() -> None:
-    assert worker().obstacle() == ""
+    assert worker_reading().obstacle() == ""
     assert of_worker.Reading().obstacle() == "this worker is not part of a swarm"
     assert of_worker.Reading(error="removed").obstacle() == "removed"
 
 
 def known() -> set[str]:
     """Every name that a daemon tells, as queries write it."""
-    return {name.partition("{")[0] for reading in (manager(), worker()) for name in samples(reading)}
+    return {
+        name.partition("{")[0]
+        for reading in (manager_reading(), worker_reading())
+        for name in samples(reading)
+    }
 
 
 def dashboard() -> list[str]:
@@ -130,12 +90,6 @@ def test_rules_and_dashboard_ask_for_what_there_is() -> None:
     asked = set(re.findall(r"\bswarmnet_\w+", text))
     assert len(asked) > 15
     assert asked - known() == set()
-
-
-def test_every_metric_is_documented() -> None:
-    documented = (ROOT / "docs/monitoring.md").read_text()
-    names = {re.sub(r"_(bucket|sum|count)$", "", name) for name in known() if name.startswith("swarmnet_")}
-    assert [name for name in sorted(names) if f"`{name}" not in documented] == []
 
 
 def test_the_dashboards_queries_are_well_formed(tmp_path: Path) -> None:

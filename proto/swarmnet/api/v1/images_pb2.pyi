@@ -21,7 +21,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ImagesQuestion(_message.Message):
-    """Images of workers' own stores, which they run as processes (docs/image-store.md). Those of a container engine are
+    """Images of workers' own stores, which they run as processes (docs/images.md). Those of a container engine are
     not among them.
 
     empty: which images are there

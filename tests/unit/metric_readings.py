@@ -1,0 +1,61 @@
+"""Readings that fill every metric family of the daemons; also the source of docs/metrics.md."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from prometheus_client.core import Metric
+from prometheus_client.parser import text_string_to_metric_families
+from tests.unit.local_raft import put
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Role
+from swarmnet.core.schema import new_state
+from swarmnet.host.metrics import expose
+from swarmnet.manager import metrics as of_manager
+from swarmnet.manager.lag import LoopLag
+from swarmnet.manager.raft.status import Measures, RaftStatus
+from swarmnet.manager.raft.storage.directory import Sizes
+from swarmnet.worker import metrics as of_worker
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
+from swarmnet.worker.network.ipsec.xfrm import SaUse
+
+
+def manager_reading() -> of_manager.Reading:
+    """Return the reading of a leader with one object of each kind."""
+    status = RaftStatus(1, True, "m1", 1, 1, 1, 1, 1, 0, {"m2": 1})
+    raft = of_manager.RaftReading(status, Sizes(1, 1), Measures(), {"m2": True})
+    state = new_state()
+    node = types.Node(hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_DOWN)
+    node.meta.id = "node"
+    node.certificate_expires_at.FromSeconds(7)
+    scope = types.KeyScope(meta=types.Meta(id="gossip"))
+    scope.due_at.FromSeconds(9)
+    task = types.Task(meta=types.Meta(id="task"), state=types.TASK_STATE_RUNNING)
+    for item in (node, scope, task):
+        put(state, item)
+    swarm = asyncio.run(of_manager.read_swarm(state, lambda _: ("node",)))
+    return of_manager.Reading(raft, {"BAD_TOKEN": 3}, lag=LoopLag(), swarm=swarm)
+
+
+def worker_reading() -> of_worker.Reading:
+    """Return the reading of a worker with one tunnel in two epochs."""
+    use = SaUse(packets=5, octets=500, replay_window=1, replayed=2, integrity_failed=4)
+    tunnels = tuple(Tunnel("w2", epoch, Role.CURRENT, (1, 2), use, use) for epoch in (1, 2))
+    member = of_worker.MemberReading(
+        session=True,
+        tasks={"running": 2},
+        members=(Rumor("w1", "", 1, State.ALIVE), Rumor("w2", "", 1, State.DEAD)),
+        gossip={"received": 3},
+        kernel={"XfrmInTmplMismatch": 20, "XfrmInNoPols": 1, "XfrmOutPolBlock": 2, "esp_sas": 4},
+        tunnels=(NetworkTunnels("net", 2, True, tunnels),),
+        certificate_end_s=7,
+    )
+    return of_worker.Reading(member)
+
+
+def families(reading: of_manager.Reading | of_worker.Reading) -> list[Metric]:
+    """Return the metric families that a daemon serves for this reading."""
+    return list(text_string_to_metric_families(expose(reading, Path(__file__).parent).decode()))
