@@ -136,6 +136,6 @@ def test_a_command_in_a_task_has_the_pipes_of_who_runs_it(swarm: Swarm) -> None:
         assert left.stdout is not None
         assert left.stdout.readline() == b"begun\n"
         swarm.lab.kill_daemon("w2")
-        assert b"the connection to the task's node broke" in left.communicate()[1]
+        assert b"lost the connection to the task's node" in left.communicate()[1]
         assert left.returncode == 1
     swarm.lab.start_daemon(swarm.lab.host("w2"))

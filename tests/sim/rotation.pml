@@ -2,7 +2,7 @@
  *
  * Workers 0 and 1 are honest and arbitrarily slow. Worker 2 is hostile: at each look of the leader it reports
  * anything. Workers crash and are marked down, the leader changes, and the managers' state is rolled back.
- * An epoch's number stands for its key. A tick is as long as a hearing; the deadline is two, the grace one.
+ * An epoch's number stands for its key. A tick is as long as a final wait; the deadline is two, the grace one.
  * The rate limit is not modelled: the hostile worker may cause every rotation.
  *
  * Each property is an assertion, and each switch restores a fault that violates one:
@@ -36,7 +36,7 @@ byte faults;
 #define RETIRED_ALL 3
 #define DOWN 4
 
-#define NOT_BEGUN 0     /* a hearing */
+#define NOT_BEGUN 0     /* the final wait */
 #define RUNNING 1
 #define OVER 2
 
@@ -56,7 +56,7 @@ byte up = 3;                            /* a set of workers */
 #define LIVE (BIT(older) | BIT(newest))
 
 /* The leader's memory. */
-byte hearing, silent;
+byte final_wait, silent;
 bit lagging, draining;
 bit settled;                            /* it has nothing to do before the next tick or input */
 byte reported;                          /* workers whose latest report it has */
@@ -86,7 +86,7 @@ inline check(property, holds) { property = (holds); assert(property); property =
 
 inline mark_down(set) { up = up & ~set; steady = steady & ~set; reported = reported & ~set }
 
-inline forget_timers() { hearing = NOT_BEGUN; silent = 0; lagging = 0; draining = 0; settled = 0 }
+inline forget_timers() { final_wait = NOT_BEGUN; silent = 0; lagging = 0; draining = 0; settled = 0 }
 
 inline enter(next) {
   phase = next; phase_aged = 0; forget_timers();
@@ -115,12 +115,12 @@ inline take_step() {
 
 inline wait_or_step() {
   if
-  :: hearing == NOT_BEGUN && waiting && rotation_aged -> hearing = RUNNING; silent = waiting
+  :: final_wait == NOT_BEGUN && waiting && rotation_aged -> final_wait = RUNNING; silent = waiting
   :: else -> silent = silent & waiting
   fi;
   if
-  :: hearing == OVER -> fenced = silent; mark_down(fenced); take_step()
-  :: hearing != OVER && !waiting && !draining -> take_step()
+  :: final_wait == OVER -> fenced = silent; mark_down(fenced); take_step()
+  :: final_wait != OVER && !waiting && !draining -> take_step()
   :: else -> settled = 1
   fi
 }
@@ -165,7 +165,7 @@ inline look() {
 
 inline tick() {
   printf("tick\n");
-  if :: hearing == RUNNING -> hearing = OVER :: else fi;
+  if :: final_wait == RUNNING -> final_wait = OVER :: else fi;
   draining = 0; settled = 0; rotation_aged = 1; phase_aged = phase == RETIRE; ticks++;
   check(ends_in_time, ticks <= MAX_TICKS)
 }

@@ -1,4 +1,4 @@
-"""Overlay networks as they are asked for, and the numbers that follow from an index."""
+"""Validation of requests for overlay networks, and the VNI and port that follow from a network's index."""
 
 from __future__ import annotations
 
@@ -23,15 +23,14 @@ from swarmnet.core.network.addresses import check_subnets
 ENCRYPTED: Final = "encrypted"
 MTU: Final = "mtu"
 OPEN_EGRESS: Final = "open-egress"
-"""The option of networks whose tasks may reach link-local addresses and the swarm's own ports by their way
-out."""
+"""The option that lets a network's tasks reach link-local addresses and the swarm's own ports by egress."""
 _DOCKERS_MTU: Final = "com.docker.network.driver.mtu"
 _OPTIONS: Final = (ENCRYPTED, MTU, OPEN_EGRESS, _DOCKERS_MTU)
-_YES_OR_NO: Final = {"": True, "true": True, "false": False}
+_BOOLEANS: Final = {"": True, "true": True, "false": False}
 
 
 def check_options(options: Mapping[str, str]) -> None:
-    """UnknownOption for a key nothing here understands."""
+    """Raise UnknownOption for an unsupported driver option."""
     if unknown := sorted(set(options) - set(_OPTIONS)):
         raise UnknownOption(
             f"unknown option {unknown[0]} for an overlay network",
@@ -40,7 +39,7 @@ def check_options(options: Mapping[str, str]) -> None:
 
 
 def mtu_of(options: Mapping[str, str], *, ipv6: bool) -> int:
-    """The MTU asked for, in bytes; 0 if none is. InvalidArgument for one that no network can have."""
+    """Return the requested MTU in bytes, or 0 if none is set. Raise InvalidArgument if it is out of range."""
     text = options.get(MTU, options.get(_DOCKERS_MTU, ""))
     smallest = MIN_TASK_MTU_V6 if ipv6 else MIN_TASK_MTU
     if MTU not in options and _DOCKERS_MTU not in options:
@@ -54,34 +53,36 @@ def mtu_of(options: Mapping[str, str], *, ipv6: bool) -> int:
 
 
 def is_encrypted(options: Mapping[str, str], *, by_default: bool) -> bool:
-    """Whether the options ask for encryption, or else `by_default`. InvalidArgument for a value that is
-    neither yes nor no."""
-    return _says(options, ENCRYPTED, "an encrypted network", "a plain one", default=by_default)
+    """Report whether the options request encryption; `by_default` applies if they do not mention it.
+
+    Raise InvalidArgument for a value that is not a boolean.
+    """
+    return _parse_flag(options, ENCRYPTED, "an encrypted network", "a plain one", default=by_default)
 
 
 def has_open_egress(options: Mapping[str, str]) -> bool:
-    """Whether the options ask for OPEN_EGRESS. InvalidArgument for a value that is neither yes nor no."""
-    return _says(options, OPEN_EGRESS, "tasks that reach every address", "others", default=False)
+    """Report whether the options set OPEN_EGRESS. Raise InvalidArgument for a value that is not a boolean."""
+    return _parse_flag(options, OPEN_EGRESS, "tasks that reach every address", "others", default=False)
 
 
-def _says(options: Mapping[str, str], option: str, yes: str, no: str, *, default: bool) -> bool:
+def _parse_flag(options: Mapping[str, str], option: str, yes: str, no: str, *, default: bool) -> bool:
     if option not in options:
         return default
-    if (value := options[option]) not in _YES_OR_NO:
+    if (value := options[option]) not in _BOOLEANS:
         raise InvalidArgument(
             f"option {option} cannot be {value!r}",
-            hint=f"Say `--opt {option}` or `--opt {option}=true` for {yes}, `--opt {option}=false` for {no}.",
+            hint=f"Use `--opt {option}` or `--opt {option}=true` for {yes}, `--opt {option}=false` for {no}.",
         )
-    return _YES_OR_NO[value]
+    return _BOOLEANS[value]
 
 
 def check_request(request: control.CreateNetworkRequest) -> None:
-    """InvalidArgument for a request that no swarm could fulfil, whatever other networks it has."""
+    """Raise InvalidArgument for a request that is invalid regardless of the swarm's other networks."""
     check_name(request.name, "network")
     if request.driver not in ("", "overlay"):
         raise InvalidArgument(
             f"unknown network driver {request.driver}",
-            hint="The one driver is overlay: `--driver overlay`.",
+            hint="Use `--driver overlay`, the only driver.",
         )
     check_options(request.options)
     is_encrypted(request.options, by_default=False)
@@ -96,8 +97,10 @@ def requested(
     encrypted: bool,
     scope: str,
 ) -> types.Network:
-    """The network, without numbers, and without a subnet unless the request has some. AlreadyExists for a
-    name in use, InvalidArgument for a subnet that overlaps another."""
+    """Build the requested network. Its index, VNI, port and default subnet are allocated later.
+
+    Raise AlreadyExists for a name in use, and InvalidArgument for a subnet that overlaps another.
+    """
     if any(each.name == request.name for each in existing):
         raise AlreadyExists(
             f"network with name {request.name} already exists",
@@ -133,6 +136,6 @@ def is_as_requested(network: types.Network, request: control.CreateNetworkReques
 
 
 def give_numbers(network: types.Network, index: int) -> None:
-    """Sets the network's index, and the VNI and port that follow from it."""
+    """Set the network's index, and the VNI and UDP port that follow from it."""
     network.index, network.vni = index, FIRST_VNI + index
     network.port = ENCRYPTED_PORT_FIRST + index if network.encrypted else PLAIN_VXLAN_PORT

@@ -1,5 +1,4 @@
-"""The numbers and addresses that networks and nodes have. They are updated with each change, so that the next
-free ones are found without looking at all objects."""
+"""An index of the subnets, underlay addresses and indices in use, so that allocation scans no table."""
 
 from __future__ import annotations
 
@@ -14,25 +13,25 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 
 Numbered: TypeAlias = types.Network | types.Node
-_NOBODY: Final[Mapping[str, types.Node]] = {}
+_NO_NODES: Final[Mapping[str, types.Node]] = {}
 
 
 class Ranges:
-    """Numbers that are taken, as ranges that neither overlap nor touch."""
+    """A set of integers, stored as sorted ranges that neither overlap nor touch."""
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._lasts: list[int] = []
 
     def add(self, first: int, last: int) -> None:
-        """Takes all numbers from `first` to `last`. Some of them may be taken already."""
+        """Add all numbers from `first` to `last`, inclusive. Some may already be in the set."""
         low, high = bisect_left(self._lasts, first - 1), bisect_right(self._firsts, last + 1)
         if low < high:
             first, last = min(first, self._firsts[low]), max(last, self._lasts[high - 1])
         self._firsts[low:high], self._lasts[low:high] = [first], [last]
 
     def remove(self, first: int, last: int) -> None:
-        """Frees all numbers from `first` to `last`."""
+        """Remove all numbers from `first` to `last`, inclusive."""
         low, high = bisect_left(self._lasts, first), bisect_right(self._firsts, last)
         if low < high:
             pieces = (self._firsts[low], first - 1), (last + 1, self._lasts[high - 1])
@@ -40,13 +39,13 @@ class Ranges:
             self._firsts[low:high], self._lasts[low:high] = [b for b, _ in left], [e for _, e in left]
 
     def end_of_taken(self, first: int, last: int) -> int | None:
-        """The end of the last range that has a number between these; None if all are free."""
+        """Return the end of the last range that overlaps `first` to `last`, or None if none does."""
         at = bisect_right(self._firsts, last) - 1
         return self._lasts[at] if at >= 0 and self._lasts[at] >= first else None
 
 
 class TakenBlocks:
-    """Subnets and addresses of both IP versions. No two overlap, but several may be the same."""
+    """A reference-counted set of IPv4 and IPv6 subnets and addresses. Entries are identical or disjoint."""
 
     def __init__(self, cidrs: Iterable[str] = ()) -> None:
         self._ranges = {4: Ranges(), 6: Ranges()}
@@ -55,8 +54,8 @@ class TakenBlocks:
             self.count(each, 1)
 
     def count(self, cidr: str, step: int) -> None:
-        """One more owner has the subnet or address (`step` 1), or one fewer (-1). A text that is no address
-        takes none."""
+        """Add (`step` 1) or remove (-1) one user of the subnet or address. Text that is neither is
+        ignored."""
         before = self._counts[cidr]
         self._counts[cidr] += step
         if before and before + step:
@@ -69,13 +68,13 @@ class TakenBlocks:
             del self._counts[cidr]
 
     def end_of_taken(self, version: int, first: int, last: int) -> int | None:
-        """The end of the last range of this IP version that has a number between these; None if all are
-        free."""
+        """Return the end of the last taken range of this IP version that overlaps `first` to
+        `last`, or None."""
         return self._ranges[version].end_of_taken(first, last)
 
 
 class Numbering:
-    """The numbers that the state uses: indices, subnets, and addresses of the underlay."""
+    """The network indices, node indices, subnets and underlay addresses that the state uses."""
 
     def __init__(self) -> None:
         self.subnets, self.underlay = TakenBlocks(), TakenBlocks()
@@ -85,7 +84,7 @@ class Numbering:
 
     @property
     def networks(self) -> AbstractSet[int]:
-        """The indices of the networks."""
+        """The network indices in use."""
         return self._networks.keys()
 
     @property
@@ -93,11 +92,11 @@ class Numbering:
         return self._nodes.keys()
 
     def nodes_at(self, address: str) -> Mapping[str, types.Node]:
-        """The nodes with this data path address, by id."""
-        return self._at.get(address, _NOBODY)
+        """Return the nodes with this data path address, by id."""
+        return self._at.get(address, _NO_NODES)
 
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
-        """Updates the numbers after a network was created, changed or removed."""
+        """Apply the creation, change or removal of a network."""
         _renumber(self._networks, old, new)
         before = [each.cidr for each in old.subnets] if old is not None else []
         after = [each.cidr for each in new.subnets] if new is not None else []
@@ -105,7 +104,7 @@ class Numbering:
             _recount(self.subnets, before, after)
 
     def replace_node(self, old: types.Node | None, new: types.Node | None) -> None:
-        """Updates the numbers after a node was created, changed or removed."""
+        """Apply the creation, change or removal of a node."""
         _renumber(self._nodes, old, new)
         before = old.data_path_address if old is not None else ""
         after = new.data_path_address if new is not None else ""

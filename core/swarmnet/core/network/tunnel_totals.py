@@ -1,4 +1,4 @@
-"""Sums over many tunnels, for clients that do not need each tunnel."""
+"""Totals of tunnel counters, for clients that do not need each tunnel."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from swarmnet.api.v1 import encryption_pb2 as encryption
 
 
 def sums_in(network: encryption.NetworkEncryption) -> encryption.TunnelSums:
-    """The sums of a network. 0.1.0 managers return tunnels instead of sums."""
+    """Return a network's tunnel totals. Compute them if a 0.1.0 manager returned single tunnels instead."""
     return network.sums if network.HasField("sums") else sums_of(network.tunnels)
 
 

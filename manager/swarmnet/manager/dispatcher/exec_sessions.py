@@ -1,7 +1,7 @@
-"""Programs inside of tasks that operators talk with: the stream of an operator and that of a worker, joined.
+"""Exec sessions: joins an operator's stream to the stream of the worker that runs the program.
 
-A message is taken from one end only when the one before it has gone to the other: nothing piles up here,
-however slow an end is, and whoever sends has to wait.
+A message is read from one end only after the previous one was sent to the other, so a slow end applies
+back-pressure and nothing is buffered here.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from swarmnet.host.node.channel import OF_EARLIER
 MessageT = TypeVar("MessageT", ExecInput, ExecOutput)
 _LAST: Final = frozenset({"exit_code", "error"})
 _UNKNOWN_QUESTION: Final = "this node's swarmnet-worker does not know that question"
-"""The answer of 0.1.0 workers."""
+"""The error with which 0.1.0 workers answer an unknown question."""
 
 
-class Asking(Protocol):
+class AskNodes(Protocol):
     async def __call__(
         self, node_ids: Collection[str], question: dispatcher.Question
     ) -> Mapping[str, dispatcher.Answer]: ...
@@ -38,18 +38,24 @@ class _Session:
 
 
 class ExecSessions:
-    """Sessions of the manager that leads. `ask` is Inquiries.ask. `has` says whether a node is still its
-    worker: without that, nothing more goes through."""
+    """The open exec sessions on the leader.
 
-    def __init__(self, ask: Asking, has: Callable[[str], bool]) -> None:
-        self._ask, self._has = ask, has
+    `ask` sends a question to nodes. `is_worker` reports whether a node is still a worker of this leader;
+    forwarding stops when it is not.
+    """
+
+    def __init__(self, ask: AskNodes, is_worker: Callable[[str], bool]) -> None:
+        self._ask, self._is_worker = ask, is_worker
         self._open: dict[str, _Session] = {}
 
     async def talk(
         self, node_id: str, spec: ExecSpec, inputs: AsyncIterator[ExecInput]
     ) -> AsyncGenerator[ExecOutput]:
-        """What the program writes, until it has ended. NotSupportedHere; FailedPrecondition if it cannot be
-        started; Unavailable once its node is lost."""
+        """Start the program on the node and yield its output until it exits.
+
+        Raise NotSupportedHere if the node or its manager is too old, FailedPrecondition if the program cannot
+        start, and Unavailable if the node is lost.
+        """
         session, id_ = _Session(node_id, inputs), secrets.token_hex(16)
         self._open[id_] = session
         try:
@@ -57,14 +63,14 @@ class ExecSessions:
             answer = (await self._ask([node_id], question))[node_id]
             if answer.error == _UNKNOWN_QUESTION:
                 raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
-            if OF_EARLIER in answer.error:  # the manager that the worker has its session with
+            if OF_EARLIER in answer.error:  # refers to the manager that the worker is connected to
                 message, _, hint = answer.error.partition("\n")
                 raise NotSupportedHere(message, hint=hint)
             if answer.error:
                 raise FailedPrecondition(answer.error)
             if session.outputs is not None:
-                async for output in _until_gone(session.outputs):
-                    if not self._has(node_id):
+                async for output in _until_closed(session.outputs):
+                    if not self._is_worker(node_id):
                         break
                     yield output
                     if output.WhichOneof("message") in _LAST:
@@ -72,27 +78,28 @@ class ExecSessions:
         finally:
             del self._open[id_]
         raise Unavailable(
-            "the connection to the task's node broke",
-            hint="`swarmnet service ps` tells whether the task still runs: the command may do so, too.",
+            "lost the connection to the task's node",
+            hint="The command may still be running. Run `swarmnet service ps` to check the task.",
         )
 
     async def serve(self, node_id: str, outputs: AsyncIterator[ExecOutput]) -> AsyncGenerator[ExecInput]:
-        """Yields what is for the program, to the worker that was asked to run it. NotFound for any other
-        worker."""
+        """Yield the operator's input to the worker that runs the program. Raise NotFound for any other
+        worker.
+        """
         first = await anext(outputs, ExecOutput())
         session = self._open.get(first.session_id)
         if session is None or session.node_id != node_id or session.outputs is not None:
-            raise NotFound("nobody waits for that program any more")
+            raise NotFound("the exec session does not exist or has ended")
         session.outputs = outputs
         yield ExecInput()
-        async for message in _until_gone(session.inputs):
-            if not self._has(node_id):
+        async for message in _until_closed(session.inputs):
+            if not self._is_worker(node_id):
                 return
             yield message
 
 
-async def _until_gone(messages: AsyncIterator[MessageT]) -> AsyncGenerator[MessageT]:
-    """Passes on the messages of another call than the one that reads them: that call may be over before."""
+async def _until_closed(messages: AsyncIterator[MessageT]) -> AsyncGenerator[MessageT]:
+    """Yield the messages of another gRPC call, and stop quietly if that call has already ended."""
     try:
         async for each in messages:
             yield each

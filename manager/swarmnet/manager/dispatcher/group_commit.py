@@ -1,4 +1,4 @@
-"""Decisions of many sessions that are made together, and committed together: one command for a crowd."""
+"""Group commit: combines the transactions of many worker sessions into one Raft command."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ class _Waiting(NamedTuple):
 
 
 class GroupCommit:
-    """While one commit is under way, the decisions that come in gather for the next. Event loop only."""
+    """Collects transactions while a commit is in flight, and commits them together. Use it only on the event
+    loop.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -34,8 +36,11 @@ class GroupCommit:
         self._committing: asyncio.Task[None] | None = None
 
     async def transact(self, decide: Callable[[Transaction], T], size_bytes: int) -> T:
-        """Does what Store.transact does, for a change of about that size. What changes nothing, or is
-        refused, waits for nobody; `decide` has put nothing when it raises."""
+        """Run `decide` like Store.transact, as part of a shared command. `size_bytes` estimates its changes.
+
+        A transaction that changes nothing, or raises, returns without waiting. `decide` must not write before
+        it raises.
+        """
         alone = Transaction(self._store.state)
         result = decide(alone)
         if not alone.changed:
@@ -49,12 +54,12 @@ class GroupCommit:
     async def _commit_all(self) -> None:
         try:
             while self._waiting:
-                await self._commit(self._next())
+                await self._commit(self._take_batch())
         finally:
             self._committing = None
 
-    def _next(self) -> list[_Waiting]:
-        """The next decisions that fit into one command together, but at least one."""
+    def _take_batch(self) -> list[_Waiting]:
+        """Take the waiting transactions that fit into one command, and at least one."""
         taken, size = [self._waiting.popleft()], 0
         while self._waiting and len(taken) < BATCH:
             size += taken[-1].size_bytes
@@ -69,7 +74,7 @@ class GroupCommit:
         except Exception as error:
             outcomes = [_Failed(error) for _ in decisions]
         for waiting, outcome in zip(decisions, outcomes, strict=True):
-            if waiting.answer.done():  # who waited for it has gone
+            if waiting.answer.done():  # the caller was cancelled
                 continue
             if isinstance(outcome, _Failed):
                 waiting.answer.set_exception(anew(outcome.error))
@@ -78,7 +83,7 @@ class GroupCommit:
 
 
 def _decide(decisions: list[_Waiting], transaction: Transaction) -> list[object]:
-    """What each decision returned or raised: one that is refused keeps no other from the commit."""
+    """Run each transaction and return its result or error. One that fails does not affect the others."""
     outcomes: list[object] = []
     for waiting in decisions:
         try:

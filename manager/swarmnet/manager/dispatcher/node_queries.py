@@ -1,4 +1,4 @@
-"""Questions of operators to workers, over the sessions that these have: each is given some time."""
+"""Node queries: operators' questions to workers, sent over their dispatcher sessions with a timeout."""
 
 from __future__ import annotations
 
@@ -13,24 +13,26 @@ from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.loops.slices import Turns
 
 _NOT_CONNECTED: Final = "it has no session with the managers"
-_SILENT: Final = f"no answer within {QUESTION_TIMEOUT_S:g} s"
-_AT_ONCE: Final = 16
-"""Questions in one turn of the event loop: to write to hundreds of streams would hold it up."""
+_TIMED_OUT: Final = f"no answer within {QUESTION_TIMEOUT_S:g} s"
+_QUESTIONS_PER_TURN: Final = 16
+"""Questions sent per event loop iteration. Writing to hundreds of streams in one would block the loop."""
 
 
 class Inquiries:
-    """`sessions` are the open ones, by node id. Answers that nobody waits for are dropped."""
+    """Sends questions over the open `sessions`, which are keyed by node id. Late answers are dropped."""
 
     def __init__(self, sessions: Mapping[str, WorkerSession]) -> None:
         self._sessions = sessions
         self._ids = count(1)
-        self._turns = Turns(_AT_ONCE)
+        self._turns = Turns(_QUESTIONS_PER_TURN)
         self._waiting: dict[tuple[str, int], asyncio.Future[dispatcher.Answer]] = {}
 
     async def ask(
         self, node_ids: Collection[str], question: dispatcher.Question
     ) -> dict[str, dispatcher.Answer]:
-        """The answers by node; for a node that gives none, an answer that says why not."""
+        """Ask the nodes and return their answers by node id. A node that does not answer gets one with
+        `error` set.
+        """
         answers = await asyncio.gather(*(self._ask(node_id, question) for node_id in node_ids))
         return dict(zip(node_ids, answers, strict=True))
 
@@ -54,6 +56,6 @@ class Inquiries:
             async with asyncio.timeout(QUESTION_TIMEOUT_S):
                 return await self._waiting[key]
         except TimeoutError:
-            return dispatcher.Answer(error=_SILENT)
+            return dispatcher.Answer(error=_TIMED_OUT)
         finally:
             del self._waiting[key]

@@ -1,4 +1,4 @@
-"""What nodes notice and tell, as events of the swarm: each under its own name, and only so many."""
+"""Turns workers' notices into audit events, attributed to the sending node and rate-limited."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from swarmnet.core.store.state import State
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
 
 TOLD_APART: Final = 16
-"""Different notices of a node in a window; what is beyond is dropped."""
+"""The most distinct notices per node in one window. Further ones are dropped."""
 _LONGEST_REASON: Final = 300
 
 
 class Notices:
-    """A runner of the leader."""
+    """Collects workers' notices on the leader and commits them as events once per window."""
 
     name = "notices"
 
@@ -29,7 +29,7 @@ class Notices:
         self._of_node: Counter[str] = Counter()
 
     def note(self, node_id: str, notices: Iterable[dispatcher.NodeNotice]) -> None:
-        """Takes what the node said in its session."""
+        """Queue the notices that a node sent in its session."""
         if not len(self._pending):
             self._of_node.clear()
         for notice in notices:

@@ -1,5 +1,6 @@
-"""Which worker's host was put back to an earlier moment, with its disk or its memory: it knows less of itself
-than this manager has heard from it since it leads.
+"""Detects workers whose host was restored from a disk or memory snapshot.
+
+Such a worker reports lower progress counters than the leader has already seen from it.
 """
 
 from __future__ import annotations
@@ -9,14 +10,15 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 
-_AHEAD: Final = 1000
-"""Changes that a worker's ledger may have had before it hears that it was put back."""
+_LEDGER_MARGIN: Final = 1000
+"""A bound on the ledger changes that a restored worker makes before it learns of the restore."""
 
 
 @dataclass(slots=True)
-class _Moment:
-    """`spoken`: messages in that `life` of the worker's process; `ledger`: changes in all of its lives;
-    `session`: the newest one."""
+class _Progress:
+    """A worker's highest counters: `spoken` counts messages of the process `life`, `ledger` counts ledger
+    changes of all its processes, and `session` is its newest session.
+    """
 
     session: object = None
     life: bytes = b""
@@ -26,32 +28,35 @@ class _Moment:
 
 class RestoredWorkers:
     def __init__(self) -> None:
-        self._latest: dict[str, _Moment] = {}
+        self._latest: dict[str, _Progress] = {}
 
     def begin(self) -> None:
-        """Called when this manager comes to lead: others have heard more."""
+        """Reset when this manager becomes the leader, since other leaders may have seen higher counters."""
         self._latest.clear()
 
     def forget(self, node_id: str) -> None:
-        """There is no such node any more."""
+        """Drop the counters of a removed node."""
         self._latest.pop(node_id, None)
 
     def meet(self, node_id: str, session: object, hello: dispatcher.Hello) -> int:
-        """Returns 0; or, if the worker was put back, the number from which on its ledger has to count. The
-        worker hears that in each session until it does so: this one may fail before anything came of it."""
+        """Check a worker's hello. Return 0, or for a restored host the value from which its ledger must
+        continue.
+
+        Every session returns that value until the worker has applied it, because a session may fail first.
+        """
         if not hello.life:
             return 0  # 0.1.0 workers omit this field
-        latest = self._latest.setdefault(node_id, _Moment())
-        was_put_back = hello.ledger < latest.ledger or (
+        latest = self._latest.setdefault(node_id, _Progress())
+        was_restored = hello.ledger < latest.ledger or (
             hello.life == latest.life and hello.spoken < latest.spoken
         )
         latest.session, latest.life, latest.spoken = session, hello.life, hello.spoken
-        latest.ledger = max(latest.ledger, hello.ledger) + (_AHEAD if was_put_back else 0)
-        return latest.ledger if was_put_back else 0
+        latest.ledger = max(latest.ledger, hello.ledger) + (_LEDGER_MARGIN if was_restored else 0)
+        return latest.ledger if was_restored else 0
 
     def heard(self, node_id: str, session: object, message: dispatcher.WorkerMessage) -> None:
-        """Called for each message of a session but the hello. What is still under way in an older session
-        counts with the hello of the newest."""
+        """Count a message that follows the hello. Messages of older sessions are covered by the
+        newest hello."""
         latest = self._latest.get(node_id)
         if latest is not None and latest.session is session:
             latest.spoken += 1

@@ -1,4 +1,4 @@
-"""Which services have a name on which network, as its nodes are told."""
+"""The services on each network, with the names, virtual IPs and ports that assignments carry."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from swarmnet.core.orchestrator.references import References
 
 
 class ServiceNames:
-    """The names on a network are read when they are asked for, then kept up with each change of a service: a
-    manager that begins to lead does not look at all services at once."""
+    """A cache of the services on each network.
+
+    A network's entry is built on first use and then updated with each change, so a new leader does not read
+    all services.
+    """
 
     def __init__(self, references: References) -> None:
         self._references = references
         self._known: dict[str, dict[str, dispatcher.NetworkService]] = {}
 
     def on(self, network_id: str) -> list[dispatcher.NetworkService]:
-        """The services on the network, in the order of their ids."""
+        """Return the services on the network, ordered by id."""
         if (known := self._known.get(network_id)) is None:
             users = self._references.users("network", network_id).values()
             entries = (_entry(each, network_id) for each in users if network_id in each.spec.networks)
@@ -25,8 +28,7 @@ class ServiceNames:
         return [known[id_] for id_ in sorted(known)]
 
     def replace(self, old: types.Service | None, new: types.Service | None) -> set[str]:
-        """Called when a service was made, has changed, or is gone. Returns the ids of the networks that have
-        other names now."""
+        """Apply a change of a service. Return the ids of the networks on which its entry changed."""
         before = _entries(old) if old is not None else {}
         after = _entries(new) if new is not None else {}
         for network_id, known in self._known_of(before.keys() | after.keys()):

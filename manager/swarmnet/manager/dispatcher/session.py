@@ -1,4 +1,4 @@
-"""The manager's end of one worker's stream: the newest assignment, until somebody closes it."""
+"""The manager's end of one worker's dispatcher stream."""
 
 from __future__ import annotations
 
@@ -18,37 +18,39 @@ from swarmnet.manager.dispatcher.assignment import NodeAssignment
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
 _UNSENT_QUESTIONS: Final = 256
-"""Questions that wait for a worker that does not read. Older ones are dropped, and time out."""
+"""The most questions queued for a worker that does not read. Older ones are dropped, and time out."""
 _REMOVED: Final = dispatcher.Removed(reason="this node was removed from the swarm")
 _PROMOTED: Final = dispatcher.Removed(reason="this node is a manager now", promoted=True)
 
 
 def farewell(node: types.Node | None) -> dispatcher.Removed:
-    """What to tell a node that is no worker; None: the cluster does not know it any more."""
+    """Return the closing message for a node that is no longer a worker: promoted, or removed if `node` is
+    None.
+    """
     return _REMOVED if node is None else _PROMOTED
 
 
 def anew(error: ErrorT) -> ErrorT:
-    """A copy of the error, to be raised in one more place: an exception keeps whatever it went through
-    alive."""
+    """Return a copy of the error without its traceback, so that raising it again keeps no old
+    frames alive."""
     copy = type(error).__new__(type(error), *error.args)
     copy.__dict__.update(error.__dict__)
     return copy
 
 
 class WorkerSession:
-    """Assignments are complete, so only the newest waits to be sent, however slow the worker is.
+    """The outgoing messages of one worker's session.
 
-    `key_offer` is the worker's; InvalidArgument if it is none.
+    Assignments are complete, so only the newest is queued, however slow the worker is. `key_offer` is the
+    worker's public key for this session; an invalid one raises InvalidArgument.
     """
 
     def __init__(self, node_id: str, key_offer: bytes = b"") -> None:
         self.node_id = node_id
         self.put_back = 0
-        """The value of the field in Assignment."""
+        """The value of Assignment.put_back."""
         self.mark = object()
-        """Stands for this session alone. Code that has to know it again keeps this: the session itself holds
-        keys."""
+        """A token that identifies this session. Keep it instead of the session, which holds keys."""
         self._offer = KeyOffer(secrets.token_bytes(32))
         try:
             self._chain = self._offer.managers_end(key_offer) if key_offer else None
@@ -57,8 +59,8 @@ class WorkerSession:
         self._newest: NodeAssignment | None = None
         self._sent_networks: Mapping[str, dispatcher.AssignedNetwork] = {}
         """The networks of the assignment that was sent last, by id."""
-        self._given: set[str] = set()
-        """Ids of the blobs that the worker has by now."""
+        self._sent_blobs: set[str] = set()
+        """Ids of the blobs that were sent to the worker."""
         self._questions: deque[dispatcher.Question] = deque(maxlen=_UNSENT_QUESTIONS)
         self._unsent = self._offered = False
         self._sequence = 0
@@ -68,30 +70,30 @@ class WorkerSession:
         self._removed: dispatcher.Removed | None = None
 
     def offer(self, assignment: NodeAssignment) -> None:
-        """Send it, unless it says what the last one said."""
+        """Queue the assignment, unless it equals the previous one."""
         if assignment != self._newest:
             self._newest = assignment
             self._unsent = True
             self._wake.set()
 
     def ask(self, question: dispatcher.Question) -> None:
-        """Send it, after what waits to be sent."""
+        """Queue a question. It is sent after any pending assignment."""
         self._questions.append(question)
         self._wake.set()
 
     def remove(self, removed: dispatcher.Removed) -> None:
-        """Tell the worker that it is no longer one of the cluster's, and end."""
+        """Send `removed`, which says that the node is no longer a worker, and end the stream."""
         self._removed = removed
         self.close()
 
     def close(self, error: SwarmnetError | None = None) -> None:
-        """End the stream, with the error if there is one. The first closing counts."""
+        """End the stream, with the error if one is given. Later calls have no effect."""
         if not self._closed:
             self._closed, self._error = True, error
             self._wake.set()
 
     async def messages(self) -> AsyncGenerator[dispatcher.ManagerMessage, None]:
-        """What to send, in order. Raises what the session was closed with."""
+        """Yield the messages to send until the session is closed; then raise its error, if any."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -100,9 +102,9 @@ class WorkerSession:
             if self._unsent and self._newest is not None:
                 self._unsent = False
                 newest = self._newest
-                for blob in self._missing(newest.base):
+                for blob in self._unsent_blobs(newest.base):
                     yield blob
-                yield self._numbered(newest)
+                yield self._next_assignment(newest)
             while self._questions:
                 yield dispatcher.ManagerMessage(question=self._questions.popleft())
         if self._removed is not None:
@@ -110,14 +112,16 @@ class WorkerSession:
         if self._error is not None:
             raise anew(self._error)
 
-    def _missing(self, assignment: dispatcher.Assignment) -> Iterator[dispatcher.ManagerMessage]:
-        """What the worker needs for the assignment and does not have; without a key offer it gets none."""
+    def _unsent_blobs(self, assignment: dispatcher.Assignment) -> Iterator[dispatcher.ManagerMessage]:
+        """Yield the assignment's blobs that the worker lacks, encrypted. A worker without a key offer gets
+        none.
+        """
         if self._chain is None:
             return
-        self._given &= {blob.id for blob in assignment.blobs}
+        self._sent_blobs &= {blob.id for blob in assignment.blobs}
         for blob in assignment.blobs:
-            if blob.id not in self._given:
-                self._given.add(blob.id)
+            if blob.id not in self._sent_blobs:
+                self._sent_blobs.add(blob.id)
                 sealed = dispatcher.SealedBlob(sealed=self._chain.seal(blob.SerializeToString()))
                 sealed.key_offer = self._first_offer()
                 yield dispatcher.ManagerMessage(blob=sealed)
@@ -126,7 +130,7 @@ class WorkerSession:
         offered, self._offered = self._offered, True
         return b"" if offered else self._offer.public
 
-    def _numbered(self, newest: NodeAssignment) -> dispatcher.ManagerMessage:
+    def _next_assignment(self, newest: NodeAssignment) -> dispatcher.ManagerMessage:
         self._sequence += 1
         message = message_of(
             newest, self._sent_networks, self._chain.seal if self._chain is not None else None
@@ -146,8 +150,10 @@ def message_of(
     known: Mapping[str, dispatcher.AssignedNetwork] | None = None,
     seal: Callable[[bytes], bytes] | None = None,
 ) -> dispatcher.ManagerMessage:
-    """The message to the node, whose last assignment had the networks `known`. Without `seal`, the keys are
-    in clear."""
+    """Build the assignment message. Networks that equal those in `known` are only marked as unchanged.
+
+    Without `seal`, the keys are in plaintext.
+    """
     message, before, unchanged = dispatcher.ManagerMessage(), known or {}, []
     assignment = message.assignment
     assignment.CopyFrom(newest.base)
@@ -168,15 +174,16 @@ def message_of(
 
 @lru_cache(maxsize=10_000)
 def _unchanged(network_id: str) -> bytes:
-    """An encoded Assignment that says that the network is as it was: to make it anew takes ten times as
-    long."""
+    """Return an encoded Assignment that marks the network as unchanged. The cache makes this ten times
+    faster.
+    """
     network = types.Network(meta=types.Meta(id=network_id))
-    told = dispatcher.AssignedNetwork(network=network, unchanged=True)
-    return dispatcher.Assignment(networks=[told]).SerializeToString()
+    marked = dispatcher.AssignedNetwork(network=network, unchanged=True)
+    return dispatcher.Assignment(networks=[marked]).SerializeToString()
 
 
 def _remove_peer(network: dispatcher.AssignedNetwork, node_index: int) -> None:
-    """Take the node's own entry out. Peers are in the order of their indices."""
+    """Remove the node's own entry from the peers, which are sorted by node index."""
     place = bisect_left(network.peers, node_index, key=lambda each: each.node_index)
     if place < len(network.peers) and network.peers[place].node_index == node_index:
         del network.peers[place]

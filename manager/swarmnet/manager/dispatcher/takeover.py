@@ -1,9 +1,9 @@
-"""Decides whether a new session may take the place of a worker's present one.
+"""Decides whether a new session may replace a worker's current one.
 
-A copy of a worker's certificate must get no secrets while that worker runs. The worker itself proves who it
-is (core/identity/session_proof.py) and is let in immediately. After a reboot it has no proof, like the
-copy. So a
-hello without proof waits until the worker has had time to answer or to reconnect, and is refused if it does.
+A copy of a worker's certificate must get no secrets while that worker runs. The worker itself proves its
+identity (core/identity/session_proof.py) and is admitted immediately. After a reboot it has no proof, just
+like the copy. So a hello without proof waits until the worker has had time to answer or to reconnect, and is
+refused if it does.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ _POLL_S: Final = 0.1
 
 
 @dataclass(slots=True)
-class _Holder:
-    """The session that has a node. `life` is a random value that only its process and the managers know."""
+class _CurrentSession:
+    """A node's current session. `life` is a random value that only the worker's process and the managers
+    know.
+    """
 
     session: WorkerSession
     life: bytes
@@ -40,41 +42,44 @@ class _Holder:
 
 
 class Takeovers:
-    """`monotonic` is the clock of this manager's dispatcher."""
+    """Tracks each node's current session and admits replacements. `monotonic` is the dispatcher's clock."""
 
     def __init__(self, state: State, monotonic: Callable[[], float]) -> None:
         self._state = state
         self._monotonic = monotonic
-        self._holders: dict[str, _Holder] = {}
+        self._current: dict[str, _CurrentSession] = {}
         self._ended_at: dict[str, float] = {}
         self._leading_since = monotonic()
 
     def begin(self) -> None:
-        """This manager leads from now on."""
+        """Reset when this manager becomes the leader."""
         self._ended_at.clear()
         self._leading_since = self._monotonic()
 
     def forget(self, node_id: str) -> None:
-        """The node is no worker any more."""
+        """Drop the record of a node that is no longer a worker."""
         self._ended_at.pop(node_id, None)
 
     def heard(self, session: WorkerSession) -> None:
         """Record that the worker sent a message on its dispatcher stream."""
-        if (holder := self._holders.get(session.node_id)) is not None and holder.session is session:
+        if (holder := self._current.get(session.node_id)) is not None and holder.session is session:
             holder.heard += 1
             holder.changed.set()
 
     @asynccontextmanager
     async def holding(self, session: WorkerSession, hello: dispatcher.Hello) -> AsyncIterator[None]:
-        """Wrap a session. PermissionDenied if it has no proof and the node's worker still answers."""
+        """Make the session the node's current one while the context lasts.
+
+        Raise PermissionDenied if the hello has no proof and the node's existing session still answers.
+        """
         node_id = session.node_id
         await self._wait_for_turn(node_id, hello)
-        holder = self._holders[node_id] = _Holder(session, hello.life)
+        holder = self._current[node_id] = _CurrentSession(session, hello.life)
         try:
             yield
         finally:
-            if self._holders.get(node_id) is holder:
-                del self._holders[node_id]
+            if self._current.get(node_id) is holder:
+                del self._current[node_id]
                 if self._state.get(types.Node, node_id) is not None:
                     self._ended_at[node_id] = self._monotonic()
             holder.changed.set()
@@ -82,14 +87,14 @@ class Takeovers:
     async def _wait_for_turn(self, node_id: str, hello: dispatcher.Hello) -> None:
         node = self._state.get(types.Node, node_id)
         if node is None or node.role != types.ROLE_WORKER:
-            return  # it is told so, and gets nothing else
-        holder = self._holders.get(node_id)
+            return  # it only gets a Removed message
+        holder = self._current.get(node_id)
         if holder is not None and holder.life and compare_digest(holder.life, hello.life):
             return
         if is_signed_by(hello, node.signing_key):
             return
         while True:
-            if (holder := self._holders.get(node_id)) is not None:
+            if (holder := self._current.get(node_id)) is not None:
                 if await self._is_silent(holder):
                     return
             elif self._may_reconnect(node_id):
@@ -97,8 +102,10 @@ class Takeovers:
             else:
                 return
 
-    async def _is_silent(self, holder: _Holder) -> bool:
-        """Ask the worker to say something; PermissionDenied if it does. False if its session ends first."""
+    async def _is_silent(self, holder: _CurrentSession) -> bool:
+        """Probe the current session and report whether it stays open but silent. Raise PermissionDenied if it
+        answers.
+        """
         node_id, heard = holder.session.node_id, holder.heard
         holder.changed.clear()
         holder.session.ask(dispatcher.Question())
@@ -111,7 +118,7 @@ class Takeovers:
                 hint="If this host is a copy: `swarmnet swarm leave --force` here, then join again. If the "
                 f"certificate was stolen: `swarmnet node rm --force {node_id}` on a manager.",
             )
-        return self._holders.get(node_id) is holder
+        return self._current.get(node_id) is holder
 
     def _may_reconnect(self, node_id: str) -> bool:
         """Report whether a worker that can prove itself may be on its way back to this leader."""

@@ -1,4 +1,4 @@
-"""Runs the control loops exactly while this manager leads."""
+"""Runs the control loops while this manager is the Raft leader, and only then."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LONGEST_PAUSE_S: Final = 1.0
 
 
 class Loops(Protocol):
-    """The control loops as a whole."""
+    """All control loops, started and stopped together."""
 
     async def start(self) -> None: ...
 
@@ -27,10 +27,10 @@ class Loops(Protocol):
 
 
 class Leadership:
-    """Told of every change, it starts new loops after gaining the lead and stops them after losing it.
+    """Starts new control loops when this manager becomes the leader, and stops them when it steps down.
 
-    A start waits until the state is current and the cluster founded, however often it has to try; only a loss
-    meanwhile calls it off. `running` says whether the loops run.
+    A start waits until the state is current and the cluster object exists, retrying until leadership is lost.
+    `running` reports whether the loops are running.
     """
 
     def __init__(self, store: Store, make: Callable[[], Loops]) -> None:
@@ -41,13 +41,13 @@ class Leadership:
         self.running = False
 
     def tell(self, leads: bool) -> None:
-        """Raft's callback."""
+        """Record whether this manager is the leader. Raft calls this on each change."""
         if leads != self._leads:
             self._leads = leads
             self._changed.set()
 
     async def run(self) -> None:
-        """Never returns; cancelling it stops the loops."""
+        """Follow leadership changes until cancelled. Cancellation stops the loops."""
         while True:
             await self._changed.wait()
             self._changed.clear()
@@ -55,43 +55,46 @@ class Leadership:
                 await self._lead()
 
     async def _lead(self) -> None:
-        over = asyncio.create_task(self._changed.wait())
-        ready = asyncio.create_task(self._ready())
+        lost = asyncio.create_task(self._changed.wait())
+        ready = asyncio.create_task(self._wait_until_ready())
         try:
-            await asyncio.wait((over, ready), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((lost, ready), return_when=asyncio.FIRST_COMPLETED)
             if ready.done():
                 ready.result()
-                await self._run_loops(over)
+                await self._run_loops(lost)
         finally:
-            over.cancel()
+            lost.cancel()
             ready.cancel()
 
-    async def _ready(self) -> None:
+    async def _wait_until_ready(self) -> None:
         await self._catch_up()
-        with self._store.subscribe(types.Cluster) as founded:
+        with self._store.subscribe(types.Cluster) as changes:
             while self._store.state.cluster() is None:
-                await founded.next()
+                await changes.next()
 
     async def _catch_up(self) -> None:
-        """Returns when a read barrier has passed. One that fails, on a busy host or before the others have
-        answered, says nothing of the lead: only Raft's callback does."""
+        """Wait until a read barrier passes.
+
+        A barrier can fail on a busy host or before followers have answered. Only Raft's callback ends
+        leadership.
+        """
         pause_s = _FIRST_PAUSE_S
         while True:
             try:
                 await self._store.read_barrier()
             except SwarmnetError as error:
-                log.warning("leading, but not current yet", error=error.message, retry_in_s=pause_s)
+                log.warning("read barrier failed on the new leader", error=error.message, retry_in_s=pause_s)
             else:
                 return
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    async def _run_loops(self, over: asyncio.Task[bool]) -> None:
+    async def _run_loops(self, lost: asyncio.Task[bool]) -> None:
         loops = self._make()
         await loops.start()
         self.running = True
         try:
-            await over
+            await lost
         finally:
             self.running = False
             await loops.stop()

@@ -1,8 +1,8 @@
-"""A control loop: plan on what the state says, commit, wait for a change or the time that the plan named.
+"""The control loop: plan on the state, commit, then wait for a change or for the time that the plan returned.
 
-A plan is a function of a transaction, the time and its own memory, which may be lost at any instant: what
-it has to look at is in its work queue (workqueue.py). A pass that does only a part of it (see Batch) is
-followed by another one, woken by its own commit.
+A plan is a function of a transaction, the time and its own memory, which may be lost at any instant. Its
+pending work is in a work queue (workqueue.py). If a pass does only part of the work (see Batch), its own
+commit wakes the loop for the next pass.
 """
 
 from __future__ import annotations
@@ -26,33 +26,33 @@ from swarmnet.manager.store import Store, Subscription
 log = structlog.get_logger()
 
 Plan: TypeAlias = Callable[[Transaction, float], "float | None"]
-"""(transaction, now) -> when to run again though nothing changed; None: only on a change; or AGAIN. A loop
-gives it a Moment."""
+"""(transaction, now) -> the time of the next pass, None to wait for a change, or AGAIN. `now` is a Moment."""
 AGAIN: Final = -math.inf
-"""The answer of a plan that looks at a few things in each pass, and has more to look at."""
+"""The result of a plan that has more queued work and must run again without waiting."""
 
 BATCH: Final = 200
 BATCH_BYTES: Final = MAX_COMMAND_BYTES // 4
-"""What one pass changes at most, so that no command comes near MAX_COMMAND_BYTES."""
+"""The most that one pass changes, so that no command comes near MAX_COMMAND_BYTES."""
 SERVICES_AT_ONCE: Final = 400
-"""Services that one pass looks at where that is little work: it holds up everything else on the leader."""
+"""The most services in one pass with little work for each. A pass blocks the leader's event loop."""
 _SHORTEST_WAIT_S: Final = 0.01
 _LONGEST_WAIT_S: Final = 60.0
-"""When the wall clock was set forward, what is due by it waits no longer than this."""
+"""The longest delay of work that became due because the wall clock was stepped forward."""
 _REST: Final = 2.0
 _LONGEST_REST_S: Final = 0.1
-"""After a pass a loop rests for twice the time that planning took: what comes in large moments, such as a
-thousand acknowledgements, is looked at together, and other work has its turn."""
+"""After a pass, a loop pauses for twice its planning time. Bursts, such as a thousand acknowledgements, are
+then handled in one pass, and other work can run.
+"""
 _FIRST_PAUSE_S: Final = 0.1
 _LONGEST_PAUSE_S: Final = 5.0
 
 
 class Batch:
-    """How much a pass has changed, of at most `most` objects. What is added last may go beyond the limit: it
-    has to go somewhere."""
+    """A count of the objects and bytes that a pass has changed. The last object added may exceed
+    the limit."""
 
-    def __init__(self, most: int = BATCH) -> None:
-        self._most = most
+    def __init__(self, max_objects: int = BATCH) -> None:
+        self._max_objects = max_objects
         self._objects = 0
         self._bytes = 0
 
@@ -62,7 +62,7 @@ class Batch:
 
     @property
     def full(self) -> bool:
-        return self._objects >= self._most or self._bytes >= BATCH_BYTES
+        return self._objects >= self._max_objects or self._bytes >= BATCH_BYTES
 
 
 class Loop:
@@ -90,12 +90,13 @@ class Loop:
         self._planning_s = 0.0
 
     def wake(self) -> None:
-        """Plan again soon; without effect while the loop is not running, as it plans when it starts."""
+        """Request another pass soon. A loop that is not running ignores this, since it plans when
+        it starts."""
         if self._changes is not None:
             self._changes.nudge()
 
     async def run(self) -> None:
-        """Returns when this manager no longer leads. Any other error is logged, and the pass tried again."""
+        """Run until this manager loses leadership. Log any other error and retry the pass."""
         pause_s, caught_up = _FIRST_PAUSE_S, False
         with self._store.subscribe(*self._kinds) as self._changes:
             while True:
@@ -104,7 +105,7 @@ class Loop:
                         await self._store.read_barrier()
                         caught_up = True
                     await self._store.turns.take()
-                    due = await self._store.transact(self._planned)
+                    due = await self._store.transact(self._run_plan)
                 except NotLeader:
                     log.info("control loop ended", loop=self.name, reason="another manager leads")
                     return
@@ -118,7 +119,7 @@ class Loop:
                 if due != AGAIN:
                     await self._wait(self._changes, due)
 
-    def _planned(self, transaction: Transaction) -> float | None:
+    def _run_plan(self, transaction: Transaction) -> float | None:
         began = time.perf_counter()
         self._now = Moment(self._clock(), self._steady())
         due = self._plan(transaction, self._now)

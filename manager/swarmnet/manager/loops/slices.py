@@ -1,4 +1,4 @@
-"""Long work on the event loop, done in slices of time, between which the loop does other work."""
+"""Helpers that split long work into time slices, so that the event loop stays responsive."""
 
 from __future__ import annotations
 
@@ -11,21 +11,25 @@ T = TypeVar("T")
 SLICE_S: Final = 0.002
 """The length of a slice."""
 CALLER_TURNS: Final = 4
-"""gRPC lets in one caller after the other, each in so many turns of the event loop. With work in every one of
-them, the last of a crowd would give up before anybody had seen them."""
+"""The number of event loop iterations that gRPC needs to accept one call. It accepts calls one at a time, so
+if every iteration did heavy work, the last calls of a burst would time out unseen.
+"""
 
 
 class Turns:
-    """Keeps work that cannot be cut into slices apart: begun at the same moment, as by all control loops of a
-    new leader, it would hold up the event loop for as long as it takes together."""
+    """Spreads indivisible pieces of work over event loop iterations.
+
+    Work that starts at the same moment, such as all control loops of a new leader, would otherwise block the
+    event loop for its total duration.
+    """
 
     def __init__(self, at_once: int = 1, *, apart: int = 1) -> None:
         self._free = asyncio.Semaphore(at_once)
         self._apart = apart
 
     async def take(self) -> None:
-        """Returns in a turn of the event loop that at most `at_once` have taken; the next ones have theirs
-        `apart` turns later."""
+        """Wait for an event loop iteration with a free slot. The slot is released `apart`
+        iterations later."""
         await self._free.acquire()
         self._release_after(self._apart)
 
@@ -37,7 +41,8 @@ class Turns:
 
 
 async def in_slices(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yields the items. What they are about may change whenever a slice is over: `items` must not."""
+    """Yield the items, and let the event loop run after each time slice. `items` must not change
+    meanwhile."""
     now = asyncio.get_running_loop().time
     end = now() + SLICE_S
     for each in items:

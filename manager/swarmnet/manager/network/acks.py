@@ -1,4 +1,4 @@
-"""What the workers report to have of each scope's keys. Volatile: they report to a new leader again."""
+"""The workers' key reports, kept in the leader's memory. Workers send them again to a new leader."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from swarmnet.manager.loops.slices import SLICE_S
 
 T = TypeVar("T")
 _NONE: Final[Mapping[str, Ack]] = {}
-_SILENT: Final = Ack()
+_NO_ACK: Final = Ack()
 _INVALID: Final = Ack(error=f"it reported more than {MAX_LIVE_EPOCHS} installed epochs")
 _MAX_ERROR_CHARS: Final = 300
 _MAX_SCOPES: Final = MAX_NETWORKS + 1
 _shared_ack: Final = lru_cache(maxsize=256)(Ack)
-"""Most holders of most scopes say the same, so few reports are kept."""
+"""Most holders of most scopes report the same, so equal acks share one object."""
 
 
 def _ack(report: dispatcher.ScopeReport) -> Ack:
@@ -71,26 +71,26 @@ def _set(table: dict[str, dict[str, T]], scope_id: str, node_id: str, value: T) 
 
 
 class Acknowledgements:
-    """The latest report of every node. `on_change` is called when `changed` has something to tell."""
+    """The latest key report of every node. `on_change` is called when `changed` has new scopes to return."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._scopes: dict[str, frozenset[str]] = {}
-        """The scopes on which a node reported, by node."""
+        """The scopes in each node's report."""
         self._reports: dict[str, dict[str, Ack]] = {}
         """Reports by scope, then by node."""
         self._changed: set[str] = set()
         self._decisive: dict[str, str] = {}
-        """Scopes of which not every report counts as a change, with what `expect` was told."""
+        """The decisive holder of each scope that has one; see `expect`."""
         self._waiting: dict[str, dispatcher.KeyReport] = {}
         self.pair_keys = PairKeyOffers()
         self.on_change: Callable[[], None] = lambda: None
 
     def offer(self, node_id: str, report: dispatcher.KeyReport) -> None:
-        """Put the report soon, in a slice of the event loop: after a step of a rotation all nodes report at
-        once. Only the latest report of a node counts, as each has all that the node has.
+        """Queue a report for a later time slice, because all nodes report together after a rotation step.
 
-        Raises InvalidArgument for a report on more scopes than a swarm can have.
+        Reports are complete, so only a node's latest one is kept. Raise InvalidArgument for a report on more
+        scopes than a swarm can have.
         """
         if len(report.scopes) > _MAX_SCOPES:
             raise InvalidArgument(f"a key report has {len(report.scopes)} scopes; the limit is {_MAX_SCOPES}")
@@ -108,7 +108,9 @@ class Acknowledgements:
             loop.call_soon(self._put_some)
 
     def put(self, node_id: str, report: dispatcher.KeyReport) -> None:
-        """Replace the node's report. Scopes that do not exist are left out: it cannot grow at will."""
+        """Replace the node's report. Unknown scopes are ignored, so that a worker cannot fill the leader's
+        memory.
+        """
         reports = {
             scope.scope: scope
             for scope in report.scopes
@@ -122,13 +124,13 @@ class Acknowledgements:
             known, latest = self._reports.setdefault(scope_id, {}), _ack(scope)
             if known.get(node_id) != latest:
                 known[node_id] = latest
-                self._note(scope_id, node_id, latest)
+                self._mark_changed(scope_id, node_id, latest)
         self._scopes[node_id] = frozenset(reports)
         if self._changed:
             self.on_change()
 
     def forget(self, node_id: str) -> None:
-        """Called when the node starts a session: what it had before counts no more."""
+        """Drop the node's report, for example because it starts a new session."""
         self._waiting.pop(node_id, None)
         for scope_id in self._scopes.pop(node_id, ()):
             self._drop(scope_id, node_id)
@@ -142,25 +144,29 @@ class Acknowledgements:
         self.pair_keys = PairKeyOffers()
 
     def of(self, scope_id: str) -> Mapping[str, Ack]:
-        """The reports on the scope as they are now, by the id of the node that gave them."""
+        """Return the current acks for the scope, by node id."""
         return self._reports.get(scope_id, _NONE)
 
     def changed(self) -> set[str]:
-        """Ids of the scopes whose reports have changed since the last call: for one listener, the key
-        manager."""
+        """Return the ids of the scopes whose acks changed since the last call. Only the key manager calls
+        this.
+        """
         found, self._changed = self._changed, set()
         return found
 
     def expect(self, scope_id: str, decisive: str | None) -> None:
-        """From now on, reports on the scope count as changes as rotation.Step says. A thousand nodes that
-        acknowledge one step are not a thousand reasons to look at it."""
+        """Count only the `decisive` holder's acks as changes of the scope (see rotation.Step); None counts
+        all.
+
+        This keeps a thousand acknowledgements of one step from causing a thousand passes.
+        """
         if decisive is None:
             self._decisive.pop(scope_id, None)
         else:
             self._decisive[scope_id] = decisive
 
     def waiting_for(self, scope_id: str) -> tuple[str, ...]:
-        """Ids of the nodes, none of them down, that have not acknowledged the step in progress."""
+        """Return the ids of the holders that are up and have not acknowledged the current rotation step."""
         scope = self._state.get(types.KeyScope, scope_id)
         if scope is None or scope.phase == rotation.STABLE:
             return ()
@@ -168,7 +174,7 @@ class Acknowledgements:
         waited_on = up(node for node in nodes if node is not None)
         return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
 
-    def _note(self, scope_id: str, node_id: str, latest: Ack = _SILENT) -> None:
+    def _mark_changed(self, scope_id: str, node_id: str, latest: Ack = _NO_ACK) -> None:
         if latest.exhausted or latest.retired or self._decisive.get(scope_id, node_id) == node_id:
             self._changed.add(scope_id)
 
@@ -178,15 +184,14 @@ class Acknowledgements:
         self.pair_keys.put(node_id, dispatcher.ScopeReport(scope=scope_id))
         if not reports:
             del self._reports[scope_id]
-        self._note(scope_id, node_id)
+        self._mark_changed(scope_id, node_id)
 
 
 def up(nodes: Iterable[types.Node]) -> frozenset[str]:
-    """Ids of the nodes whose acknowledgement counts."""
+    """Return the ids of the nodes that rotations wait for."""
     return frozenset(each.meta.id for each in nodes if is_up(each))
 
 
 def is_up(node: types.Node) -> bool:
-    """Whether the node is waited for. One that is down is not, nor one that has to be told first where the
-    managers are."""
+    """Report whether rotations wait for the node: it is neither down nor stranded."""
     return node.state != types.NODE_STATE_DOWN and not node.stranded

@@ -1,4 +1,4 @@
-"""Key rotations as traces: one for each, with a span for each of its steps, told by the leader."""
+"""Tracing of key rotations on the leader: one trace per rotation, with a span for each phase."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ _STEPS: Final = {
 
 
 class RotationSpans:
-    """Makes spans from the state. A rotation that another leader began is told from its next step on."""
+    """Creates spans from changes of key scopes. A rotation that another leader began is traced from its next
+    phase.
+    """
 
     name = "rotation spans"
 
@@ -30,7 +32,7 @@ class RotationSpans:
         self._store = store
         self._tracer = tracer
         self._open: dict[str, tuple[Span, Span]] = {}
-        """The span of the rotation, and that of its present step, by scope."""
+        """The spans of the rotation and of its current phase, by scope."""
 
     async def run(self) -> None:
         try:
@@ -45,7 +47,7 @@ class RotationSpans:
             self._open.clear()
 
     def see(self, event: Event) -> None:
-        """Takes a change of a scope."""
+        """Start and end spans for a change of a key scope."""
         old, new = event.old, event.new
         before = old.phase if isinstance(old, types.KeyScope) else types.ROTATION_PHASE_STABLE
         if not isinstance(new, types.KeyScope):

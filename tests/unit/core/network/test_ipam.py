@@ -1,4 +1,4 @@
-"""What is said of subnets, and which addresses are left for tasks."""
+"""Subnet options, and the addresses that remain for tasks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from swarmnet.core.network.addresses import Taken, check_subnets
 CIDR = "10.1.0.0/24"
 
 
-def subnets(*cidrs: str, **said: object) -> list[types.Subnet]:
+def subnets(*cidrs: str, **options: object) -> list[types.Subnet]:
     subnets = check_subnets(cidrs, [])
-    ipam.apply(subnets, [types.Subnet(cidr=CIDR, **said)])  # type: ignore[arg-type]
+    ipam.apply(subnets, [types.Subnet(cidr=CIDR, **options)])  # type: ignore[arg-type]
     return subnets
 
 
-def test_tasks_get_what_nobody_else_has() -> None:
+def test_allocation_skips_reserved_and_taken_addresses() -> None:
     made = subnets(CIDR, gateway="10.1.0.17", ip_range="10.1.0.16/29", aux_addresses={"router": "10.1.0.18"})
     taken = Taken()
     assert [each for (each,) in taken.free_places(made)] == [f"10.1.0.{n}/24" for n in (16, *range(19, 24))]
@@ -30,12 +30,12 @@ def test_tasks_get_what_nobody_else_has() -> None:
     assert [each for (each,) in taken.free_places(made)] == [f"10.1.0.{n}/24" for n in (20, 21, 22, 23, 19)]
 
 
-def test_without_a_word_the_first_address_is_the_gateway() -> None:
+def test_gateway_defaults_to_the_first_address() -> None:
     places = Taken().free_places(check_subnets([CIDR], []))
     assert list(islice(places, 2)) == [("10.1.0.2/24",), ("10.1.0.3/24",)]
 
 
-def test_what_is_typed_belongs_to_the_subnet_that_it_is_in() -> None:
+def test_options_are_matched_to_the_subnet_that_contains_them() -> None:
     details = ipam.details_of(
         [CIDR, "10.2.0.0/24", "10.3.0.0/24"], ["10.2.0.9"], ["10.1.0.0/28"], {"a": "10.1.0.3"}
     )
@@ -48,25 +48,25 @@ def test_what_is_typed_belongs_to_the_subnet_that_it_is_in() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("options", "why"),
     [
-        ({"gateway": "10.2.0.1"}, "gateway 10.2.0.1 is no address for a host"),
-        ({"gateway": "10.1.0.255"}, "is no address for a host"),
+        ({"gateway": "10.2.0.1"}, "gateway 10.2.0.1 is not a host address"),
+        ({"gateway": "10.1.0.255"}, "is not a host address"),
         ({"gateway": "here"}, "invalid gateway 'here'"),
         ({"ip_range": "10.1.0.0/16"}, "invalid range"),
         ({"ip_range": "10.1.0.0/31"}, "invalid range"),
         ({"ip_range": "fd00::/64"}, "invalid range"),
-        ({"aux_addresses": {"a": "10.1.0.0"}}, "aux address 10.1.0.0 is no address"),
+        ({"aux_addresses": {"a": "10.1.0.0"}}, "aux address 10.1.0.0 is not a host address"),
     ],
 )
-def test_what_cannot_be(said: dict[str, object], why: str) -> None:
+def test_invalid_subnet_options_are_rejected(options: dict[str, object], why: str) -> None:
     with pytest.raises(InvalidArgument, match=why):
-        subnets(CIDR, **said)
+        subnets(CIDR, **options)
 
 
-def test_ipv6_beside_ipv4_follows_it() -> None:
+def test_ipv6_subnet_of_a_dual_stack_network_takes_no_options() -> None:
     both = check_subnets([CIDR, "fd00:1::/64"], [])
-    with pytest.raises(InvalidArgument, match="follow those of IPv4"):
+    with pytest.raises(InvalidArgument, match="derived from the IPv4"):
         ipam.apply(both, [types.Subnet(cidr="fd00:1::/64", gateway="fd00:1::9")])
-    with pytest.raises(InvalidArgument, match="none of the network's subnets"):
+    with pytest.raises(InvalidArgument, match="not one of the network's subnets"):
         ipam.apply(both, [types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")])

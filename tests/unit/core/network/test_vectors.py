@@ -1,4 +1,4 @@
-"""Our code against the vectors in docs/, made by openssl and bash without it, and these against a new run."""
+"""Checks the code against the test vectors in docs/, which openssl and bash generate independently."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ from swarmnet.manager.raft.storage.snapshot import SnapshotFile
 
 DOCS: Final = Path(__file__).parents[4] / "docs"
 VECTORS: Final[list[dict[str, Any]]] = json.loads((DOCS / "test-vectors.json").read_text())
-HELD: Final[set[str]] = set()
+TESTED: Final[set[str]] = set()
 
 
 def each(case: str) -> pytest.MarkDecorator:
-    """Every vector of the case, one test each."""
-    HELD.add(case)
+    """Parametrize a test with every vector of this case."""
+    TESTED.add(case)
     return pytest.mark.parametrize("v", [v for v in VECTORS if v["case"] == case])
 
 
@@ -58,7 +58,7 @@ def epoch_of(v: dict[str, Any]) -> derivation.EpochSecret:
 
 
 @pytest.mark.slow
-def test_openssl_and_bash_make_the_same_file_again() -> None:
+def test_generator_script_reproduces_the_vector_file() -> None:
     made = subprocess.run(["bash", str(DOCS / "test-vectors.sh")], capture_output=True, check=True).stdout
     assert made == (DOCS / "test-vectors.json").read_bytes()
 
@@ -101,7 +101,7 @@ def test_spis(v: dict[str, Any]) -> None:
 
 
 @each("esp packet of Linux 6.1")
-def test_a_packet_of_a_real_kernel_opens_with_a_derived_key(v: dict[str, Any]) -> None:
+def test_packet_from_a_real_kernel_decrypts_with_a_derived_key(v: dict[str, Any]) -> None:
     by_name = next(each for each in VECTORS if each["case"] == "esp key" and each["key"] == v["key"])
     key = derivation.esp_key(epoch_of(by_name), by_name["source"], by_name["destination"]).reveal()
     packet = bytes.fromhex(v["packet"])
@@ -141,15 +141,15 @@ def test_vouchers(v: dict[str, Any]) -> None:
 
 
 @each("gossip statement")
-def test_what_members_sign(v: dict[str, Any]) -> None:
+def test_gossip_member_signatures(v: dict[str, Any]) -> None:
     boot, meta = int(v["boot"], 16), bytes.fromhex(v["meta"])
-    said = Rumor(v["node"], v["address"], int(v["incarnation"]), State.ALIVE, boot=boot, meta=meta)
-    signature = PairKey(secret(v, "private")).sign(statement(said, left=v["left"] == "1"))
+    signed = Rumor(v["node"], v["address"], int(v["incarnation"]), State.ALIVE, boot=boot, meta=meta)
+    signature = PairKey(secret(v, "private")).sign(statement(signed, left=v["left"] == "1"))
     assert signature.hex() == v["signature"]
 
 
 @each("gossip delta")
-def test_what_owners_sign_of_their_endpoints(v: dict[str, Any]) -> None:
+def test_gossip_delta_signatures(v: dict[str, Any]) -> None:
     content, delta = bytes.fromhex(v["content"]), bytes.fromhex(v["delta"])
     signature = PairKey(secret(v, "private")).sign(delta_statement(v["network"], content))
     assert with_signature(content, signature) == delta
@@ -199,7 +199,7 @@ def test_endpoint_signatures(v: dict[str, Any]) -> None:
 
 
 @each("endpoint batch")
-def test_endpoints_that_are_signed_together(v: dict[str, Any]) -> None:
+def test_batch_signatures_of_endpoints(v: dict[str, Any]) -> None:
     batch = [
         endpoints.Endpoint(v["network"], v["task"], ip_address(ip), endpoints.mac_of(ip), v["node"])
         for ip in v["ips"].split()
@@ -207,9 +207,9 @@ def test_endpoints_that_are_signed_together(v: dict[str, Any]) -> None:
     signatures = [bytes.fromhex(each) for each in v["signatures"].split()]
     assert endpoints.sign_all(secret(v, "private"), batch) == signatures
     for endpoint, signature in zip(batch, signatures, strict=True):
-        said = endpoints.claim(endpoint, signature)
-        assert said is not None
-        assert said.message.endswith(bytes.fromhex(v["root"]))
+        signed = endpoints.claim(endpoint, signature)
+        assert signed is not None
+        assert signed.message.endswith(bytes.fromhex(v["root"]))
         assert endpoints.verify(bytes.fromhex(v["public"]), endpoint, signature)
 
 
@@ -224,12 +224,12 @@ def test_the_number_in_an_endpoints_signature(v: dict[str, Any]) -> None:
 
 
 def data_keys(v: dict[str, Any]) -> DataKeys:
-    """Those of a manager that has but this one."""
+    """Return a key ring with only the vector's data key."""
     return DataKeys([DataKey(secret(v, "data_key"), 7)], lambda _: None)
 
 
 @each("key file")
-def test_the_file_of_a_key_encryption_key_and_what_unlocks_it(v: dict[str, Any], tmp_path: Path) -> None:
+def test_key_encryption_file_and_unlock_key(v: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "open").write_bytes(bytes.fromhex(v["open"]))
     (tmp_path / "locked").write_bytes(bytes.fromhex(v["locked"]))
     file, locked = KeyFile(tmp_path / "open"), KeyFile(tmp_path / "locked")
@@ -242,7 +242,7 @@ def test_the_file_of_a_key_encryption_key_and_what_unlocks_it(v: dict[str, Any],
 
 
 @each("private key file")
-def test_the_file_of_a_private_key(v: dict[str, Any], tmp_path: Path) -> None:
+def test_private_key_file(v: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "kek").write_bytes(
         store.KeyEncryptionFile(
             keys=store.KeyEncryptionKeys(keys=[bytes.fromhex(v["kek"])]).SerializeToString()
@@ -253,7 +253,7 @@ def test_the_file_of_a_private_key(v: dict[str, Any], tmp_path: Path) -> None:
 
 
 @each("data key file")
-def test_the_file_of_a_data_key(v: dict[str, Any], tmp_path: Path) -> None:
+def test_data_key_file(v: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "key").write_bytes(bytes.fromhex(v["file"]))
     data_keys = load_data_keys(RealDisk(), tmp_path / "key", secret(v, "kek"))
     assert data_keys.old == ()
@@ -262,7 +262,7 @@ def test_the_file_of_a_data_key(v: dict[str, Any], tmp_path: Path) -> None:
 
 
 @each("journal segment")
-def test_a_segment_of_a_journal(v: dict[str, Any], tmp_path: Path) -> None:
+def test_journal_segment(v: dict[str, Any], tmp_path: Path) -> None:
     content = frames.read(tmp_path, bytes.fromhex(v["segment"]), data_keys(v))
     assert content.header == frames.Header(bytes.fromhex(v["file_id"]), 1, 1, 7)
     assert [body.hex() for body in content.bodies] == [v["body_0"], v["body_1"]]
@@ -270,7 +270,7 @@ def test_a_segment_of_a_journal(v: dict[str, Any], tmp_path: Path) -> None:
 
 
 @each("snapshot file")
-def test_the_file_of_a_snapshot(v: dict[str, Any], tmp_path: Path) -> None:
+def test_snapshot_file(v: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "snapshot").write_bytes(bytes.fromhex(v["file"]))
     snapshot = SnapshotFile(RealDisk(), tmp_path / "snapshot", data_keys(v)).read()
     assert snapshot == raft.RaftSnapshot.FromString(bytes.fromhex(v["snapshot"]))
@@ -282,7 +282,7 @@ def test_recovery_keys(v: dict[str, Any]) -> None:
 
 
 @each("backup file")
-def test_the_file_of_a_backup(v: dict[str, Any]) -> None:
+def test_backup_file(v: dict[str, Any]) -> None:
     key = backup.derive_key(secret(v, "passphrase"), bytes.fromhex(v["salt"]))
     assert key == secret(v, "key")
     opened = backup.unseal(bytes.fromhex(v["file"]), key)
@@ -295,5 +295,5 @@ def _own(vectors: list[dict[str, Any]]) -> Iterator[str]:
     return (v["case"] for v in vectors if not v["case"].startswith(("RFC ", "McGrew ")))
 
 
-def test_every_vector_is_held_against_our_code() -> None:
-    assert set(_own(VECTORS)) == HELD
+def test_every_vector_is_tested() -> None:
+    assert set(_own(VECTORS)) == TESTED

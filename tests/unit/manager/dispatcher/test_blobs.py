@@ -73,7 +73,7 @@ async def test_a_network_is_told_again_only_when_it_has_changed() -> None:
         assert bool(assignment.networks[0].network.name) == told
         (assigned,) = opener.opened(assignment).networks
         assert (assigned.network.name, [each.node_index for each in assigned.peers]) == (name, [1, 3])
-    with pytest.raises(Internal, match="is not known"):
+    with pytest.raises(Internal, match="was never sent"):
         Opener(bytes(32)).recall([dispatcher.AssignedNetwork(network=network, unchanged=True)])
 
 
@@ -82,7 +82,7 @@ async def test_a_worker_that_cannot_open_them_gets_none() -> None:
     session.offer(assignment(s=PASSWORD))
     message = await anext(session.messages())
     assert PASSWORD not in message.SerializeToString()
-    with pytest.raises(Internal, match="cannot be opened"):
+    with pytest.raises(Internal, match="cannot decrypt"):
         Opener(bytes(32)).take(dispatcher.SealedBlob(sealed=b"junk"))
 
 

@@ -147,7 +147,7 @@ async def test_a_worker_that_dies_ends_the_call(swarm: Swarm) -> None:
         async with asyncio.timeout(TIMEOUT_S):
             with suppress(grpc.aio.AioRpcError):
                 assert await call.read() is grpc.aio.EOF
-            assert "the connection to the task's node broke" in await call.details()
+            assert "lost the connection to the task's node" in await call.details()
 
 
 @pytest.mark.parametrize("said", [b"one", b"flood"])
@@ -166,7 +166,7 @@ async def test_nothing_goes_to_or_comes_from_a_node_that_is_no_worker_any_more(
             with suppress(grpc.aio.AioRpcError):
                 while (output := await call.read()) is not grpc.aio.EOF:
                     assert output.out != b"two"
-            assert "the connection to the task's node broke" in await call.details()
+            assert "lost the connection to the task's node" in await call.details()
             await swarm.program.closed.wait()
     assert "Unexpected" not in caplog.text  # as gRPC says it of a call that fails by another's error
 
@@ -190,7 +190,7 @@ async def test_a_worker_may_have_its_session_with_a_manager_of_the_release_befor
 
 async def test_a_manager_has_its_workers_for_as_long_as_it_leads() -> None:
     async with running() as bench:
-        has = bench.service.exec_sessions._has
+        has = bench.service.exec_sessions._is_worker
         assert has("node-w1")
         assert not has("node-w9")
         bench.service.close_sessions(Unavailable("another one leads"))

@@ -115,9 +115,9 @@ async def test_keys_come_sealed_for_this_session_alone(manager: StandIn, tmp_pat
         assert worker.got.empty()
         again = await manager.stream()
         offer = (await again.next("hello")).key_offer
-        with pytest.raises(ValueError, match="not sealed by the other end"):
+        with pytest.raises(ValueError, match="not encrypted by this session"):
             KeyOffer(b"m" * 32).managers_end(offer).open(sealed)
-        assert "keys of assignment 0 cannot be opened" in worker.session.last_error
+        assert "cannot decrypt keys of assignment 0" in worker.session.last_error
 
 
 async def test_what_the_manager_asks_is_answered(manager: StandIn, tmp_path: Path) -> None:

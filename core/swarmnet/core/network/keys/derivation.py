@@ -1,22 +1,21 @@
-"""What is made from an epoch secret, and from what two nodes share.
+"""Derivation of ESP keys, gossip keys and SPIs.
 
 Glossary
   scope         what a key protects: `gossip` for the cluster, or one network's id
   epoch         one generation of a scope's secret, numbered from 1
-  epoch secret  32 random bytes; nobody uses them directly, everything below is HKDF-SHA256 (RFC 5869) of them
-  pair secret   X25519 of two nodes' pair keys (pair_key.py): 32 bytes that these two have and nobody else
-  derivation    what an epoch's ESP keys are made of: its secret alone, or the pair secret as well
-  node index    16 bits, network index 12 bits, both given out by the managers
+  epoch secret  32 random bytes, used only as input to HKDF-SHA256 (RFC 5869)
+  pair secret   the X25519 shared secret of two nodes' pair keys (pair_key.py), 32 bytes
+  derivation    the inputs of an epoch's ESP keys: its secret alone, or the pair secret as well
+  node index    16 bits, network index 12 bits, both allocated by the managers
   SPI           network index (12 bits) . source node index (16 bits) . epoch mod 16 (4 bits)
 
 Every (network, epoch, source, destination) has its own AES-256 key and salt, so that two senders, or two
 directions, never share a GCM nonce space (RFC 4106, section 9). Every (scope, epoch, sender) has its own
 gossip key for the same reason, and with pair secrets every (scope, epoch, sender, receiver).
 
-With pair secrets, other nodes of the network can neither read nor forge what two say to each other, nor can
-managers. All ends of an SA have to agree on its derivation. So the managers name it with the epoch, and it
-stays. The one exception is as fixed: a 0.1.0 worker has no pair key, and one that gets its key
-while it uses an epoch goes on without it until the next.
+With pair secrets, neither other nodes nor managers can read or forge the traffic between two nodes. Both ends
+of an SA must agree on its derivation, so the managers fix it when they create the epoch. A 0.1.0 worker has
+no pair key; if it gets one during an epoch, it uses the key only from the next epoch on.
 """
 
 from __future__ import annotations
@@ -46,7 +45,9 @@ _LABEL_GOSSIP_PAIR: Final = b"swarmnet/1 gossip pair"
 
 
 class Derivation(Enum):
-    """What ESP keys are made of. The numbers are those of types.proto."""
+    """The inputs of an epoch's keys: the epoch secret alone, or also the pair secret. Values match
+    types.proto.
+    """
 
     EPOCH = 0
     PAIRS = 1
@@ -54,9 +55,9 @@ class Derivation(Enum):
 
 @dataclass(frozen=True, slots=True)
 class EpochSecret:
-    """One generation of a scope's secret, as the managers hand it out.
+    """One generation of a scope's secret, as the managers distribute it.
 
-    `unpaired`: ids of the nodes whose pair keys do not count in it.
+    `unpaired` has the ids of the nodes whose pair keys are not used in this epoch.
     """
 
     scope: str
@@ -67,17 +68,19 @@ class EpochSecret:
 
     def __post_init__(self) -> None:
         if self.epoch < 1 or len(self.secret) != EPOCH_SECRET_BYTES:
-            raise ValueError("an epoch starts at 1 and its secret has 32 bytes")
+            raise ValueError("an epoch's number must be at least 1 and its secret must have 32 bytes")
 
     def pairs(self, *node_ids: str) -> bool:
-        """Whether the pair secret of these two, if they have one, counts in it."""
+        """Report whether keys between these nodes are derived from their pair secret in this epoch."""
         return self.derivation is Derivation.PAIRS and self.unpaired.isdisjoint(node_ids)
 
 
 def _expand(
     epoch: EpochSecret, label: bytes, parts: tuple[str, ...], length: int, pair_secret: bytes = b""
 ) -> bytes:
-    """HKDF-SHA256 without salt; info = label, epoch (u64), then each part with its length (u16) before it."""
+    """Run HKDF-SHA256 without salt. The info is the label, the epoch (u64), and the scope and each part
+    prefixed with its length (u16).
+    """
     info = bytearray(label)
     info += struct.pack("!Q", epoch.epoch)
     for part in (epoch.scope, *parts):
@@ -89,10 +92,10 @@ def _expand(
 def esp_key(
     epoch: EpochSecret, source: str, destination: str, pair_secret: SecretBytes | None = None
 ) -> SecretBytes:
-    """Key material of the SA from node `source` to node `destination` (node ids).
+    """Derive the key material of the SA from node id `source` to node id `destination`.
 
-    36 bytes: AES-256 key, then the 4-byte salt, in the order that the kernel's rfc4106(gcm(aes)) takes them.
-    `pair_secret`: unless `epoch.pairs` says no, or one of the two has no pair key.
+    The result has 36 bytes: the AES-256 key, then the 4-byte salt, as the kernel's rfc4106(gcm(aes)) expects.
+    Pass `pair_secret` if `epoch.pairs` is true for the two nodes and both have a pair key.
     """
     ends, length = (source, destination), ESP_KEY_BYTES + ESP_SALT_BYTES
     if pair_secret is None:
@@ -101,17 +104,19 @@ def esp_key(
 
 
 def gossip_key(epoch: EpochSecret, sender: str) -> SecretBytes:
-    """The AES-256-GCM key of everything that node `sender` gossips in this scope and epoch: 32 bytes."""
+    """Derive the 32-byte AES-256-GCM key for all gossip that `sender` sends in this scope and epoch."""
     return SecretBytes(_expand(epoch, _LABEL_GOSSIP, (sender,), 32))
 
 
 def gossip_pair_key(epoch: EpochSecret, sender: str, receiver: str, pair_secret: SecretBytes) -> SecretBytes:
-    """The AES-256-GCM-SIV key of what `sender` gossips to `receiver` in this scope and epoch: 32 bytes."""
+    """Derive the 32-byte AES-256-GCM-SIV key for gossip from `sender` to `receiver` in this epoch."""
     return SecretBytes(_expand(epoch, _LABEL_GOSSIP_PAIR, (sender, receiver), 32, pair_secret.reveal()))
 
 
 def spi(network_index: int, source_index: int, epoch: int) -> int:
-    """The SPI of what node `source_index` sends on the network in the epoch. ValueError if out of range."""
+    """Return the SPI with which a node sends on a network in an epoch. Raise ValueError if an argument is out
+    of range.
+    """
     if not 1 <= network_index <= MAX_NETWORKS or not 0 <= source_index <= MAX_NODES or epoch < 1:
         raise ValueError(f"no SPI for network {network_index}, node {source_index}, epoch {epoch}")
     return (
@@ -122,7 +127,7 @@ def spi(network_index: int, source_index: int, epoch: int) -> int:
 
 
 def split_spi(value: int) -> tuple[int, int, int]:
-    """(network index, source node index, epoch mod 16) of an SPI."""
+    """Split an SPI into the network index, the source node index and the epoch mod 16."""
     return (
         value >> (NODE_INDEX_BITS + EPOCH_BITS),
         value >> EPOCH_BITS & ((1 << NODE_INDEX_BITS) - 1),

@@ -3,7 +3,7 @@
     entry    node index (u16, big-endian) . X25519 public key (32 bytes)
     table    entries in ascending order of index
 
-Each holder makes its own pair key for each epoch and erases it when the epoch retires. A holder that has no
+Each holder generates its own pair key for each epoch and erases it with the epoch. A holder without an
 entry uses its boot key (pair_key.py) in that epoch.
 """
 

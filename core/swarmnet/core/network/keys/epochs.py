@@ -1,7 +1,7 @@
 """The epochs of one scope as a worker holds them: up to three secrets, each with its role.
 
-A rotation moves every epoch through `next` (can be received, nobody sends), `current` (used to send) and
-`previous` (can still be received), after which it is forgotten.
+A rotation moves every epoch through `next` (received, not yet used to send), `current` (used to send) and
+`previous` (still received), and then erases it.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """`pair_keys` has the holders' public keys for this epoch by node index, and `own_pair_key` this node's
-    private one. A node without such a key uses its boot key."""
+    """An epoch's secret and role on a worker.
+
+    `pair_keys` has the holders' public keys for this epoch by node index, and `own_pair_key` is this node's
+    private one. A node without such a key uses its boot key.
+    """
 
     secret: EpochSecret
     role: Role
@@ -38,7 +41,7 @@ class Epoch:
 
 @dataclass(frozen=True, slots=True)
 class Epochs:
-    """The live epochs of one scope, oldest first. ValueError unless the roles make sense together."""
+    """The live epochs of one scope, oldest first. Inconsistent epochs raise ValueError."""
 
     scope: str
     live: tuple[Epoch, ...]
@@ -46,15 +49,17 @@ class Epochs:
     def __post_init__(self) -> None:
         numbers = [each.number for each in self.live]
         if any(each.secret.scope != self.scope for each in self.live):
-            raise ValueError(f"epochs of another scope among those of {self.scope}")
+            raise ValueError(f"the epochs of {self.scope} include one of another scope")
         if len(numbers) > MAX_LIVE_EPOCHS or numbers != sorted(set(numbers)):
-            raise ValueError(f"{self.scope} has the epochs {numbers}: at most {MAX_LIVE_EPOCHS}, ascending")
+            raise ValueError(
+                f"{self.scope} has the epochs {numbers}; expected at most {MAX_LIVE_EPOCHS}, ascending"
+            )
         if [each.role for each in self.live].count(Role.CURRENT) > 1:
             raise ValueError(f"{self.scope} has more than one current epoch")
 
     @property
     def current(self) -> Epoch | None:
-        """The epoch to send with; None: nothing may be sent."""
+        """The epoch to send with, or None if nothing may be sent."""
         return next((each for each in self.live if each.role is Role.CURRENT), None)
 
     def numbers(self) -> tuple[int, ...]:
@@ -62,7 +67,7 @@ class Epochs:
 
 
 def epochs(scope: str, live: Iterable[Epoch]) -> Epochs:
-    """The epochs of one scope, given in any order."""
+    """Build a scope's Epochs from epochs in any order."""
     return Epochs(scope, tuple(sorted(live, key=lambda each: each.number)))
 
 

@@ -1,15 +1,14 @@
-"""Keys on their way to a worker, sealed once more inside of TLS: what TLS leaves in memory opens nothing.
+"""A key ratchet that encrypts keys and secrets for a worker a second time, inside TLS.
 
-A library that decrypts a stream keeps what it decrypted in buffers of its own, for as long as it likes. So
-that a key is gone from a worker's memory when the worker forgets it, each message's keys are sealed under one
-that is used for this message only and forgotten on both sides.
+TLS libraries keep plaintext in their own buffers indefinitely. So that a key is really gone from a worker's
+memory once the worker erases it, each message is encrypted with a one-time key that both sides then erase.
 
-    shared  = X25519(the worker's pair of this session, the manager's pair of this session)      RFC 7748
+    shared  = X25519(the worker's session key, the manager's session key)      RFC 7748
     link 0  = shared, then the worker's public key, then the manager's
     step    = HKDF-SHA256(link n, info "swarmnet/1 key chain") -> key n (32 bytes), link n+1 (32 bytes)
     sealed  = AES-256-GCM(key n, nonce of zeros: the key is used once)
 
-Who the other side is, TLS has proved already.
+TLS has already authenticated both sides.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _NONCE: Final = bytes(12)
 
 
 class KeyChain:
-    """One end of a session: what one end seals, the other opens, each message once and in order."""
+    """One end of a session's key ratchet. The peer must decrypt each message once, in order."""
 
     def __init__(self, link: SecretBytes) -> None:
         self._link = link
@@ -44,11 +43,15 @@ class KeyChain:
         return AESGCM(self._next()).encrypt(_NONCE, plain, None)
 
     def open(self, sealed: bytes) -> bytes:
-        """ValueError for what is not the next message of the other end; the chain is of no use after that."""
+        """Decrypt the peer's next message. Raise ValueError for anything else, which leaves the chain
+        unusable.
+        """
         try:
             return AESGCM(self._next()).decrypt(_NONCE, sealed, None)
         except InvalidTag:
-            raise ValueError("not sealed by the other end of this session, or out of order") from None
+            raise ValueError(
+                "the message was not encrypted by this session's peer, or is out of order"
+            ) from None
 
     def _next(self) -> bytes:
         derived = hkdf(self._link.reveal(), _LABEL, 64)
@@ -58,18 +61,18 @@ class KeyChain:
 
 
 class KeyOffer:
-    """A key pair for one session, made of 32 random bytes. It is forgotten once it has made its chain."""
+    """An ephemeral X25519 key pair from which one session's KeyChain is derived."""
 
     def __init__(self, random32: bytes) -> None:
         self._private = X25519PrivateKey.from_private_bytes(random32)
         self.public = self._private.public_key().public_bytes_raw()
 
     def workers_end(self, managers_public: bytes) -> KeyChain:
-        """The worker's end of the chain. ValueError for what is no public key."""
+        """Return the worker's end of the chain. Raise ValueError for an invalid public key."""
         return self._chain(managers_public, self.public + managers_public)
 
     def managers_end(self, workers_public: bytes) -> KeyChain:
-        """The manager's end of the chain. ValueError for what is no public key."""
+        """Return the manager's end of the chain. Raise ValueError for an invalid public key."""
         return self._chain(workers_public, workers_public + self.public)
 
     def _chain(self, other: bytes, public_keys: bytes) -> KeyChain:
@@ -79,7 +82,9 @@ class KeyOffer:
 
 
 class Opener:
-    """The worker's end: opens the keys of one session's assignments, and what secrets and configs hold."""
+    """The worker's decoder for one dispatcher session. It decrypts keys, secrets and configs, and completes
+    assignments.
+    """
 
     def __init__(self, random32: bytes) -> None:
         offer = KeyOffer(random32)
@@ -90,15 +95,18 @@ class Opener:
         self._networks: dict[str, dispatcher.AssignedNetwork] = {}
 
     def take(self, sealed: dispatcher.SealedBlob) -> None:
-        """Keep it for the assignments that refer to it. Internal as below."""
-        self._hear(sealed.key_offer)
-        blob = self._open(sealed.sealed, dispatcher.AssignedBlob, "what a secret or config holds")
+        """Decrypt a secret or config and keep it for later assignments. Raise Internal if that fails."""
+        self._accept_offer(sealed.key_offer)
+        blob = self._open(sealed.sealed, dispatcher.AssignedBlob, "a secret or config")
         self._blobs[blob.id] = blob.data
 
     def opened(self, assignment: dispatcher.Assignment) -> dispatcher.Assignment:
-        """The assignment with its keys, blobs and networks. Internal for what cannot be opened: the session
-        is of no use."""
-        self._hear(assignment.key_offer)
+        """Complete the assignment in place with its decrypted keys, blob data and unchanged networks, and
+        return it.
+
+        Raise Internal if that fails; the session is then unusable.
+        """
+        self._accept_offer(assignment.key_offer)
         self.recall(assignment.networks)
         if assignment.sealed_keys:
             what = f"keys of assignment {assignment.sequence}"
@@ -109,26 +117,26 @@ class Opener:
         return assignment
 
     def recall(self, networks: Collection[dispatcher.AssignedNetwork]) -> None:
-        """Put in what the last assignment said of those that have not changed."""
+        """Replace each network marked `unchanged` with its content from the previous assignment."""
         for assigned in networks:
             if assigned.unchanged:
                 if (known := self._networks.get(assigned.network.meta.id)) is None:
                     raise Internal(
-                        f"network {assigned.network.meta.id} is said to be as before, and is not known"
+                        f"network {assigned.network.meta.id} is marked as unchanged, but was never sent"
                     )
                 assigned.CopyFrom(known)
         self._networks = {each.network.meta.id: each for each in networks}
 
-    def _hear(self, offer: bytes) -> None:
+    def _accept_offer(self, offer: bytes) -> None:
         if self._offer is not None and offer:
             self._chain, self._offer = self._offer.workers_end(offer), None
 
     def _open(self, sealed: bytes, kind: type[MessageT], what: str) -> MessageT:
         try:
             if self._chain is None:
-                raise ValueError("the manager made no offer")
+                raise ValueError("the manager sent no key offer")
             return kind.FromString(self._chain.open(sealed))
         except (ValueError, DecodeError) as error:
             raise Internal(
-                f"{what} cannot be opened: {error}", hint="Look at the versions of managers and workers."
+                f"cannot decrypt {what}: {error}", hint="Check the versions of the managers and workers."
             ) from None

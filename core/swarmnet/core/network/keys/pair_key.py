@@ -1,12 +1,12 @@
-"""A worker's X25519 keys (RFC 7748), and the secret that one of them shares with each peer.
+"""A worker's X25519 keys (RFC 7748), from which it derives a shared secret with each peer.
 
 The boot key lasts until the host reboots, and protects gossip. ESP uses a key for each network and epoch
 (epoch_pair_keys.py), and the boot key only until the swarm is upgraded.
 
-The private half never leaves the worker. The managers have the public one from the worker itself, over a
-stream that its certificate opened, and pass it on to the nodes that it shares networks with.
+The private key never leaves the worker. The worker sends the public key over its authenticated stream, and
+the managers forward it to the nodes that share a network with it.
 
-An Ed25519 key is made of the same private bytes: with it the worker signs what others pass on of it.
+An Ed25519 key is derived from the same private bytes. It signs the worker's gossip data, which others relay.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from swarmnet.core.hkdf import hkdf
 from swarmnet.core.secret import SecretBytes
 
 PAIR_KEY_BYTES: Final = 32
-"""The size of either half."""
+"""The size of a private or public key."""
 _SECRETS_KEPT: Final = 1 << 14
-"""How many peers' secrets are kept. Each is made once for a key."""
+"""The number of shared secrets that a PairKey caches."""
 _LABEL_SIGNING: Final = b"swarmnet/1 signing"
 _ANY: Final = X25519PrivateKey.from_private_bytes(bytes(range(32)))
 
 
 class PairKey:
-    """This node's pair of keys. ValueError unless `private` has 32 bytes."""
+    """A node's X25519 key pair and derived Ed25519 signing key. `private` must have 32 bytes."""
 
     def __init__(self, private: SecretBytes) -> None:
         self._private = X25519PrivateKey.from_private_bytes(private.reveal())
@@ -38,8 +38,9 @@ class PairKey:
         self._secrets: dict[bytes, SecretBytes] = {}
 
     def secret_with(self, public: bytes) -> SecretBytes:
-        """The secret that only this node and the owner of this public key can compute. ValueError as in
-        `check_public`."""
+        """Return the X25519 shared secret with the owner of this public key. Raise ValueError for an invalid
+        key.
+        """
         if (shared := self._secrets.get(public)) is None:
             shared = SecretBytes(self._private.exchange(X25519PublicKey.from_public_bytes(public)))
             if len(self._secrets) >= _SECRETS_KEPT:
@@ -48,16 +49,17 @@ class PairKey:
         return shared
 
     def sign(self, message: bytes) -> bytes:
-        """An Ed25519 signature of 64 bytes."""
+        """Return the 64-byte Ed25519 signature of the message."""
         return self._signing.sign(message)
 
 
 def check_public(public: bytes) -> None:
-    """ValueError for a public key that no secret can be made with: for some points everybody knows the
-    result."""
+    """Raise ValueError for an X25519 public key that is malformed or of low order, which gives a known
+    secret.
+    """
     _ANY.exchange(X25519PublicKey.from_public_bytes(public))
 
 
 def check_signing_key(public: bytes) -> None:
-    """ValueError for what is no Ed25519 public key."""
+    """Raise ValueError unless `public` is an Ed25519 public key."""
     Ed25519PublicKey.from_public_bytes(public)

@@ -1,4 +1,4 @@
-"""Anti-replay: which counters of one sender were seen, by a sliding window (RFC 4303, appendix A2)."""
+"""Replay protection: a sliding window over one sender's counters (RFC 4303, appendix A2)."""
 
 from __future__ import annotations
 
@@ -7,45 +7,45 @@ from typing import Final
 WINDOW: Final = 1024
 """How far behind the highest counter a late message may be."""
 _RING_BYTES: Final = 256
-"""Twice the window, so that nothing that is cleared for new counters can still be asked for."""
+"""Twice the window, so that clearing bits for new counters never clears one inside the window."""
 
 
 class ReplayWindow:
-    """Remembers the last WINDOW counters. Counters start at 1.
+    """The record of which of the last WINDOW counters were seen. Counters start at 1.
 
-    `fresh` only asks, so that it can stand before an expensive check; `accept` remembers, and belongs after
-    the message has proved genuine: else a forger could use up counters that are still to come.
+    `fresh` changes nothing, so it can run before an expensive check. Call `accept` only after the message
+    is authenticated; otherwise a forger could use up future counters.
     """
 
     __slots__ = ("_highest", "_seen")
 
     def __init__(self) -> None:
         self._highest = 0
-        self._seen = bytearray(_RING_BYTES)  # a bit for each counter, round and round (RFC 6479)
+        self._seen = bytearray(_RING_BYTES)  # a ring with one bit per counter (RFC 6479)
 
     def fresh(self, counter: int) -> bool:
-        """True if the counter is neither seen nor too old to tell."""
+        """Report whether the counter is unseen and not older than the window."""
         behind = self._highest - counter
         if behind < 0:
             return True
-        return counter > 0 and behind < WINDOW and not self._seen[_place(counter)] >> (counter & 7) & 1
+        return counter > 0 and behind < WINDOW and not self._seen[_byte_index(counter)] >> (counter & 7) & 1
 
     def accept(self, counter: int) -> bool:
-        """Remember the counter; False, with nothing changed, if it is not fresh."""
+        """Record the counter as seen. Return False, and change nothing, if it is a replay or too old."""
         if not self.fresh(counter):
             return False
         if counter > self._highest:
-            self._forget((self._highest >> 3) + 1, counter >> 3)
+            self._clear((self._highest >> 3) + 1, counter >> 3)
             self._highest = counter
-        self._seen[_place(counter)] |= 1 << (counter & 7)
+        self._seen[_byte_index(counter)] |= 1 << (counter & 7)
         return True
 
     def beyond(self, counter: int) -> bool:
-        """Whether something was seen so far above `counter` that it is too old to tell."""
+        """Report whether the counter has fallen out of the window."""
         return self._highest - counter >= WINDOW
 
-    def _forget(self, first: int, last: int) -> None:
-        """Clears what these bytes tell of counters of an earlier round."""
+    def _clear(self, first: int, last: int) -> None:
+        """Clear the ring's bytes from `first` to `last`, so that they can be reused for new counters."""
         if last - first >= _RING_BYTES - 1:
             self._seen = bytearray(_RING_BYTES)
         elif first <= last:
@@ -57,5 +57,5 @@ class ReplayWindow:
                 self._seen[:end] = bytes(end)
 
 
-def _place(counter: int) -> int:
+def _byte_index(counter: int) -> int:
     return (counter >> 3) % _RING_BYTES

@@ -1,28 +1,28 @@
-"""How a scope's key changes without a packet lost: make before break, each step gated on acknowledgement.
+"""The key rotation state machine: make before break, with each step gated on acknowledgements.
 
     STABLE   n current
-      |  by time, on request, when an SA wears out, or when a holder has already retired n
+      |  on schedule, on request, at an SA's soft limit, or when a holder has already retired n
     PREPARE  n current, n+1 next          until every holder has n+1 installed
       |
     SWITCH   n previous, n+1 current      until every holder sends with n+1
       |
-    RETIRE   n previous, n+1 current      for the grace time, for packets still under way; less of it when
-      |                                   another rotation waits: a node was removed, and knows n+1
+    RETIRE   n previous, n+1 current      for the grace period, so that packets in flight arrive; shorter
+      |                                   if another rotation is queued, as a removed node knows n+1
       |
     STABLE   n+1 current
 
-The state is a KeyScope; the acks are the holders' latest reports, which may be lost and sent again. So a new
-leader that knows the state and no acks yet goes on where the old one stopped.
+A holder is a node that is entitled to the scope's keys. The state is a KeyScope. The acks are the holders'
+latest reports, which are sent again when lost, so a new leader continues where the old one stopped.
 
-Phases only move forward, and a rotation has one deadline, counted from its start. A step that still waits
-near the deadline gets one hearing of fixed length. When the hearing ends, holders that never acknowledged
+Phases only move forward, and a rotation has one deadline, counted from its start. A step that is still
+waiting near the deadline gets one final wait of fixed length. When that ends, holders that never acknowledged
 during it are fenced, and the step is taken whatever the others report.
 
-The state has wall-clock times, and clocks get set. So a leader measures by a monotonic clock (moment.py).
+The state has wall-clock times, and clocks can be stepped, so a leader uses a monotonic clock (moment.py).
 
-Invariants: epochs ascend, at most three, exactly one current. An epoch becomes current only when every
-holder that stayed up can receive it; it is dropped only when every such holder sends with a newer one.
-tests/sim/rotation.pml is a model of this module.
+Invariants: there are at most three epochs, in ascending order, and exactly one is current. An epoch becomes
+current only when every holder that stayed up can receive it, and is removed only when every such holder sends
+with a newer one. tests/sim/rotation.pml is a model of this module.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ RETIRE: Final = types.ROTATION_PHASE_RETIRE
 
 @dataclass(frozen=True, slots=True)
 class Ack:
-    """What a holder's kernel and gossip really have of a scope."""
+    """A node's report of the epochs that its kernel and gossip have installed for a scope."""
 
     installed: frozenset[int] = frozenset()
     sending: int = 0
@@ -63,17 +63,19 @@ class Ack:
 
 
 HEARING_S: Final = 60.0
-"""The length of a hearing, unless the deadline is shorter."""
+"""The length of a step's final wait, unless the deadline is shorter."""
 ROLLED_BACK: Final = "state was rolled back"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
 """Bounds the epoch number that a holder's report can lead to, so that none can use up the numbers."""
-_SILENT: Final = Ack()
-"""What is known of a holder that has not reported."""
+_NO_ACK: Final = Ack()
+"""The ack assumed for a holder that has not reported."""
 
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """How often to rotate; how long a rotation waits for holders; how long an old epoch is received."""
+    """The timing of rotations: their period, the deadline for acknowledgements, and the old epoch's grace
+    period.
+    """
 
     period_s: float
     deadline_s: float
@@ -81,7 +83,9 @@ class Terms:
 
 
 class Hearing(NamedTuple):
-    """The last wait of a step. `silent` has the holders that have been waited for ever since it began."""
+    """The last wait of a rotation step before fencing. `silent` has the holders that have not acknowledged
+    since it began.
+    """
 
     ends_at: float
     silent: frozenset[str]
@@ -89,7 +93,7 @@ class Hearing(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Timers:
-    """A leader's memory of the phase in progress. Times are by the monotonic clock; None: not known yet."""
+    """The leader's in-memory timers for the current phase, on the monotonic clock. None means unknown."""
 
     rotation_began: float | None = None
     phase_began: float | None = None
@@ -102,24 +106,25 @@ class Timers:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What to do next. With no new `scope` and nobody to fence: wait until `wake_at`."""
+    """The outcome of `advance`. Without a new `scope` or nodes to `fence`, wait until `wake_at`."""
 
     wake_at: float
     scope: types.KeyScope | None = None
     create: int = 0
-    """This epoch of `scope` needs a new secret; 0 = none does."""
+    """The number of the epoch in `scope` that needs a new secret, or 0."""
     fence: frozenset[str] = frozenset()
     timers: Timers = field(default=Timers(), compare=False)
-    """For the next `advance` in the same phase."""
+    """The timers to pass to the next `advance` in the same phase."""
     decisive: str | None = None
-    """The holder without whose ack there is nothing to do before `wake_at`, unless another one asks for a
-    rotation; empty: no ack leads on; None: any may."""
+    """The only holder whose ack can allow a step before `wake_at`; empty if no ack can, None if any can. A
+    report that requests a rotation always counts.
+    """
     cause: str = ""
     """The holder whose report starts this rotation, if any."""
 
 
 class LastSteps:
-    """The timers of each scope. The next look in the same phase goes on from them."""
+    """The rotation timers of each scope, kept between calls of `advance`."""
 
     def __init__(self) -> None:
         self._timers: dict[str, tuple[tuple[int, int, int], Timers]] = {}
@@ -131,11 +136,13 @@ class LastSteps:
         return Timers(timers.rotation_began if known[0] == phase[0] else None)
 
     def note(self, scope: types.KeyScope, timers: Timers) -> None:
-        """Call this for committed scopes only: a step that fails to commit must not restart a hearing."""
+        """Store the scope's timers. Pass committed scopes only: a failed commit must not restart a final
+        wait.
+        """
         self._timers[scope.meta.id] = _phase_id(scope), timers
 
     def keep_only(self, scope_ids: Collection[str]) -> None:
-        """Forget the others."""
+        """Drop the timers of all other scopes."""
         for gone in self._timers.keys() - set(scope_ids):
             del self._timers[gone]
 
@@ -148,7 +155,7 @@ def _phase_id(scope: types.KeyScope) -> tuple[int, int, int]:
 
 
 def first_epoch(scope_id: str, now: float, period_s: float) -> types.KeyScope:
-    """A new scope: epoch 1 is current, the first rotation is due in a period."""
+    """Return a new scope with epoch 1 as current and its first rotation due in one period."""
     return types.KeyScope(
         meta=types.Meta(id=scope_id),
         epochs=[types.Epoch(number=1, role=types.EPOCH_ROLE_CURRENT, created_at=stamp(now))],
@@ -158,10 +165,10 @@ def first_epoch(scope_id: str, now: float, period_s: float) -> types.KeyScope:
 
 
 def fresh_epoch(scope: types.KeyScope, now: float, period_s: float) -> types.KeyScope:
-    """The scope with one new epoch in place of all others, for a state that may be older than its nodes are.
+    """Return the scope with a single new epoch in place of all others, for use after a restore or recovery.
 
-    Nodes may have sent with later epochs than it knows, so none that it knows may be used again: the new
-    one's number is above any that can have been made since, also by another swarm of the same state.
+    Nodes may have sent with later epochs than the restored state knows. So the new number is above any that
+    can have been created since, even by another swarm restored from the same state.
     """
     fresh = first_epoch(scope.meta.id, now, period_s)
     fresh.meta.CopyFrom(scope.meta)
@@ -174,12 +181,12 @@ def _epoch_by_clock(now: float) -> int:
 
 
 def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
-    """The number of the scope's epoch in that role; 0 = there is none."""
+    """Return the number of the scope's epoch with this role, or 0 if there is none."""
     return next((epoch.number for epoch in scope.epochs if epoch.role == role), 0)
 
 
 def progress(scope: types.KeyScope) -> tuple[int, int]:
-    """How far the scope's rotations are: it never gets lower."""
+    """Return a value that increases with each rotation step of the scope and never decreases."""
     # A leader older than 0.3.0 may go back from RETIRE to SWITCH.
     return _newest(scope), {PREPARE: 0, SWITCH: 1, RETIRE: 1}.get(scope.phase, 2)
 
@@ -191,8 +198,9 @@ def _newest(scope: types.KeyScope) -> int:
 def kept_secrets(
     scope: types.KeyScope, secrets: Mapping[int, bytes], create: int, fresh: bytes
 ) -> dict[int, bytes]:
-    """The secrets of the epochs that are live, by number. `fresh` is the secret of epoch `create`, unless
-    that is 0."""
+    """Return the secrets of the scope's live epochs by number. `fresh` is the secret of epoch `create`,
+    unless that is 0.
+    """
     known = {**secrets, create: fresh}
     return {epoch.number: known[epoch.number] for epoch in scope.epochs if epoch.number in known}
 
@@ -206,10 +214,10 @@ def waiting_for(scope: types.KeyScope, up: Iterable[str], acks: Mapping[str, Ack
         return frozenset()
     newest = _newest(scope)
     if scope.phase == PREPARE:
-        waiting = (n for n in up if newest not in acks.get(n, _SILENT).installed)
+        waiting = (n for n in up if newest not in acks.get(n, _NO_ACK).installed)
     else:
-        waiting = (n for n in up if acks.get(n, _SILENT).sending != newest)
-    return frozenset(n for n in waiting if acks.get(n, _SILENT).retired < newest)
+        waiting = (n for n in up if acks.get(n, _NO_ACK).sending != newest)
+    return frozenset(n for n in waiting if acks.get(n, _NO_ACK).retired < newest)
 
 
 def advance(
@@ -223,7 +231,7 @@ def advance(
 ) -> Step:
     """Take at most one step of the scope's rotation. `up` has its holders that are not down.
 
-    `timers` are those of this leader's last Step in the same phase (LastSteps).
+    `timers` come from this leader's previous Step in the same phase (ScopeTimers).
     """
     if scope.phase == STABLE:
         return _start(scope, up, acks, now, terms)
@@ -234,7 +242,7 @@ def advance(
     waiting = waiting_for(scope, up, acks)
     if scope.phase == RETIRE:
         timers = _note_lag(timers, now, lagging=not waiting.isdisjoint(acks))
-        # The grace may end early when the clock is set forward, but never late.
+        # The grace period may end early when the clock is stepped forward, but never late.
         lasted_s = max(steady(now) - phase_began, now - seconds(scope.phase_started_at))
         if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
             return Step(now + left_s, timers=timers)
@@ -259,21 +267,21 @@ def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
 
 
 def _wait(
-    waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, hearing_s: float
+    waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, final_wait_s: float
 ) -> Step | None:
     """Wait for holders, or fence them. Return None when the step is to be taken."""
-    clock, hearing = steady(now), timers.hearing
-    if hearing is None and waiting and clock >= deadline_at - hearing_s:
-        hearing = Hearing(clock + hearing_s, waiting)
-    elif hearing is not None:
-        hearing = Hearing(hearing.ends_at, hearing.silent & waiting)
-    timers = replace(timers, hearing=hearing)
-    if hearing is not None and clock >= hearing.ends_at:
-        return Step(now, fence=hearing.silent, timers=timers) if hearing.silent else None
+    clock, final_wait = steady(now), timers.hearing
+    if final_wait is None and waiting and clock >= deadline_at - final_wait_s:
+        final_wait = Hearing(clock + final_wait_s, waiting)
+    elif final_wait is not None:
+        final_wait = Hearing(final_wait.ends_at, final_wait.silent & waiting)
+    timers = replace(timers, hearing=final_wait)
+    if final_wait is not None and clock >= final_wait.ends_at:
+        return Step(now, fence=final_wait.silent, timers=timers) if final_wait.silent else None
     if waiting:
-        until = deadline_at - hearing_s if hearing is None else hearing.ends_at
+        until = deadline_at - final_wait_s if final_wait is None else final_wait.ends_at
     elif timers.drained_at is not None and clock < timers.drained_at:
-        until = timers.drained_at if hearing is None else min(timers.drained_at, hearing.ends_at)
+        until = timers.drained_at if final_wait is None else min(timers.drained_at, final_wait.ends_at)
     else:
         return None
     return Step(now + (until - clock), timers=timers)
@@ -287,25 +295,25 @@ def _start(
         reason = scope.reason or scope.again_reason or "requested"
     elif now >= seconds(scope.due_at):
         reason = scope.again_reason or "scheduled"
-    elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _SILENT), current)), default="")):
-        return _keep_due(scope, now, terms)
+    elif not (cause := min((n for n in up if _asks_to_rotate(acks.get(n, _NO_ACK), current)), default="")):
+        return _wait_until_due(scope, now, terms)
     elif (available_at := rotation_budget.available_at(scope, now)) > now:
         return Step(min(available_at, seconds(scope.due_at)), decisive="")
     else:
         reason = ROLLED_BACK if acks[cause].retired >= current else "soft limit reached"
     retired = max((acks[node].retired for node in up & acks.keys()), default=0)
-    coming = current + 1 if retired < current else _epoch_past(retired, current, now)
+    next_epoch = current + 1 if retired < current else _epoch_past(retired, current, now)
     changed = _in_phase(scope, PREPARE, now)
-    changed.epochs.add(number=coming, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
+    changed.epochs.add(number=next_epoch, role=types.EPOCH_ROLE_NEXT, created_at=stamp(now))
     changed.due_at.CopyFrom(stamp(now + terms.period_s))
     changed.reason, changed.again, changed.again_reason = reason, False, ""
     if cause or (scope.again_reason and not scope.again):  # the latter: a request that the limit delayed
         rotation_budget.spend(changed, now)
-    return Step(now, changed, create=coming, cause=cause)
+    return Step(now, changed, create=next_epoch, cause=cause)
 
 
 def _asks_to_rotate(ack: Ack, current: int) -> bool:
-    # An ack with another epoch in it may complain of the one that has just been dropped.
+    # An ack that lists another epoch may refer to the exhaustion of the one just removed.
     return ack.retired >= current or (ack.exhausted and ack.installed == {current})
 
 
@@ -322,10 +330,11 @@ def _epoch_past(retired: int, current: int, now: float) -> int:
     return number + 1 if number % modulus == current % modulus else number
 
 
-def _keep_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
-    """Corrects when the next rotation is due: a period that was made shorter counts from now."""
+def _wait_until_due(scope: types.KeyScope, now: float, terms: Terms) -> Step:
+    """Wait for the next scheduled rotation, or bring it forward if the period was shortened."""
     latest = stamp(now + terms.period_s)
-    if scope.due_at.ToMicroseconds() <= latest.ToMicroseconds():  # as written down: a float has more digits
+    # in microseconds, as stored: a float has more digits
+    if scope.due_at.ToMicroseconds() <= latest.ToMicroseconds():
         return Step(seconds(scope.due_at), decisive="")
     changed = _in_phase(scope, STABLE, now)
     changed.due_at.CopyFrom(latest)
@@ -348,8 +357,8 @@ def _grace_s(
 ) -> float:
     newest = _newest(scope)
     asked = any(acks[node].exhausted or acks[node].retired >= newest for node in up & acks.keys())
-    hurried = scope.again or (asked and rotation_budget.available_at(scope, now) <= now)
-    return min(terms.grace_s, HURRIED_GRACE_S) if hurried else terms.grace_s
+    shortened = scope.again or (asked and rotation_budget.available_at(scope, now) <= now)
+    return min(terms.grace_s, HURRIED_GRACE_S) if shortened else terms.grace_s
 
 
 def _retire(scope: types.KeyScope, now: float) -> Step:

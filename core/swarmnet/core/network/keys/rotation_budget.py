@@ -23,7 +23,9 @@ def spend(scope: types.KeyScope, now: float) -> None:
 
 
 def request(scope: types.KeyScope, reason: str, now: float) -> None:
-    """Ask, in place, for a rotation that a worker caused. A delayed one takes its token when it starts."""
+    """Record in `scope` a rotation request that a worker caused. A delayed rotation takes its token when it
+    starts.
+    """
     if scope.again:
         return
     scope.again_reason = reason

@@ -1,11 +1,10 @@
-"""Vouchers: the managers sign a worker's own public keys, so that other workers trust them without asking.
+"""Vouchers: a worker's public keys, signed by the managers so that other workers can verify them offline.
 
     keys      X25519 public key . Ed25519 public key (pair_key.py)      64 bytes
     signed    label . length of the node's id (u16) . the id . keys
     voucher   keys . Ed25519 signature by the key that signs endpoints   128 bytes
 
-Nothing keeps vouchers: managers make the same one whenever it is needed, and a new one with another signing
-key.
+Vouchers are not stored. The signature is deterministic, so the managers compute it when needed.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ _LABEL: Final = b"swarmnet/1 voucher"
 
 
 def vouch(private: SecretBytes, node_id: str, pair_key: bytes, signing_key: bytes) -> bytes:
-    """The voucher for a node's keys. ValueError unless both have 32 bytes."""
+    """Sign a node's public keys and return the voucher. Raise ValueError unless both keys have 32 bytes."""
     if len(pair_key) != KEY_BYTES or len(signing_key) != KEY_BYTES:
-        raise ValueError("a key of a worker has 32 bytes")
+        raise ValueError("a worker's pair key and signing key must have 32 bytes each")
     keys = pair_key + signing_key
     return keys + Ed25519PrivateKey.from_private_bytes(private.reveal()).sign(_signed(node_id, keys))
 
 
 def claim(node_id: str, voucher: bytes) -> Claim:
-    """The claim to be verified before the keys of the voucher are those of the node."""
+    """Return the signed message and signature that prove that the voucher's keys belong to the node."""
     return Claim(_signed(node_id, voucher[: 2 * KEY_BYTES]), voucher[2 * KEY_BYTES :])
 
 

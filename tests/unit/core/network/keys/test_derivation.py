@@ -18,7 +18,7 @@ def epoch(number: int = 1, scope: str = "net", secret: SecretBytes = SECRET) -> 
 
 
 def _hkdf(secret: bytes, info: bytes, length: int) -> bytes:
-    """RFC 5869 written out, to hold the library and the order of our info bytes to it."""
+    """Compute HKDF as in RFC 5869, independently of the library and of our encoding of the info."""
 
     def mac(key: bytes, data: bytes) -> bytes:
         one = hmac.HMAC(key, hashes.SHA256())
@@ -37,14 +37,14 @@ def test_the_esp_key_is_hkdf_over_label_epoch_scope_and_both_nodes() -> None:
     assert esp_key(epoch(7), "a", "b").reveal() == _hkdf(SECRET.reveal(), info, 36)
 
 
-def test_the_key_of_a_pair_has_its_secret_behind_the_epochs() -> None:
+def test_pair_key_material_appends_pair_secret_to_epoch_secret() -> None:
     info = b"swarmnet/1 esp pair" + (7).to_bytes(8, "big") + b"\x00\x03net" + b"\x00\x01a" + b"\x00\x01b"
     shared = SecretBytes(bytes(range(32, 64)))
     made = esp_key(epoch(7), "a", "b", shared).reveal()
     assert made == _hkdf(SECRET.reveal() + shared.reveal(), info, 36)
 
 
-def test_a_pair_secret_counts_if_the_epoch_says_so_and_for_nobody_that_it_leaves_out() -> None:
+def test_pair_secret_is_used_only_in_pairs_epochs_and_not_for_unpaired_nodes() -> None:
     made = EpochSecret("net", 1, SECRET, Derivation.PAIRS, frozenset({"late"}))
     assert made.pairs("a", "b")
     assert not made.pairs("a", "late")
@@ -73,7 +73,7 @@ def test_no_two_uses_share_a_key() -> None:
 
 
 @given(st.integers(1, MAX_NETWORKS), st.integers(0, MAX_NODES), st.integers(1, 1 << 40))
-def test_an_spi_reads_back_and_is_never_reserved(network: int, node: int, number: int) -> None:
+def test_spi_round_trips_and_is_never_reserved(network: int, node: int, number: int) -> None:
     value = spi(network, node, number)
     assert split_spi(value) == (network, node, number % 16)
     assert 255 < value < 1 << 32
@@ -87,7 +87,7 @@ def test_the_live_epochs_of_one_sender_have_different_spis(first: int) -> None:
 @pytest.mark.parametrize(
     ("network", "node", "number"), [(0, 1, 1), (4096, 1, 1), (1, -1, 1), (1, 65536, 1), (1, 1, 0)]
 )
-def test_no_spi_out_of_range(network: int, node: int, number: int) -> None:
+def test_spi_rejects_values_out_of_range(network: int, node: int, number: int) -> None:
     with pytest.raises(ValueError, match="no SPI"):
         spi(network, node, number)
 
@@ -98,7 +98,7 @@ def test_a_secret_has_32_bytes_and_epochs_start_at_1(number: int, length: int) -
         EpochSecret("net", number, SecretBytes(bytes(length)))
 
 
-def test_epochs_are_kept_in_order_and_name_the_one_to_send_with() -> None:
+def test_epochs_are_sorted_and_report_the_current_one() -> None:
     live = epochs(
         "net", [Epoch(epoch(6), Role.NEXT), Epoch(epoch(5), Role.CURRENT), Epoch(epoch(4), Role.PREVIOUS)]
     )
@@ -117,13 +117,13 @@ def test_epochs_are_kept_in_order_and_name_the_one_to_send_with() -> None:
         [Epoch(epoch(1, scope="other"), Role.CURRENT)],
     ],
 )
-def test_roles_that_make_no_sense_together_are_refused(live: list[Epoch]) -> None:
+def test_inconsistent_epochs_are_rejected(live: list[Epoch]) -> None:
     with pytest.raises(ValueError, match="net"):
         Epochs("net", tuple(live))
 
 
-def test_two_nodes_that_had_one_index_share_an_spi_and_no_key() -> None:
-    """An index may be given out again one day: keys are made of ids, so no nonce comes twice under one."""
+def test_nodes_that_reuse_an_index_share_an_spi_but_no_key() -> None:
+    """An index can be reused. Keys are derived from ids, so no nonce repeats under one key."""
     secret = EpochSecret("net", 17, SecretBytes(bytes(range(32))))
     assert spi(1, 7, 17) == spi(1, 7, 1)
     keys = [

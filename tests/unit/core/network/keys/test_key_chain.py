@@ -1,4 +1,4 @@
-"""The chain under which a session's keys are sealed: used once, in order, and not to be gone back on."""
+"""The key ratchet of a dispatcher session: each key is used once, in order, and then erased."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ def ends() -> tuple[KeyChain, KeyChain]:
     return manager.managers_end(worker.public), worker.workers_end(manager.public)
 
 
-def test_what_one_end_seals_the_other_opens_in_order() -> None:
+def test_peer_decrypts_messages_in_order() -> None:
     manager, worker = ends()
     sealed = [manager.seal(b"keys"), manager.seal(b"keys"), manager.seal(b"")]
     assert len(set(sealed)) == 3
     assert [worker.open(each) for each in sealed] == [b"keys", b"keys", b""]
 
 
-def test_a_message_opens_once() -> None:
+def test_message_decrypts_only_once() -> None:
     manager, worker = ends()
     sealed = manager.seal(b"keys")
     worker.open(sealed)
@@ -27,14 +27,14 @@ def test_a_message_opens_once() -> None:
         worker.open(sealed)
 
 
-def test_nothing_opens_with_another_pair_or_another_partners() -> None:
+def test_other_key_pair_cannot_decrypt() -> None:
     manager, _ = ends()
-    stranger = KeyOffer(b"x" * 32).workers_end(KeyOffer(b"m" * 32).public)
-    with pytest.raises(ValueError, match="not sealed by the other end"):
-        stranger.open(manager.seal(b"keys"))
+    outsider = KeyOffer(b"x" * 32).workers_end(KeyOffer(b"m" * 32).public)
+    with pytest.raises(ValueError, match="not encrypted by this session's peer"):
+        outsider.open(manager.seal(b"keys"))
 
 
-def test_the_link_of_a_message_is_overwritten_by_the_next() -> None:
+def test_chain_link_is_erased_after_use() -> None:
     manager, _ = ends()
     link = manager._link
     before = link.reveal()
@@ -45,7 +45,7 @@ def test_the_link_of_a_message_is_overwritten_by_the_next() -> None:
 
 
 @pytest.mark.parametrize("public", [b"", bytes(31), bytes(32)])
-def test_what_is_no_public_key_is_refused(public: bytes) -> None:
-    """Zeros would make a secret that everybody knows (RFC 7748, section 6.1)."""
+def test_invalid_public_key_is_rejected(public: bytes) -> None:
+    """An all-zero key would give a publicly known secret (RFC 7748, section 6.1)."""
     with pytest.raises(ValueError):
         KeyOffer(b"m" * 32).managers_end(public)

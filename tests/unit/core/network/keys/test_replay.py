@@ -20,20 +20,20 @@ def test_each_counter_is_accepted_once_in_any_order() -> None:
 
 
 @pytest.mark.parametrize(("behind", "accepted"), [(WINDOW - 1, True), (WINDOW, False)])
-def test_what_is_too_old_to_tell_is_refused(behind: int, accepted: bool) -> None:
+def test_counter_older_than_the_window_is_rejected(behind: int, accepted: bool) -> None:
     window = ReplayWindow()
     window.accept(5000)
     assert window.accept(5000 - behind) is accepted
 
 
-def test_asking_changes_nothing() -> None:
+def test_freshness_check_does_not_record_the_counter() -> None:
     window = ReplayWindow()
     assert window.fresh(7)
     assert window.fresh(7)
     assert not window.fresh(0)
 
 
-def test_a_jump_beyond_the_window_forgets_what_is_too_old_anyway() -> None:
+def test_large_jump_clears_the_window() -> None:
     window = ReplayWindow()
     window.accept(1)
     assert window.accept(1 << 63)
@@ -41,7 +41,7 @@ def test_a_jump_beyond_the_window_forgets_what_is_too_old_anyway() -> None:
     assert window.accept((1 << 63) - 1)
 
 
-def test_a_counter_is_far_behind_once_it_would_be_too_old() -> None:
+def test_counter_is_too_old_once_it_leaves_the_window() -> None:
     window = ReplayWindow()
     window.accept(5000)
     assert not window.beyond(5000 - WINDOW + 1)
@@ -49,7 +49,7 @@ def test_a_counter_is_far_behind_once_it_would_be_too_old() -> None:
 
 
 @given(st.lists(st.integers(1, 3 * WINDOW)))
-def test_it_agrees_with_a_set_that_remembers_everything(counters: list[int]) -> None:
+def test_window_agrees_with_a_reference_set(counters: list[int]) -> None:
     window, seen, highest = ReplayWindow(), set[int](), 0
     for counter in counters:
         expected = counter not in seen and highest - counter < WINDOW

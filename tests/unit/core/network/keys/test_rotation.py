@@ -1,4 +1,4 @@
-"""The rotation machine: whatever is lost, late or restarted, no packet is sent that a holder cannot read."""
+"""The rotation state machine: no loss, delay or restart leads to a packet that a holder cannot decrypt."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ START = 1_700_000_000.0
 
 @dataclass
 class Holder:
-    """A worker that does what the last scope it saw says, when it gets to it."""
+    """A worker that installs the scope's epochs when `obey` is called."""
 
     report: Ack = field(default_factory=lambda: Ack(frozenset({1}), 1))
     is_up: bool = True
@@ -56,31 +56,31 @@ class World:
 
     holders: dict[str, Holder]
     now: float = START
-    told: dict[str, Ack] = field(default_factory=dict)
+    acks_by_node: dict[str, Ack] = field(default_factory=dict)
     scope: types.KeyScope = field(default_factory=lambda: rotation.first_epoch("net", START, PERIOD_S))
     memory: LastSteps = field(default_factory=LastSteps)
     excused: set[str] = field(default_factory=set)
-    """Holders that are hostile, or came back during a hearing: no step has to wait for them."""
+    """Holders that are hostile, or reconnected during a final wait. No step has to wait for them."""
 
     def up(self) -> frozenset[str]:
         return frozenset(name for name, holder in self.holders.items() if holder.is_up)
 
     def step(self) -> Step:
         step = rotation.advance(
-            self.scope, self.up(), self.told, self.now, TERMS, timers=self.memory.of(self.scope)
+            self.scope, self.up(), self.acks_by_node, self.now, TERMS, timers=self.memory.of(self.scope)
         )
         self.memory.note(self.scope, step.timers)
         if step.scope is not None:
             self.check(self.scope, step.scope)
             self.scope = step.scope
         elif step.decisive is not None:
-            self.check_nobody_else_counts(step.decisive)
+            self.check_only_decisive_ack_counts(step.decisive)
         for name in step.fence:
             self.holders[name].is_up = False
         return step
 
     def check(self, old: types.KeyScope, new: types.KeyScope) -> None:
-        """The invariants, by what the holders really have."""
+        """Check the invariants against the epochs that the holders really have."""
         numbers = [e.number for e in new.epochs]
         assert numbers == sorted(set(numbers))
         assert len(numbers) <= MAX_LIVE_EPOCHS
@@ -92,13 +92,13 @@ class World:
         dropped = {e.number for e in old.epochs} - set(numbers)
         assert not any(holder.report.sending in dropped for holder in up)
 
-    def check_nobody_else_counts(self, decisive: str) -> None:
-        """Whatever the others acknowledge, or are no longer known to have."""
-        told = {name: ack for name, ack in self.told.items() if name == decisive}
+    def check_only_decisive_ack_counts(self, decisive: str) -> None:
+        """Check that no step is taken, whether all other holders acknowledge or none does."""
+        acks_by_node = {name: ack for name, ack in self.acks_by_node.items() if name == decisive}
         holders = {name: Holder() for name in self.holders if name != decisive}
         for holder in holders.values():
             holder.obey(self.scope)
-        for acks in told, told | {name: holder.report for name, holder in holders.items()}:
+        for acks in acks_by_node, acks_by_node | {name: holder.report for name, holder in holders.items()}:
             step = rotation.advance(
                 self.scope, self.up(), acks, self.now, TERMS, timers=self.memory.of(self.scope)
             )
@@ -108,7 +108,7 @@ class World:
         for name in names or tuple(self.holders):
             if self.holders[name].is_up:
                 self.holders[name].obey(self.scope)
-                self.told[name] = self.holders[name].report
+                self.acks_by_node[name] = self.holders[name].report
 
 
 def world(*names: str) -> World:
@@ -145,21 +145,22 @@ def test_a_rotation_takes_its_three_steps_as_they_are_acknowledged() -> None:
     assert seconds(w.scope.due_at) == START + 2 * PERIOD_S
 
 
-def test_the_grace_time_is_the_one_that_is_set() -> None:
+def test_configured_grace_period_is_used() -> None:
     w = world("a")
     w.scope.again = True
     for _ in range(3):
         w.step()
         w.report()
     terms = replace(TERMS, grace_s=2.0)
-    assert rotation.advance(w.scope, w.up(), w.told, w.now, terms).wake_at == w.now + 2
-    dropped = rotation.advance(w.scope, w.up(), w.told, w.now + 2, terms).scope
+    assert rotation.advance(w.scope, w.up(), w.acks_by_node, w.now, terms).wake_at == w.now + 2
+    dropped = rotation.advance(w.scope, w.up(), w.acks_by_node, w.now + 2, terms).scope
     assert dropped is not None
     assert dropped.phase == STABLE
 
 
-def test_the_grace_is_short_when_the_next_rotation_waits() -> None:
-    """A node that was removed during a rotation knows the new epoch: it is replaced within 10 s, too."""
+def test_grace_period_is_short_when_another_rotation_is_queued() -> None:
+    """A node that was removed during a rotation knows the new epoch, which must also be replaced
+    within 10 s."""
     w = world("a")
     w.scope.again = True
     for _ in range(3):
@@ -173,19 +174,19 @@ def test_the_grace_is_short_when_the_next_rotation_waits() -> None:
     assert w.step().create == 3
 
 
-def test_the_grace_is_short_for_who_cannot_send_with_the_new_epoch_either() -> None:
-    """Its host restarted during the rotation: what it had done with that key is not known."""
+def test_grace_period_is_short_when_the_new_epoch_is_exhausted() -> None:
+    """The holder's host rebooted during the rotation, so its use of the new key is unknown."""
     w = world("a", "b")
     w.scope.again = True
     for _ in range(3):
         w.step()
         w.report()
     assert w.step().wake_at == START + RETIRE_GRACE_S
-    w.told["a"] = replace(w.told["a"], exhausted=True)
+    w.acks_by_node["a"] = replace(w.acks_by_node["a"], exhausted=True)
     assert w.step().wake_at == START + HURRIED_GRACE_S
 
 
-def test_with_nobody_to_wait_for_everything_passes_at_once() -> None:
+def test_rotation_without_holders_completes_immediately() -> None:
     w = world()
     w.scope.again = True
     phases = []
@@ -195,7 +196,7 @@ def test_with_nobody_to_wait_for_everything_passes_at_once() -> None:
     assert roles(w.scope) == {2: "current"}
 
 
-def test_a_request_during_a_rotation_is_another_rotation() -> None:
+def test_request_during_a_rotation_queues_another() -> None:
     w = world("a")
     w.scope.again, w.scope.reason = True, "node removed"
     w.step()
@@ -209,7 +210,7 @@ def test_a_request_during_a_rotation_is_another_rotation() -> None:
 
 
 @pytest.mark.parametrize("phase", [PREPARE, SWITCH])
-def test_who_is_silent_until_the_deadline_is_fenced(phase: int) -> None:
+def test_holder_silent_until_the_deadline_is_fenced(phase: int) -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
@@ -224,7 +225,7 @@ def test_who_is_silent_until_the_deadline_is_fenced(phase: int) -> None:
     assert w.step().scope is not None
 
 
-def test_a_new_leader_hears_everybody_out_before_it_fences() -> None:
+def test_new_leader_gives_a_final_wait_before_fencing() -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
@@ -237,20 +238,20 @@ def test_a_new_leader_hears_everybody_out_before_it_fences() -> None:
     assert w.step().fence == {"b"}
 
 
-def test_who_was_started_again_shortly_before_the_deadline_is_heard_out_too() -> None:
+def test_holder_that_restarts_just_before_the_deadline_is_not_fenced() -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
     w.report("a")
     w.now = START + DEADLINE_S - 1
     w.step()
-    del w.told["a"]  # its session broke, and another straggler keeps the step waiting
+    del w.acks_by_node["a"]  # its session broke, and another straggler keeps the step waiting
     w.now = START + DEADLINE_S + HEARING_S - 1
     assert w.step().fence == {"b"}
     assert w.step().scope is not None  # `a` has acknowledged once, and is neither fenced nor waited for
 
 
-def test_who_comes_back_while_retiring_and_sends_with_the_old_epoch_is_waited_for() -> None:
+def test_retirement_waits_for_a_returning_holder_that_sends_with_the_old_epoch() -> None:
     w = world("a", "b")
     w.scope.again = True
     w.step()
@@ -264,20 +265,20 @@ def test_who_comes_back_while_retiring_and_sends_with_the_old_epoch_is_waited_fo
     w.now += RETIRE_GRACE_S
     assert w.step().scope is None
     w.report()
-    assert w.step() == Step(w.now + HURRIED_GRACE_S)  # its last packets are under way
+    assert w.step() == Step(w.now + HURRIED_GRACE_S)  # its last packets are in flight
     w.now += HURRIED_GRACE_S
     w.step()
     assert w.scope.phase == STABLE
 
 
-def test_a_new_leader_without_reports_drops_nothing() -> None:
+def test_new_leader_without_reports_retires_no_epoch() -> None:
     w = world("a")
     w.scope.again = True
     for _ in range(3):
         w.step()
         w.report()
     assert w.scope.phase == RETIRE
-    w.told.clear()
+    w.acks_by_node.clear()
     w.now += RETIRE_GRACE_S
     assert w.step().scope is None
     w.report()
@@ -285,15 +286,15 @@ def test_a_new_leader_without_reports_drops_nothing() -> None:
     assert w.scope.phase == STABLE
 
 
-def test_who_is_silent_while_the_old_epoch_retires_is_fenced_too() -> None:
-    """Its session is alive, and its agent cannot carry anything out: it would hold up the next rotation."""
+def test_holder_silent_during_retirement_is_fenced() -> None:
+    """The holder's session is alive but its agent is stuck, which would block the next rotation."""
     w = world("a", "b")
     w.scope.again = True
     for _ in range(3):
         w.step()
         w.report()
     assert w.scope.phase == RETIRE
-    del w.told["b"]
+    del w.acks_by_node["b"]
     while not (step := w.step()).fence:
         assert w.now < step.wake_at <= START + DEADLINE_S
         w.now = step.wake_at
@@ -304,40 +305,39 @@ def test_who_is_silent_while_the_old_epoch_retires_is_fenced_too() -> None:
 
 @pytest.mark.parametrize("phase", [PREPARE, SWITCH, RETIRE])
 @pytest.mark.parametrize("set_by_s", [-3600.0, 0.0, 3600.0])
-def test_no_step_depends_on_what_the_clock_is_set_to(phase: int, set_by_s: float) -> None:
-    """While `b` is silent: nobody is fenced for a clock that is set forward, no step waits for one set
-    back."""
+def test_stepping_the_clock_does_not_move_the_deadline(phase: int, set_by_s: float) -> None:
+    """While `b` is silent, a forward step fences no node early and a backward step delays nothing."""
     w = world("a", "b")
     w.scope.again = True
     while w.scope.phase != phase:
         w.step()
         w.report()
-    w.told["b"] = Ack()
+    w.acks_by_node["b"] = Ack()
     if phase == RETIRE:
-        del w.told["b"]
+        del w.acks_by_node["b"]
     memory, passed_s = w.step(), 1.0
     while not memory.fence:
         now = Moment(START + set_by_s + passed_s, START + passed_s)
-        memory = rotation.advance(w.scope, w.up(), w.told, now, TERMS, timers=memory.timers)
+        memory = rotation.advance(w.scope, w.up(), w.acks_by_node, now, TERMS, timers=memory.timers)
         passed_s += 0 if memory.fence else memory.wake_at - now
     assert passed_s == pytest.approx(DEADLINE_S)
 
 
-def test_a_worn_out_sa_starts_a_rotation_once() -> None:
+def test_soft_expired_sa_starts_one_rotation() -> None:
     w = world("a")
-    w.told["a"] = replace(w.holders["a"].report, exhausted=True)
+    w.acks_by_node["a"] = replace(w.holders["a"].report, exhausted=True)
     assert w.step().create == 2
     assert w.scope.reason == "soft limit reached"
     while w.scope.phase != STABLE:
         w.report()
-        w.told["a"] = replace(w.told["a"], exhausted=True)
+        w.acks_by_node["a"] = replace(w.acks_by_node["a"], exhausted=True)
         w.now = w.step().wake_at
-    assert w.step().scope is None  # the last report was about epoch 1, and is told again without it
+    assert w.step().scope is None  # the last report was about epoch 1
     w.report()
     assert w.step().scope is None
 
 
-def test_of_many_acks_few_can_lead_on() -> None:
+def test_only_the_decisive_holders_ack_wakes_the_leader() -> None:
     w = world("a", "b", "c")
     assert w.step().decisive == ""
     w.scope.again = True
@@ -345,21 +345,21 @@ def test_of_many_acks_few_can_lead_on() -> None:
     assert w.step().decisive == "c"
     w.report("a", "c")
     assert w.step().decisive == "b"
-    w.now = w.step().wake_at  # from now on it matters who is waited for without a break
+    w.now = w.step().wake_at  # in the final wait, every holder's ack matters
     assert w.step().decisive is None
 
 
 def _lie(w: World, liar: str, lie: str) -> None:
     numbers = frozenset(each.number for each in w.scope.epochs)
     w.holders[liar].is_up = lie != "down"  # a fenced worker registers again
-    w.told[liar] = {
+    w.acks_by_node[liar] = {
         "acknowledge": Ack(numbers, max(numbers)),
         "old epoch": Ack(numbers, min(numbers)),
         "exhausted": Ack(numbers, max(numbers), exhausted=True),
         "retired": Ack(retired=(1 << 64) - 1),
     }.get(lie, Ack())
     if lie == "omit":
-        del w.told[liar]
+        del w.acks_by_node[liar]
 
 
 _LIES = st.sampled_from(["acknowledge", "old epoch", "nothing", "omit", "exhausted", "retired", "down"])
@@ -385,7 +385,7 @@ def test_a_rotation_ends_in_time_whatever_two_workers_report(lies: list[tuple[st
     assert w.holders["honest"].is_up
 
 
-def test_the_deadline_is_that_of_the_whole_rotation() -> None:
+def test_deadline_covers_the_whole_rotation() -> None:
     w = world("a")
     w.scope.again = True
     w.step()
@@ -425,7 +425,7 @@ def test_rotations_that_a_worker_causes_are_rate_limited(lie: str) -> None:
     assert w.scope.epochs[-1].number < 1 << 53
 
 
-def test_a_request_over_the_limit_is_delayed_and_an_operators_is_not() -> None:
+def test_rate_limit_delays_worker_requests_but_not_operator_requests() -> None:
     w = world("a")
     for _ in range(WORKER_ROTATION_BURST):
         rotation_budget.spend(w.scope, w.now)
@@ -444,10 +444,10 @@ def test_an_empty_budget_does_not_last_longer_when_the_clock_is_set_back() -> No
 
 
 @pytest.mark.parametrize("retired", [1, 13, 29, int(START + 86400) * 16_000])
-def test_a_rotation_passes_the_epochs_that_a_holder_has_retired(retired: int) -> None:
+def test_rotation_skips_the_epochs_that_a_holder_has_retired(retired: int) -> None:
     """The last case: the clock was rolled back, too, after an earlier recovery."""
     w = world("a")
-    w.told["a"] = Ack(frozenset({retired + 1}), retired + 1, retired=retired)
+    w.acks_by_node["a"] = Ack(frozenset({retired + 1}), retired + 1, retired=retired)
     step = w.step()
     assert (step.cause, w.scope.reason) == ("a", rotation.ROLLED_BACK)
     assert step.create > retired + MAX_LIVE_EPOCHS
@@ -457,7 +457,7 @@ def test_a_rotation_passes_the_epochs_that_a_holder_has_retired(retired: int) ->
 
 def test_a_shorter_period_counts_from_now() -> None:
     w = world("a")
-    step = rotation.advance(w.scope, w.up(), w.told, START, Terms(60, DEADLINE_S))
+    step = rotation.advance(w.scope, w.up(), w.acks_by_node, START, Terms(60, DEADLINE_S))
     assert step.scope is not None
     assert seconds(step.scope.due_at) == START + 60
 
@@ -477,13 +477,13 @@ def act(w: World, action: str, what: str) -> None:
         w.report(what)
     elif action == "down":
         w.holders[what].is_up = False
-    elif action == "back":  # its session starts anew: what it told before is forgotten
+    elif action == "back":  # a new session: the leader forgets its earlier report
         w.holders[what].is_up = True
-        w.told.pop(what, None)
+        w.acks_by_node.pop(what, None)
         if w.memory.of(w.scope).hearing is not None:
             w.excused.add(what)
     elif action == "leader dies":
-        w.told.clear()
+        w.acks_by_node.clear()
         w.memory = LastSteps()
     elif action == "asked again":
         w.scope.again = True
@@ -493,13 +493,13 @@ def act(w: World, action: str, what: str) -> None:
 
 @given(st.lists(actions, max_size=60))
 @settings(max_examples=300, deadline=None)
-def test_any_order_of_events_keeps_the_invariants_and_ends(events: list[tuple[str, str]]) -> None:
-    """World.check holds the invariants at each step; every prefix is a place where the leader may die."""
+def test_any_order_of_events_keeps_the_invariants_and_terminates(events: list[tuple[str, str]]) -> None:
+    """World.check asserts the invariants at each step. The leader may die after any event."""
     w = world("a", "b", "c")
     for action, what in events:
         act(w, action, what)
         w.step()
-    w.told.clear()
+    w.acks_by_node.clear()
     for _ in range(30):
         w.report()
         step = w.step()
@@ -512,7 +512,7 @@ def test_any_order_of_events_keeps_the_invariants_and_ends(events: list[tuple[st
 
 
 @given(st.floats(1e9, 4e9), st.floats(60, 30 * 86400))
-def test_a_rotation_that_nobody_holds_comes_to_rest_at_any_time(now: float, period_s: float) -> None:
+def test_rotation_without_holders_terminates_for_any_time_and_period(now: float, period_s: float) -> None:
     scope = rotation.first_epoch("net", now, period_s)
     scope.again = True
     for _ in range(5):  # prepare, switch, retire, stable, at rest
@@ -522,7 +522,7 @@ def test_a_rotation_that_nobody_holds_comes_to_rest_at_any_time(now: float, peri
     assert [each.number for each in scope.epochs] == [2]
 
 
-def test_the_secrets_kept_are_those_of_live_epochs() -> None:
+def test_only_secrets_of_live_epochs_are_kept() -> None:
     scope = types.KeyScope(epochs=[types.Epoch(number=4), types.Epoch(number=5)])
     before = {3: b"three", 4: b"four"}
     assert rotation.kept_secrets(scope, before, create=5, fresh=b"five") == {4: b"four", 5: b"five"}
