@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
@@ -261,6 +261,63 @@ async def test_a_task_gets_its_network_first_and_then_starts(bench: Bench) -> No
     assert (spec.name, spec.namespace) == ("web.1", Path("/run/netns", TASK))
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
     assert {each.scope: each.sending for each in report.scopes} == {"gossip": 1, NET: 1}
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch, calls: list[str], target: object, *methods: str) -> None:
+    """Append the name of each method to `calls` when it is called."""
+
+    def recording(name: str, method: Callable[..., object]) -> Callable[..., object]:
+        def call(*args: object) -> object:
+            calls.append(name)
+            return method(*args)
+
+        return call
+
+    for name in methods:
+        monkeypatch.setattr(target, name, recording(name, getattr(target, name)))
+
+
+async def test_gossip_gets_a_new_key_before_the_kernel(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    await bench.after(assigned(task(NET)))
+    calls: list[str] = []
+    record_calls(monkeypatch, calls, bench.gossip, "set_epochs")
+    record_calls(monkeypatch, calls, bench.kernel, "apply")
+    rotating = assigned(task(NET))
+    rotating.keys[-1].CopyFrom(keys(NET, types.EPOCH_ROLE_CURRENT, types.EPOCH_ROLE_NEXT))
+    await bench.after(rotating)
+    assert calls == ["set_epochs", "apply"]
+
+
+async def test_task_starts_after_its_interface_and_resolver_exist(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_start = []
+    monkeypatch.setattr(
+        bench.tasks, "start", lambda _: at_start.append((len(bench.kernel.desired), set(bench.views)))
+    )
+    await bench.after(assigned(task(NET)))
+    assert at_start == [(1, {TASK})]
+
+
+async def test_task_leaves_dns_and_gossip_before_it_is_stopped(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    named = assigned(task(NET))
+    named.networks[0].services.add(id=TASK, name="web")
+    for _ in range(2):
+        await bench.after(named)
+    assert bench.views[TASK].find("web") == (ip_address("10.0.1.3"),)
+    at_stop = []
+
+    def stop(_: str) -> None:
+        at_stop.append((bench.views[TASK].find("web"), bench.gossip.published[NET][0][0].serving))
+
+    monkeypatch.setattr(bench.tasks, "stop", stop)
+    named.tasks[0].task.desired_state = types.TASK_STATE_SHUTDOWN
+    await bench.after(named)
+    while not at_stop:
+        await bench.next_report()
+    assert at_stop == [((), False)]
 
 
 async def test_that_a_task_runs_is_told_before_others_are_led_to_it(
