@@ -36,15 +36,17 @@ from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.host.switch_interval import set_switch_interval
-from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.network import reconciler
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.datapath.report import Report
 from swarmnet.worker.network.ipsec import probe
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
+from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 ROTATIONS: Final = 3
 PASSES: Final = 10
@@ -118,15 +120,14 @@ class Node:
         self._managers, self._peers, self._endpoints = managers, peers, endpoints
         self.datapath = TimedDatapath(folder / "run", folder / "state")
         self.gossip = new_node(managers, lambda _: self.agent.wake())
-        self.agent = Agent(
+        network = NetworkReconciler(
             _UNDERLAY,
             self.datapath,
             self.gossip,
-            Tasks(),
-            self._reported,
-            memory=folder / "endpoints.json",
+            endpoints_file=folder / "endpoints.json",
             pair_key=managers.pair_key(self._id),
         )
+        self.agent = Agent(network, TaskReconciler(Tasks()), self._reported)
         self._news = asyncio.Condition()
         self._telling: set[asyncio.Task[None]] = set()
         self.running: frozenset[str] = frozenset()
@@ -265,14 +266,14 @@ async def reconcile(node: Node) -> float:
         nonlocal passes
         passes += 1
 
-    period, agent_module.RECONCILE_PERIOD_S = agent_module.RECONCILE_PERIOD_S, 0.0  # type: ignore[misc]
+    period, reconciler.REPAIR_PERIOD_S = reconciler.REPAIR_PERIOD_S, 0.0  # type: ignore[misc]
     node.datapath.on_applied = count
     node.agent.wake()
     await node.until(lambda: passes > 1)  # the first one also listed the firewall's rules
     began, first = cpu_s(), passes
     await node.until(lambda: passes >= first + PASSES)
     took = (cpu_s() - began) / (passes - first)
-    agent_module.RECONCILE_PERIOD_S = period  # type: ignore[misc]
+    reconciler.REPAIR_PERIOD_S = period  # type: ignore[misc]
     return 1000 * took
 
 

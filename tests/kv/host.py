@@ -20,6 +20,7 @@ from swarmnet.worker.network.kvstore.reaper import Reaper
 from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
+from swarmnet.worker.orchestrator.store_processes import LocalDispatcher
 
 
 class Host:
@@ -43,7 +44,9 @@ class Host:
         self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
         why_plain = "" if sealing else "the test has no keys"
-        self.desk = StoreModeService(self.registry, self.endpoints, self.keyring, self, why_plain)
+        self.desk = StoreModeService(
+            self.registry, self.endpoints, self.keyring, self.adopt_namespace, why_plain
+        )
         self.endpoints.resume(lambda _: True)
         self._news = asyncio.Event()
         self._jobs = [
@@ -65,8 +68,8 @@ class Host:
         request = dispatcher.AttachTaskRequest(
             network=network, image="host", name=name, request_id=secrets.token_hex(8)
         )
-        task_id = (await self.desk.Attach(request, 1)).task_id
-        return self.endpoints.by_task[task_id].task.attachments[0].address
+        task_id = (await LocalDispatcher(self.registry.host_id, self.endpoints).Attach(request, 1)).task_id
+        return self.endpoints.by_id[task_id].task.attachments[0].address
 
     async def present(self) -> None:
         """Until the others see this host."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
@@ -27,7 +28,9 @@ from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.keys.epoch_pair_keys import erase
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
+from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 
 
 class Killed(BaseException):
@@ -165,17 +168,16 @@ class SimWorker:
         self.said: dispatcher.KeyReport | None = None
         self.applied: dispatcher.Assignment | None = None
         self.gossip = SimGossip(self.node_id, self._boot)
-        self.agent = Agent(
+        network = NetworkReconciler(
             self.address,
             SimDatapath(self.kernel, self._folder),
             self.gossip,
-            self.tasks,
-            self._tell,
-            memory=self._folder / "endpoints.json",
-            retired=self._folder / "retired-epochs.json",
+            endpoints_file=self._folder / "endpoints.json",
+            retired_file=self._folder / "retired-epochs.json",
             pair_key=self.pair_key,
-            epoch_pair_keys=self._key_folder,
+            pair_keys_dir=self._key_folder,
         )
+        self.agent = Agent(network, TaskReconciler(self.tasks), self._tell)
 
     def reboot(self) -> None:
         self.kernel.wipe()
@@ -185,8 +187,9 @@ class SimWorker:
 
     async def take(self, assignment: dispatcher.Assignment) -> None:
         """One pass of the agent, to its end. Killed in it, this is a new process."""
+        self.agent.assign(assignment)
         try:
-            await self.agent._pass(assignment)
+            await self.agent.reconcile(asyncio.get_running_loop().time())
         except Killed:
             self.start()
             raise

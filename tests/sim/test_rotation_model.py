@@ -15,8 +15,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.rotation import HEARING_S, Ack, LastSteps, Terms
-from swarmnet.worker.assignment import keys_of
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
+from swarmnet.worker.network.keys.scopes import parse_scopes
 
 pytestmark = pytest.mark.slow
 _TERMS = Terms(period_s=1e6, deadline_s=2 * HEARING_S, grace_s=HEARING_S)
@@ -51,7 +51,7 @@ class Replay:
         epochs = (
             dispatcher.EpochKey(number=e.number, role=e.role, secret=bytes(32)) for e in self._scope.epochs
         )
-        return keys_of(dispatcher.Assignment(keys=[dispatcher.ScopeKeys(scope="net", epochs=epochs)]))[0]
+        return parse_scopes([dispatcher.ScopeKeys(scope="net", epochs=epochs)])[0]
 
     async def look(self, lie: int, requested: int, *expected: int) -> None:
         numbers = [each.number for each in self._scope.epochs]

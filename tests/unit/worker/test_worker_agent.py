@@ -24,10 +24,16 @@ from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker import agent as agent_module
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.assignment import key_report
+from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.network import reconciler as network_module
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
+from swarmnet.worker.network.interface import Sandbox, local_endpoints
+from swarmnet.worker.network.keys.scopes import key_report
+from swarmnet.worker.network.reconciler import NetworkReconciler
+from swarmnet.worker.orchestrator import reconciler as tasks_module
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
+from swarmnet.worker.orchestrator.reconciler import TaskAssignment, TaskReconciler
 
 NET, TASK, PEER = "n" * 25, "t" * 25, "p" * 25
 ENDPOINT = Endpoint(NET, "u" * 25, ip_address("10.0.1.4"), "02:42:0a:00:01:04", PEER)
@@ -165,16 +171,19 @@ class Bench:
         self.notices: list[dispatcher.NodeNotice] = []
         self.dropped: list[int] = []
         self.views: Mapping[str, View] = {}
-        self.agent = Agent(
+        self.network = NetworkReconciler(
             "192.0.2.1",
             self.kernel,
             self.gossip,
-            self.tasks,
+            endpoints_file=memory,
+            notify=self.notices.extend,
+            on_key_dropped=lambda: self.dropped.append(1),
+            serve_dns=self._name,
+        )
+        self.agent = Agent(
+            self.network,
+            TaskReconciler(self.tasks),
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
-            memory=memory,
-            notice=self.notices.extend,
-            dropped=lambda: self.dropped.append(1),
-            name=self._name,
         )
 
     async def _name(self, views: Mapping[str, View]) -> None:
@@ -320,6 +329,31 @@ async def test_task_leaves_dns_and_gossip_before_it_is_stopped(
     assert at_stop == [((), False)]
 
 
+async def test_sandbox_without_a_task_is_connected_published_and_resolvable(bench: Bench) -> None:
+    assignment = assigned(task(NET))
+    assignment.networks[0].services.add(id=TASK, name="web")
+    network, _ = split_assignment(assignment)
+    sandbox = Sandbox(TASK, local_endpoints(assignment.tasks[0].task.attachments), "web", serving=True)
+    bench.agent.assign((replace(network, sandboxes=(sandbox,)), TaskAssignment()))
+    statuses, report = await bench.next_report()
+    assert (statuses, bench.tasks.specs) == ({}, {})
+    assert {each.scope: each.sending for each in report.scopes} == {"gossip": 1, NET: 1}
+    assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
+    ((endpoint, _),) = bench.gossip.published[NET]
+    await bench.next_report()
+    assert bench.views[TASK].find("web") == (endpoint.ip,)
+    bench.agent.assign((network, TaskAssignment()))
+    await bench.next_report()
+    assert (bench.kernel.desired[-1].sandboxes, bench.gossip.published, bench.views) == ((), {NET: []}, {})
+
+
+async def test_unsigned_endpoint_is_not_published(bench: Bench) -> None:
+    unsigned = task(NET)
+    unsigned.task.attachments[0].ClearField("signature")
+    await bench.after(assigned(unsigned))
+    assert bench.gossip.published == {NET: []}
+
+
 async def test_that_a_task_runs_is_told_before_others_are_led_to_it(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,7 +379,8 @@ async def test_that_a_task_runs_is_told_before_others_are_led_to_it(
 
 
 async def test_gossip_learns_keys_peers_and_our_endpoints(bench: Bench) -> None:
-    await bench.after(assigned(task(NET)))
+    for _ in range(2):  # the second pass sees that the task runs
+        await bench.after(assigned(task(NET)))
     assert bench.gossip.key == (b"k" * 32,)
     assert bench.gossip.seeds == [(PEER, "192.0.2.2:7946")]
     assert bench.gossip.peers == {NET: frozenset({PEER})}
@@ -500,11 +535,11 @@ async def test_what_nobody_expected_to_fail_is_told_without_its_details(
     async def fail(views: Mapping[str, View]) -> None:
         raise KeyError("secret")
 
-    monkeypatch.setattr(bench.agent, "_name", fail)
+    monkeypatch.setattr(bench.network, "_serve_dns", fail)
     bench.tasks.becomes("o" * 25, types.TASK_STATE_RUNNING)
     statuses, _ = await bench.after(assigned(task(NET), task(NET, meta=types.Meta(id="o" * 25))))
     assert statuses["o" * 25].state == types.TASK_STATE_RUNNING
-    reason = "swarmnet-worker failed on its assignment (KeyError): its log says why"
+    reason = "swarmnet-worker cannot apply its assignment (KeyError): see its log"
     assert (statuses[TASK].state, statuses[TASK].message) == (types.TASK_STATE_PREPARING, reason)
 
 
@@ -512,8 +547,8 @@ async def test_a_stop_that_became_due_during_a_pass_is_due_now(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the pass did so long: the next one comes at once, and not when the kernel is listed again."""
-    monkeypatch.setattr(agent_module, "FAREWELL_S", 0.001)
-    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
+    monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
 
     def take_long(networks: Mapping[str, object], _: dispatcher.KeyReport) -> None:
@@ -529,8 +564,8 @@ async def test_a_stop_that_became_due_during_a_pass_is_due_now(
 async def test_a_task_whose_successor_runs_has_a_longer_farewell(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(agent_module, "FAREWELL_S", 0.001)
-    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
+    monkeypatch.setattr(tasks_module, "SUPERSEDED_DRAIN_S", 10 * TIMEOUT_S)
     other = "o" * 25
     both = [task(NET, superseded=True), task(NET, meta=types.Meta(id=other))]
     await bench.after(assigned(*both))
@@ -547,7 +582,7 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
 async def test_a_task_whose_successor_is_not_heard_of_yet_is_still_its_services_target(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, superseded: bool
 ) -> None:
-    monkeypatch.setattr(agent_module, "LONG_FAREWELL_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(tasks_module, "SUPERSEDED_DRAIN_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
     leaving = assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN, superseded=superseded))
     leaving.networks[0].services.add(id="s" * 16 + TASK[-9:], name="web")
@@ -563,7 +598,7 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
     """New connections do not go on to a task that has probably gone until its endpoint is forgotten, too."""
     monkeypatch.setattr(remote_endpoints, "DOUBT_S", 0.001)
     monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * TIMEOUT_S)
-    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     service = "s" * 25
     named = assigned(task(NET))
     named.networks[0].services.add(id=service, name="web")
@@ -602,9 +637,11 @@ async def test_a_disk_that_stands_still_holds_up_no_stop(
 
 
 async def test_a_host_with_another_address_tells_the_others_by_another_gossip(bench: Bench) -> None:
-    await bench.after(assigned(task(NET)))
+    for _ in range(2):
+        await bench.after(assigned(task(NET)))
     fresh = Gossip(speaking=())
-    bench.agent.move("192.0.2.77", fresh)
+    bench.network.move("192.0.2.77", fresh)
+    bench.agent.wake()
     await bench.next_report()
     assert bench.kernel.desired[-1].address == "192.0.2.77"
     assert (fresh.seeds, fresh.peers) == (bench.gossip.seeds, bench.gossip.peers)
@@ -677,7 +714,7 @@ async def test_an_ended_task_is_not_started_again(bench: Bench) -> None:
 
 
 async def test_the_kernel_is_mended_now_and_then(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agent_module, "RECONCILE_PERIOD_S", 0.01)
+    monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 0.01)
     await bench.after(assigned(task(NET)))
     while not bench.kernel.mended:
         await bench.next_report()
@@ -708,14 +745,14 @@ async def test_the_kernel_is_mended_at_once_when_somebody_has_flushed_it(bench: 
     await bench.after(assigned(task(NET)))
     assert bench.kernel.mended == 0
     bench.kernel.repairs = {NET: "SA put back: 1"}
-    bench.agent.mend()
+    bench.agent.repair()
     await bench.next_report()
     assert bench.kernel.mended == len(bench.notices) == 1
 
 
 async def test_what_was_flushed_during_the_first_pass_is_mended_at_once(bench: Bench) -> None:
     """IPsec programs start when the worker does, as the host boots."""
-    bench.agent.mend()
+    bench.agent.repair()
     await bench.after(assigned(task(NET)))
     assert bench.kernel.mended == 1
 

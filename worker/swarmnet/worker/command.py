@@ -40,8 +40,8 @@ from swarmnet.worker.network.kvstore.stores.open import check_client
 
 if TYPE_CHECKING:
     from swarmnet.core.network.keys.pair_key import PairKey
-    from swarmnet.worker.network.kvstore.worker import SharedWorker
     from swarmnet.worker.node import Worker
+    from swarmnet.worker.store_mode import SharedWorker
 
 _STORE = "--cluster-store"
 
@@ -303,7 +303,7 @@ def _worker(config: Config) -> Worker | SharedWorker:
         return Datapath(config.run_dir, config.state_dir, config.egress_subnets)
 
     if config.cluster_store is not None:
-        from swarmnet.worker.network.kvstore.worker import SharedWorker
+        from swarmnet.worker.store_mode import SharedWorker
 
         return SharedWorker(config, config.cluster_store, make_datapath)
     from swarmnet.worker.network.gossip.transport import Gossip

@@ -25,8 +25,8 @@ from swarmnet.core.errors import (
 from swarmnet.core.status import refusal_of
 from swarmnet.host.monitor import log_lines
 from swarmnet.worker.network.kvstore.rpcs import network_rpcs
-from swarmnet.worker.network.kvstore.worker import SharedWorker
 from swarmnet.worker.node import Worker
+from swarmnet.worker.store_mode import SharedWorker
 
 log = structlog.get_logger()
 

@@ -29,7 +29,7 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.host.node.renewal import Renewal
 from swarmnet.worker import saved_state
-from swarmnet.worker.agent import Agent, Kernel, Rumours
+from swarmnet.worker.agent import Agent
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import Home
 from swarmnet.worker.memory import Sweeper
@@ -43,8 +43,10 @@ from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.overlay.pathmtu import path_bytes
 from swarmnet.worker.network.paths import Paths
+from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors
+from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.session import node_queries
 from swarmnet.worker.session.addresses import Managers
 from swarmnet.worker.session.disk_watch import DiskWatch
@@ -65,8 +67,7 @@ _REFUSALS: Final = ("dropped_", "refused_")
 
 
 class Datapath(Kernel, node_queries.Kernel, Protocol):
-    """The data path, opened and let go. It calls `on_soft_limit` when a key has been used enough, `on_flush` when
-    it is to be mended, `on_applied` with each wish."""
+    """The data path operations and callbacks that a worker uses."""
 
     on_soft_limit: Callable[[], None]
     on_flush: Callable[[], None]
@@ -80,7 +81,7 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
     async def close(self) -> None: ...
 
 
-class Gossip(Rumours, Protocol):
+class Gossip(Discovery, Protocol):
     """Gossip, begun and ended."""
 
     async def start(self) -> None: ...
@@ -140,25 +141,25 @@ class Membership:
             explain=self._renewal.explain,
             sign=pair_key.sign,
         )
-        self._agent = Agent(
+        sweep = Sweeper().soon
+        self._network = NetworkReconciler(
             config.data_path,
             datapath,
             self._gossip,
-            self.executor,
-            self._report,
-            memory=config.endpoints,
-            retired=config.retired_epochs,
+            endpoints_file=config.endpoints,
+            retired_file=config.retired_epochs,
             encap=config.data_path_udp,
             pair_key=pair_key,
-            epoch_pair_keys=config.epoch_pair_keys,
-            notice=self.session.notice,
-            name=self._name,
-            dropped=Sweeper().soon,
+            pair_keys_dir=config.epoch_pair_keys,
+            serve_dns=self._name,
+            notify=self.session.notice,
+            on_key_dropped=sweep,
         )
+        self._agent = Agent(self._network, TaskReconciler(self.executor, sweep), self._report)
         self._paths = Paths(datapath, path_bytes, self.session.notice)
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
-        datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.mend
+        datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.repair
         datapath.on_applied = self._programmed
         self._promotion = Promotion(
             config.manager_socket,
@@ -212,7 +213,7 @@ class Membership:
                 self._ports.run(),
                 self.executor.run_network_plugin(),
                 saved_state.watch(self._put_back),
-                firewall_watch.watch(self._agent.mend),
+                firewall_watch.watch(self._agent.repair),
             )
         ]
         log.info("worker active", node=self.identity.node_id, cluster=self.identity.cluster_id)
@@ -264,7 +265,7 @@ class Membership:
             job.cancel()
         await asyncio.gather(*self._jobs, return_exceptions=True)
         self._jobs.clear()
-        await self._agent.close()
+        await self._network.close()
         await self._places.close()
         await self.attachments.close()
         await self._exec_sessions.close()
@@ -288,7 +289,8 @@ class Membership:
         await self._gossip.stop()
         self._gossip = self._gossip_of(config)
         await self._gossip.start()
-        self._agent.move(config.data_path, self._gossip)
+        self._network.move(config.data_path, self._gossip)
+        self._agent.wake()
         self.session.renew()
 
     def _gossip_of(self, config: Config) -> Gossip:
@@ -405,7 +407,7 @@ class Membership:
         self.cluster_version = assignment.cluster_version
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
-        self.attachments.assigned(assignment.tasks)
+        self.attachments.assigned(each.task for each in assignment.tasks)
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)
         self._renewal.hear_of_roots(assignment.root_certificate_pem.encode())

@@ -16,6 +16,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Final, TypeAlias
 
 from swarmnet.core.ids import service_mark
+from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.endpoints import Endpoint
 
 Address: TypeAlias = IPv4Address | IPv6Address
@@ -26,13 +27,18 @@ _TASKS: Final = "tasks."
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
-    """A service on one network. `virtual`: its virtual addresses there, at most one of each IP version."""
+class EndpointGroup:
+    """A named set of endpoints on one network: those whose ids have the same `service_mark` as `id`.
+
+    A service's replicas form a group, and so does a single container. `virtual` holds the group's virtual
+    IPs, at most one for each IP version; `ports` are the routing mesh's ports that lead to the group.
+    """
 
     id: str
     name: str
     aliases: tuple[str, ...] = ()
     virtual: tuple[Address, ...] = ()
+    ports: tuple[HostPort, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +119,7 @@ def _by_service(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]
 def make_zone(
     network: str,
     subnets: Iterable[str],
-    services: Iterable[Service],
+    services: Iterable[EndpointGroup],
     endpoints: Iterable[Endpoint],
     targets: Rotation,
 ) -> Zone:

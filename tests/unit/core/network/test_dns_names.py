@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from swarmnet.core.ids import make_id, make_task_id
-from swarmnet.core.network.dns_names import Service, View, Zone, make_zone, rotation
+from swarmnet.core.network.dns_names import EndpointGroup, View, Zone, make_zone, rotation
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 
 WEB, DB = make_id(b"w" * 16), make_id(b"d" * 16)
@@ -19,7 +19,7 @@ def endpoint(service: str, number: int, *, serving: bool = True) -> Endpoint:
     return Endpoint("net", task, ip_address(ip), mac_of(ip), f"node{number}", serving=serving)
 
 
-def zone(*services: Service, endpoints: tuple[Endpoint, ...] = (), network: str = "front") -> Zone:
+def zone(*services: EndpointGroup, endpoints: tuple[Endpoint, ...] = (), network: str = "front") -> Zone:
     return make_zone(network, ["10.0.1.0/24"], services, endpoints, rotation(endpoints, ()))
 
 
@@ -32,7 +32,7 @@ ONE, TWO, IDLE, OTHER = endpoint(WEB, 3), endpoint(WEB, 4), endpoint(WEB, 5, ser
 
 
 def test_a_service_is_its_virtual_address_and_its_tasks_are_theirs() -> None:
-    here = zone(Service(WEB, "Web", virtual=(VIRTUAL,)), endpoints=(TWO, ONE, IDLE, OTHER))
+    here = zone(EndpointGroup(WEB, "Web", virtual=(VIRTUAL,)), endpoints=(TWO, ONE, IDLE, OTHER))
     assert found(here, "web") == found(here, "web.front") == ["10.0.1.2"]
     assert found(here, "tasks.web") == found(here, "tasks.web.front") == ["10.0.1.3", "10.0.1.4"]
     assert found(here, "db") is None, "no service of that name is on the network"
@@ -40,13 +40,13 @@ def test_a_service_is_its_virtual_address_and_its_tasks_are_theirs() -> None:
 
 
 def test_without_a_virtual_address_a_service_is_its_tasks() -> None:
-    here = zone(Service(WEB, "web"), Service(DB, "db"), endpoints=(ONE, TWO, IDLE))
+    here = zone(EndpointGroup(WEB, "web"), EndpointGroup(DB, "db"), endpoints=(ONE, TWO, IDLE))
     assert found(here, "web") == ["10.0.1.3", "10.0.1.4"]
     assert found(here, "db") == [], "it is known, and has no address now"
 
 
 def test_services_share_an_alias() -> None:
-    services = Service(WEB, "web", ("all", "web")), Service(DB, "db", ("all",), (VIRTUAL,))
+    services = EndpointGroup(WEB, "web", ("all", "web")), EndpointGroup(DB, "db", ("all",), (VIRTUAL,))
     here = zone(*services, endpoints=(ONE, OTHER))
     assert found(here, "all") == ["10.0.1.3", "10.0.1.2"]
     assert found(here, "tasks.all") == ["10.0.1.3", "10.0.1.6"]
@@ -69,8 +69,11 @@ def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> Non
 
 
 def test_a_task_sees_its_own_networks_the_first_one_first() -> None:
-    front, back = zone(Service(WEB, "web"), endpoints=(ONE,)), zone(Service(DB, "db"), network="back")
-    both = zone(Service(WEB, "web", virtual=(VIRTUAL,)), network="back")
+    front, back = (
+        zone(EndpointGroup(WEB, "web"), endpoints=(ONE,)),
+        zone(EndpointGroup(DB, "db"), network="back"),
+    )
+    both = zone(EndpointGroup(WEB, "web", virtual=(VIRTUAL,)), network="back")
     view = View("Web.1", (ONE.ip,), (front, both))
     assert found(view, "web") == ["10.0.1.3"]
     assert found(view, "web.back") == ["10.0.1.2"]
@@ -80,7 +83,7 @@ def test_a_task_sees_its_own_networks_the_first_one_first() -> None:
 
 
 def test_addresses_have_names_that_lead_back() -> None:
-    here = zone(Service(WEB, "web", virtual=(VIRTUAL,)), endpoints=(ONE, IDLE, OTHER))
+    here = zone(EndpointGroup(WEB, "web", virtual=(VIRTUAL,)), endpoints=(ONE, IDLE, OTHER))
     view = View("web.1", (ONE.ip,), (here,))
     assert view.name_of(VIRTUAL) == "web.front"
     assert view.name_of(ONE.ip) == view.name_of(IDLE.ip) == "tasks.web.front"

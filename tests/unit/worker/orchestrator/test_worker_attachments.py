@@ -86,7 +86,7 @@ class Scene:
     def assigned(self, *task_ids: str, service: str = "", image: str = "host") -> None:
         spec = types.ServiceSpec(image=image)
         tasks = [types.Task(meta=types.Meta(id=each), service_id=service, spec=spec) for each in task_ids]
-        self.attachments.assigned([dispatcher.AssignedTask(task=each) for each in tasks])
+        self.attachments.assigned(tasks)
 
     def end(self, code: int) -> None:
         self.statuses[TASK] = dispatcher.TaskStatus(

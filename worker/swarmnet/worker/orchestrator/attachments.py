@@ -142,9 +142,9 @@ class Attachments:
             if status is not None and has_ended(status) and not ended.done():
                 ended.set_result(status)
 
-    def assigned(self, tasks: Iterable[dispatcher.AssignedTask]) -> None:
+    def assigned(self, tasks: Iterable[types.Task]) -> None:
         """What the node is to have. Attachments of nobody are given back."""
-        attached = {each.task.meta.id: each.task for each in tasks if not each.task.service_id}
+        attached = {each.meta.id: each for each in tasks if not each.service_id}
         places = {id_ for id_, task in attached.items() if task.spec.image == holder.IMAGE}
         for task_id in places - self._places:
             self._start(self._vacate(task_id))

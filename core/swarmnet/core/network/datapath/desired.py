@@ -37,11 +37,13 @@ class LocalEndpoint:
     """A task's place on a network. `addresses` are CIDRs (10.0.1.3/24), at most one of each IP version.
 
     `mac` is that of the IPv4 address if there is one (`endpoints.mac_of`); other ARP is dropped.
+    `signature` is the managers' signature, which gossip needs and the data path ignores.
     """
 
     network_id: str
     addresses: tuple[str, ...]
     mac: str
+    signature: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -92,11 +92,11 @@ async def test_an_endpoints_name_is_taken_once_and_free_again_when_it_ends(hosts
     await create(a, "red")
     results = await asyncio.gather(a.run("blue", "web"), b.run("blue", "web"), return_exceptions=True)
     assert [type(each) for each in results].count(AlreadyExists) == 1
-    winner = a if a.endpoints.by_task else b
-    (task_id,) = winner.endpoints.by_task
+    winner = a if a.endpoints.by_id else b
+    (task_id,) = winner.endpoints.by_id
     await a.run("red", "web")
     winner.endpoints.end(task_id)
-    winner.endpoints.note({task_id: dispatcher.TaskStatus(task_id=task_id, state=types.TASK_STATE_SHUTDOWN)})
+    winner.endpoints.remove(task_id)
     await b.until(lambda: not any(blue in key for key in b.registry.picture.rows if key.startswith(NAMES)))
     await b.run("blue", "web")
 
@@ -116,13 +116,12 @@ async def test_a_full_network_says_so_and_a_released_address_is_given_again(host
         await host.run("small")
     (task_id,) = [
         id_
-        for id_, endpoint in host.endpoints.by_task.items()
+        for id_, endpoint in host.endpoints.by_id.items()
         if addresses[2] == endpoint.task.attachments[0].address
     ]
     host.held.add(task_id)
     host.endpoints.end(task_id)
-    ended = dispatcher.TaskStatus(task_id=task_id, state=types.TASK_STATE_SHUTDOWN)
-    host.endpoints.note({task_id: ended})
+    host.endpoints.remove(task_id)
     with pytest.raises(ResourceExhausted):  # the kernel still has it
         await host.run("small")
     host.held.clear()
@@ -273,14 +272,12 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
 
     with capture_logs() as told:
         again = await hosts(2)
-        mine = {each.name: each for each in again.endpoints.by_task.values()}
-        await again.until(lambda: mine["web"].task.desired_state == types.TASK_STATE_REMOVE)
+        mine = {each.name: each for each in again.endpoints.by_id.values()}
+        await again.until(lambda: again.endpoints.ending)
     assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= told[-1].items()
     await a.until(lambda: "db" in {each.name for each in a.registry.picture.of_host(again.registry.host_id)})
-    assert (mine["db"].task.attachments[0].address, mine["db"].task.desired_state) == (
-        kept,
-        types.TASK_STATE_RUNNING,
-    )
+    assert mine["db"].task.attachments[0].address == kept
+    assert again.endpoints.ending == {mine["web"].task.meta.id}
 
 
 async def test_a_host_that_returns_while_it_is_taken_out_stays(
@@ -321,7 +318,7 @@ async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
     a, b = await hosts(1), await hosts(2)
     await create(a, "small", subnet="10.9.0.0/29")
     address = await b.run("small", "web")
-    (task_id,) = b.endpoints.by_task
+    (task_id,) = b.endpoints.by_id
     store.away = True
     await b.until(lambda: not b.registry.connected.is_set())
     await b.close()
@@ -331,7 +328,7 @@ async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
     await a.desk.disconnect(local.DisconnectRequest(network="small", name="web", force=True))
     assert await a.run("small") == address
     again = await hosts(2)
-    await again.until(lambda: again.endpoints.by_task[task_id].task.desired_state == types.TASK_STATE_REMOVE)
+    await again.until(lambda: task_id in again.endpoints.ending)
 
 
 async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
@@ -341,13 +338,13 @@ async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     address = await a.run("blue", "web")
-    (over,) = a.endpoints.by_task
+    (over,) = a.endpoints.by_id
     backup = dict(store.rows)
     a.endpoints.end(over)
-    a.endpoints.note({over: dispatcher.TaskStatus(task_id=over, state=types.TASK_STATE_SHUTDOWN)})
+    a.endpoints.remove(over)
     await b.until(lambda: not b.registry.picture.endpoints[network_id])
     assert await b.run("blue", "web") == address
-    (task_id,) = b.endpoints.by_task
+    (task_id,) = b.endpoints.by_id
     a.held.add(over)  # so that b comes first
     store.restore(backup)
     await b.until(lambda: b.registry.picture.claims_of(a.registry.host_id))
@@ -355,7 +352,7 @@ async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
     a.held.clear()
     a.endpoints.wake()
     await b.until(lambda: list(b.registry.picture.claims_of(b.registry.host_id).values()) == [task_id] * 2)
-    assert b.endpoints.by_task[task_id].task.desired_state == types.TASK_STATE_RUNNING
+    assert not b.endpoints.ending
 
 
 async def test_watching_goes_on_when_changes_are_no_longer_kept(store: MemoryStore, hosts: Hosts) -> None:
@@ -492,7 +489,7 @@ async def test_what_makes_no_sense_in_the_store_harms_no_host(store: MemoryStore
     await host.until(lambda: host.registry.picture.strange >= {f"{ENDPOINTS}{network_id}/{address}"})
     await host.endpoints._follow()
     assert not (await host.desk.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
-    assert [each.task.desired_state for each in host.endpoints.by_task.values()] == [types.TASK_STATE_RUNNING]
+    assert (len(host.endpoints.by_id), host.endpoints.ending) == (1, set())
 
 
 async def test_a_host_with_a_full_disk_goes_on_and_takes_no_new_endpoint(

@@ -18,8 +18,9 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import resolver
-from swarmnet.worker.network.dns.naming import views
+from swarmnet.worker.network.dns.naming import build_view
 from swarmnet.worker.network.dns.resolver import Resolvers, Sockets
 from swarmnet.worker.network.dns.saved_views import load, save
 from swarmnet.worker.network.dns.upstream import Outside, framed, read_framed, task_resolv_conf
@@ -123,7 +124,8 @@ async def test_nobody_waits_for_the_disk(host: Host, monkeypatch: pytest.MonkeyP
 async def test_a_service_brings_names_along(host: Host) -> None:
     spec = types.ServiceSpec(dns=types.DnsConfig(hosts=["DB.example:192.0.2.1"]))
     task = dispatcher.AssignedTask(task=types.Task(meta=types.Meta(id=TASK), spec=spec))
-    await host.resolvers.serve(views(dispatcher.Assignment(tasks=[task]), {TASK}, {}))
+    _, tasks = split_assignment(dispatcher.Assignment(tasks=[task]))
+    await host.resolvers.serve({TASK: build_view(tasks.tasks[TASK].sandbox, {}, {})})
     assert await host.address("db.example") == "192.0.2.1"
 
 

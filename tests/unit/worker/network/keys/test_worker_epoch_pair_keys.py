@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
+from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment
 from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
 
-_NETWORK = dispatcher.AssignedNetwork(network=types.Network(meta=types.Meta(id="net"), encrypted=True))
-_ASSIGNMENT = dispatcher.Assignment(node_index=1, cluster_version=CURRENT, networks=[_NETWORK])
+_NETWORK = AssignedNetwork(types.Network(meta=types.Meta(id="net"), encrypted=True))
+_ASSIGNMENT = NetworkAssignment("node", 1, {"net": _NETWORK}, epoch_pair_keys=True)
 
 
 def worker(folder: Path, boot: int) -> EpochPairKeys:
@@ -23,7 +22,7 @@ def worker(folder: Path, boot: int) -> EpochPairKeys:
 
 def unpublished(keys: EpochPairKeys, published: bytes = b"") -> bytes | None:
     epoch = Epoch(EpochSecret("net", 1, SecretBytes(bytes(32))), Role.CURRENT, {1: published})
-    keys.assign(_ASSIGNMENT, {"net": epochs("net", [epoch])}, lambda _: False)
+    keys.assign(_ASSIGNMENT, {"net": epochs("net", [epoch])}, ())
     return keys.unpublished.get("net", {}).get(1)
 
 
@@ -38,5 +37,5 @@ def test_keys_of_a_network_that_was_left_while_the_worker_was_stopped_are_erased
     unpublished(worker(tmp_path, boot=1))
     (file,) = tmp_path.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
-    worker(tmp_path, boot=1).assign(dispatcher.Assignment(cluster_version=CURRENT), {}, lambda _: False)
+    worker(tmp_path, boot=1).assign(NetworkAssignment("node", 1, epoch_pair_keys=True), {}, ())
     assert not file.exists()

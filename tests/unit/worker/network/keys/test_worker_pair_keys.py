@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.datapath.xfrm import fingerprint
+from swarmnet.core.network.dns_names import Zone
 from swarmnet.core.network.keys.derivation import esp_key
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.assignment import desired, keys_of
+from swarmnet.worker.assignment import split_assignment
+from swarmnet.worker.network.desired_state import desired_networks
+from swarmnet.worker.network.keys.scopes import parse_scopes
 
 KEYS = {name: PairKey(SecretBytes(name.encode().ljust(32))) for name in ("w1", "w2", "w3")}
 
@@ -46,11 +50,11 @@ def assignment(derivation: int, *unpaired: str) -> dispatcher.Assignment:
 
 def with_pair_secret(told: dispatcher.Assignment) -> set[str]:
     """Peers whose SAs, both ways, have the pair secret in their keys; the others' have not."""
-    keys, senseless = keys_of(told)
-    assert senseless == {}
-    wish = desired(
-        told, keys, ("192.0.2.1", False), (), lambda _: (), targets={"net": {}}, pair_key=KEYS["w1"]
-    )
+    network, _ = split_assignment(told)
+    keys = network.keys
+    assert network.key_errors == {}
+    networks = desired_networks(network, keys, {"net": ()}, {"net": Zone("net", (), {}, {})})
+    wish = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
     made, peers = {sa.fingerprint for sa in layout(wish, 1500).sas.values()}, set()
     secret = keys["net"].live[0].secret
     for peer in ("w2", "w3", "w4"):
@@ -77,6 +81,6 @@ def test_the_epoch_and_both_nodes_have_to_be_ready() -> None:
 
 
 def test_a_derivation_of_a_later_release_is_no_key_at_all() -> None:
-    keys, senseless = keys_of(assignment(2))
+    keys, errors = parse_scopes(assignment(2).keys)
     assert keys == {}
-    assert "make no sense" in senseless["net"]
+    assert "invalid keys" in errors["net"]

@@ -1,103 +1,51 @@
-"""What each task of this node can look up: the managers' services, and the endpoints that gossip tells of."""
+"""Pure construction of DNS data: a zone for each network, and a view of the zones for each sandbox."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
-from typing import TypeAlias
 
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.dns_names import Address, Service, View, Zone, make_zone, rotation
+from swarmnet.core.network.dns_names import Address, EndpointGroup, View, Zone, make_zone, rotation
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
-from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import ip_of
-from swarmnet.worker.orchestrator.process.executor import hostname_of
-
-Known: TypeAlias = Callable[[str], tuple[tuple[Endpoint, ...], tuple[Endpoint, ...]]]
-"""The endpoints of a network by its id, this node's own among them; and those that are in doubt."""
+from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
 
 
-def zone_of(
+def build_zone(
     network: str,
     subnets: tuple[str, ...],
-    services: tuple[Service, ...],
-    sure: tuple[Endpoint, ...],
-    doubtful: tuple[Endpoint, ...],
+    groups: tuple[EndpointGroup, ...],
+    confirmed: tuple[Endpoint, ...],
+    unconfirmed: tuple[Endpoint, ...],
 ) -> Zone:
-    """The names of a network: `sure` endpoints are there, as gossip has it, and `doubtful` ones may be."""
-    there, may_be = (tuple(with_ipv6(each, subnets)) for each in (sure, doubtful))
-    return make_zone(network, subnets, services, (*there, *may_be), rotation(there, may_be))
+    """Build a network's DNS zone. `unconfirmed` endpoints belong to nodes that have gone silent."""
+    known, stale = (tuple(with_ipv6(each, subnets)) for each in (confirmed, unconfirmed))
+    return make_zone(network, subnets, groups, (*known, *stale), rotation(known, stale))
 
 
-Zones: TypeAlias = ResultCache[
-    [str, tuple[str, ...], tuple[Service, ...], tuple[Endpoint, ...], tuple[Endpoint, ...]], Zone
-]
-"""What `zone_of` made last, by network id."""
+def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone]) -> View:
+    """Return the names that a sandbox can resolve. Both mappings are keyed by network id.
 
-
-def zones_of(assignment: dispatcher.Assignment, known: Known, cache: Zones) -> dict[str, Zone]:
-    """The names of each network, by network id."""
-    return {each.network.meta.id: _zone(each, known, cache) for each in assignment.networks}
-
-
-def views(
-    assignment: dispatcher.Assignment, running: Collection[str], zones: Mapping[str, Zone]
-) -> dict[str, View]:
-    """What tasks that run, or are to run, can look up, by task id."""
-    networks = {each.network.meta.id: each.network for each in assignment.networks}
-    return {
-        assigned.task.meta.id: _view(assigned, networks, zones)
-        for assigned in assignment.tasks
-        if assigned.task.meta.id in running
-    }
-
-
-def _zone(assigned: dispatcher.AssignedNetwork, known: Known, cache: Zones) -> Zone:
-    network = assigned.network
-    subnets = tuple(each.cidr for each in network.subnets)
-    services = tuple(
-        Service(
-            service.id,
-            service.name,
-            tuple(service.aliases),
-            tuple(ip_address(ip) for ip in service.addresses),
-        )
-        for service in assigned.services
-    )
-    return cache.of(network.meta.id, network.name, subnets, services, *known(network.meta.id))
-
-
-def _view(
-    assigned: dispatcher.AssignedTask, networks: Mapping[str, types.Network], zones: Mapping[str, Zone]
-) -> View:
-    """What one task can look up. Where all networks are internal nothing goes outside, and a question for a
-    name would.
-
-    The mesh's network has no names: those who publish ports have nothing else in common.
+    A sandbox whose networks are all internal forwards no queries, because they would leave the host. The
+    ingress network contributes no names: its members have nothing in common but publishing a port.
     """
-    joined = [each.network_id for each in assigned.task.attachments if each.network_id in networks]
-    here = [each for each in joined if not networks[each].ingress]
-    internal = bool(joined) and all(networks[each].internal for each in joined)
+    ids = (each.network_id for each in sandbox.endpoints)
+    joined = {id_: networks[id_].network for id_ in ids if id_ in networks}
+    visible = (zones[id_] for id_, network in joined.items() if not network.ingress)
     return View(
-        hostname_of(assigned.task, assigned.service_name),
-        tuple(_own(assigned.task)),
-        (*_given(assigned.task.spec.dns.hosts), *(zones[each] for each in here)),
-        forwards=not internal,
-        resolvers=tuple(assigned.task.spec.dns.servers),
+        sandbox.hostname,
+        tuple(ip_of(address) for each in sandbox.endpoints for address in each.addresses),
+        (*_extra_hosts_zone(sandbox.extra_hosts), *visible),
+        forwards=not joined or not all(each.internal for each in joined.values()),
+        resolvers=sandbox.dns_servers,
     )
 
 
-def _given(hosts: Iterable[str]) -> Iterable[Zone]:
-    """The names that a service brings along, as if they were of a network before all others."""
+def _extra_hosts_zone(hosts: Iterable[str]) -> Iterable[Zone]:
+    """Yield one zone with the NAME:ADDRESS entries, or nothing if there are none."""
     names: defaultdict[str, tuple[Address, ...]] = defaultdict(tuple)
     for name, _, address in (each.partition(":") for each in hosts):
         names[name.lower()] += (ip_address(address),)
     if names:
         yield Zone("", (), names, {ip: name for name, ips in names.items() for ip in ips})
-
-
-def _own(task: types.Task) -> Iterable[Address]:
-    for each in task.attachments:
-        yield from (ip_of(address) for address in (each.address, each.address_v6) if address)

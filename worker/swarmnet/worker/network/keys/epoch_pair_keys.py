@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -23,11 +23,11 @@ from urllib.parse import quote
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.compat.features import Feature
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.files import replace_file
+from swarmnet.worker.network.interface import NetworkAssignment
 
 log = structlog.get_logger()
 
@@ -56,14 +56,15 @@ class EpochPairKeys:
         """Public keys that the managers have yet to publish, by network and epoch. No task starts there."""
 
     def assign(
-        self, assignment: dispatcher.Assignment, keys: Mapping[str, Epochs], is_alive: Callable[[str], bool]
+        self, assignment: NetworkAssignment, keys: Mapping[str, Epochs], in_use: Collection[str]
     ) -> dict[str, Epochs]:
-        """Return `keys` with this worker's pair key in each epoch, and erase the keys of all other epochs."""
-        enabled = self._boot and assignment.cluster_version >= Feature.EPOCH_PAIR_KEYS.since
-        encrypted = {each.network.meta.id for each in assignment.networks if each.network.encrypted}
+        """Return `keys` with this worker's pair key in each epoch, and erase the keys of all other epochs.
+
+        `in_use` holds the ids of the networks that already carry traffic on this node.
+        """
+        enabled = self._boot and assignment.epoch_pair_keys
+        encrypted = {id_ for id_, each in assignment.networks.items() if each.network.encrypted}
         networks = encrypted & keys.keys() if enabled else set()
-        tasks = (each.task for each in assignment.tasks if networks and is_alive(each.task.meta.id))
-        in_use = {each.network_id for task in tasks for each in task.attachments}
         self._keep_only(networks)
         self.unpublished = {}
         paired = {id_: self._pair(keys[id_], assignment.node_index, in_use=id_ in in_use) for id_ in networks}

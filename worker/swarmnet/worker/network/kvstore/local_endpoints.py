@@ -1,6 +1,6 @@
 """The endpoints of this host on networks of the cluster store: claimed, kept there, and released.
 
-`by_task` is what is to be on this host, and the store follows: a claim that got lost there is made again, one
+`by_id` is what is to be on this host, and the store follows: a claim that got lost there is made again, one
 of a task that is gone, or never came to be, is released, after the kernel has let go of it. If somebody else
 has the address or the name by then, as an operator gave it away, and keeps it, the task ends.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -18,7 +18,6 @@ from typing import Final
 import structlog
 from google.protobuf.message import DecodeError
 
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, ResourceExhausted, SwarmnetError
@@ -29,7 +28,6 @@ from swarmnet.core.network.kvstore.changes import joinable
 from swarmnet.core.network.kvstore.claims import CLAIMS, claimant, claims, endpoint_key, name_claim
 from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
-from swarmnet.worker.orchestrator.process.executor import has_ended
 
 log = structlog.get_logger()
 _MOST_AMONG: Final = 256
@@ -44,7 +42,7 @@ PAUSE_S: Final = 0.05
 
 
 class LocalEndpoints:
-    """`changed` is called when `by_task` has; `is_held` says whether the kernel has something of a task,
+    """`changed` is called when `by_id` has; `is_held` says whether the kernel has something of a task,
     `check` refuses a network that this host cannot have."""
 
     def __init__(
@@ -55,8 +53,10 @@ class LocalEndpoints:
         check: Callable[[types.Network], None],
     ) -> None:
         self._registry, self._changed, self._is_held, self._check = registry, changed, is_held, check
-        self.by_task: dict[str, shared.SharedEndpoint] = {}
+        self.by_id: dict[str, shared.SharedEndpoint] = {}
         """The endpoints of this host, by task id."""
+        self.ending: set[str] = set()
+        """The ids of the endpoints whose commands are to be stopped. Each stays until `remove` is called."""
         self._claiming: set[str] = set()
         self._disputed: dict[str, float] = {}
         """Since when another has what this host claims, by key, as of the last look."""
@@ -67,54 +67,45 @@ class LocalEndpoints:
     def resume(self, is_alive: Callable[[shared.SharedEndpoint], bool]) -> None:
         """Go on with the endpoints of an earlier process that are still used."""
         known = self._registry.picture.of_host(self._registry.host_id)
-        self.by_task = {each.task.meta.id: each for each in known if is_alive(each)}
+        self.by_id = {each.task.meta.id: each for each in known if is_alive(each)}
 
-    async def claim(
-        self, network_ref: str, task: types.Task, name: str, pid: int = 0
-    ) -> shared.SharedEndpoint:
-        """Give the task a place on the network, and have it here. The name is the task's own if it is empty.
+    async def claim(self, network_ref: str, endpoint: shared.SharedEndpoint) -> None:
+        """Claim a new endpoint's name and a free address on the network, and add it to this host.
 
-        NotFound, AlreadyExists for a name in use there, ResourceExhausted for a network that is full.
+        Raise NotFound, AlreadyExists if the name is taken, or ResourceExhausted if the network is full.
         """
-        network = joinable(await self._registry.networks(), network_ref)
+        network, id_ = joinable(await self._registry.networks(), network_ref), endpoint.task.meta.id
         self._check(network)
-        endpoint = shared.SharedEndpoint(task=task, name=name or f"run-{task.meta.id[:12]}", pid=pid)
         check_name(endpoint.name, "endpoint")
-        endpoint.task.spec.hostname = endpoint.name
         endpoint.task.spec.networks.append(network.meta.id)
-        self._claiming.add(task.meta.id)
+        self._claiming.add(id_)
         try:
             await self._take_name(endpoint, network)
             await self._take_address(endpoint, network)
             joinable(await self._registry.networks(), network.meta.id)  # not removed meanwhile
-            await self._registry.save()  # a process that is killed now finds its task again
-            self.by_task[task.meta.id] = endpoint
+            await self._registry.save()  # a worker that is killed now finds the endpoint again
+            self.by_id[id_] = endpoint
         finally:
-            self._claiming.discard(task.meta.id)
-            self.wake()  # what was claimed in vain is released
+            self._claiming.discard(id_)
+            self.wake()  # releases the claims of a failed attempt
         self._changed()
-        return endpoint
 
-    def end(self, task_id: str) -> None:
-        """The task is to go, and then its place."""
-        if task_id in self.by_task:
-            self.by_task[task_id].task.desired_state = types.TASK_STATE_REMOVE
+    def end(self, endpoint_id: str) -> None:
+        """Disconnect a connected process now, or mark a command's endpoint as ending."""
+        if (endpoint := self.by_id.get(endpoint_id)) is None:
+            return
+        if endpoint.pid:
+            self.remove(endpoint_id)
+        else:
+            self.ending.add(endpoint_id)
             self._changed()
 
-    def note(self, statuses: Mapping[str, dispatcher.TaskStatus]) -> None:
-        """How far the tasks are: those that have ended as they were to, and processes that are gone, go."""
-        over = [
-            task_id
-            for task_id, place in self.by_task.items()
-            if task_id in statuses
-            and has_ended(statuses[task_id])
-            and (place.pid or place.task.desired_state == types.TASK_STATE_REMOVE)
-        ]
-        for task_id in over:
-            del self.by_task[task_id]
-        if over:
+    def remove(self, endpoint_id: str) -> None:
+        """Remove an endpoint from this host. Its claims are released once the kernel no longer has it."""
+        self.ending.discard(endpoint_id)
+        if self.by_id.pop(endpoint_id, None) is not None:
             self._changed()
-        self.wake()
+            self.wake()
 
     def wake(self) -> None:
         """Something may be different here or in the store."""
@@ -138,14 +129,14 @@ class LocalEndpoints:
         there = self._registry.picture.claims_of(self._registry.host_id)
         held = Counter(there.values())
         disputed, self._disputed = self._disputed, {}
-        for task_id, endpoint in list(self.by_task.items()):
-            if held[task_id] == CLAIMS or endpoint.task.desired_state == types.TASK_STATE_REMOVE:
+        for task_id, endpoint in list(self.by_id.items()):
+            if held[task_id] == CLAIMS or task_id in self.ending:
                 continue
             for key, value in claims(endpoint).items():
                 if key not in there:
                     await self._claim_again(key, value, task_id, disputed.get(key))
         for key, task_id in there.items():
-            if task_id not in self.by_task.keys() | self._claiming and not self._is_held(task_id):
+            if task_id not in self.by_id.keys() | self._claiming and not self._is_held(task_id):
                 await self._registry.release(key)
 
     async def _claim_again(self, key: str, value: bytes, task_id: str, since: float | None) -> None:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import AsyncGenerator, Iterable
-from typing import NoReturn, Protocol
+from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
@@ -27,23 +25,26 @@ from swarmnet.core.network.kvstore.claims import ENDPOINTS, claims
 from swarmnet.core.network.kvstore.sealing import read_scope
 from swarmnet.core.network.networks import is_as_requested, is_encrypted
 from swarmnet.core.store.calls import reused
+from swarmnet.worker.compat.store_records import new_record
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import LocalEndpoints, find_endpoint
 from swarmnet.worker.network.kvstore.registry import Registry
-
-
-class Lender(Protocol):
-    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
 
 
 class StoreModeService:
     """Each answer is of the store as it is then; Unavailable while it cannot be reached."""
 
     def __init__(
-        self, registry: Registry, endpoints: LocalEndpoints, keyring: Keyring, lender: Lender, why_plain: str
+        self,
+        registry: Registry,
+        endpoints: LocalEndpoints,
+        keyring: Keyring,
+        adopt_namespace: Callable[[str, int], Awaitable[None]],
+        why_plain: str,
     ) -> None:
         """`why_plain`: what networks cannot be encrypted for; empty if they can."""
-        self._registry, self._local, self._keyring, self._lender = registry, endpoints, keyring, lender
+        self._registry, self._local, self._keyring = registry, endpoints, keyring
+        self._adopt_namespace = adopt_namespace
         self._why_plain = why_plain
 
     async def create_network(self, request: control.CreateNetworkRequest) -> control.CreateNetworkResponse:
@@ -158,11 +159,12 @@ class StoreModeService:
         return answer
 
     async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
-        task = self._task(make_id(secrets.token_bytes(16)), "", ())
-        await self._lender.adopt_namespace(task.meta.id, request.pid)
-        endpoint = await self._local.claim(request.network, task, request.name, request.pid)
+        id_ = make_id(secrets.token_bytes(16))
+        await self._adopt_namespace(id_, request.pid)
+        endpoint = new_record(id_, self._registry.host_id, request.name, pid=request.pid)
+        await self._local.claim(request.network, endpoint)
         address = endpoint.task.attachments[0].address
-        return local.ConnectResponse(task_id=task.meta.id, name=endpoint.name, address=address)
+        return local.ConnectResponse(task_id=id_, name=endpoint.name, address=address)
 
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
         network = await self.get_network(control.GetRequest(ref=request.network))
@@ -186,40 +188,6 @@ class StoreModeService:
         for key in claims(endpoint):
             await self._registry.delete(key)
         return local.DisconnectResponse()
-
-    # As the managers' dispatcher would answer (worker/orchestrator/attachments.py).
-
-    async def Attach(
-        self, request: dispatcher.AttachTaskRequest, timeout: float
-    ) -> dispatcher.AttachTaskResponse:
-        del timeout  # each call to the store has its own
-        task = self._task(
-            id_of_request(request.request_id, secrets.token_bytes(16)), request.image, request.command
-        )
-        endpoint = await self._local.claim(request.network, task, request.name)
-        return dispatcher.AttachTaskResponse(task_id=endpoint.task.meta.id)
-
-    async def AttachWith(self, request: dispatcher.AttachTaskRequest, timeout: float) -> NoReturn:
-        raise FailedPrecondition(
-            "a host without managers takes no such options of `swarmnet run`",
-            hint="The store would show them to all hosts. Put what the command needs into a script.",
-        )
-
-    async def Detach(
-        self, request: dispatcher.DetachTaskRequest, timeout: float
-    ) -> dispatcher.DetachTaskResponse:
-        del timeout
-        self._local.end(request.task_id)
-        return dispatcher.DetachTaskResponse()
-
-    def _task(self, task_id: str, image: str, command: Iterable[str]) -> types.Task:
-        return types.Task(
-            meta=types.Meta(id=task_id),
-            node_id=self._registry.host_id,
-            spec=types.ServiceSpec(image=image, command=command),
-            state=types.TASK_STATE_ASSIGNED,
-            desired_state=types.TASK_STATE_RUNNING,
-        )
 
     async def _endpoints(self, network: types.Network) -> list[shared.SharedEndpoint]:
         """The network's endpoints as they are in the store now."""

@@ -1,16 +1,19 @@
-"""A worker without managers: its networks are in a key-value store that it shares with other hosts.
+"""Store mode: a worker that has no managers and shares its networks with other hosts in a key-value store.
 
-What managers would assign, the store and this host's own endpoints say; agent, data path, executors and
-resolvers are those of swarm mode.
+The assignment is derived from the store and this host's own endpoints. The agent, data path, executors and
+resolvers are the same as in swarm mode.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
+import os
+import secrets
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import suppress
 from importlib.metadata import version
-from typing import Any, Final, Protocol
+from pathlib import Path
+from typing import Any, Final, NoReturn, Protocol
 
 import structlog
 
@@ -20,16 +23,21 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
-from swarmnet.core.network.kvstore.assignment import assignment
+from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
+from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.other_daemon import glance
 from swarmnet.worker import saved_state
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.config import Config
+from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import Datapath
 from swarmnet.worker.memory import Sweeper
+from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.resolver import Resolvers
 from swarmnet.worker.network.dns.upstream import Outside
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
+from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
 from swarmnet.worker.network.kvstore.endpoint_source import StoreRumours
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import PAUSE_S, LocalEndpoints
@@ -38,10 +46,14 @@ from swarmnet.worker.network.kvstore.reaper import Reaper
 from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.service import StoreModeService
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
+from swarmnet.worker.network.kvstore.stores.open import open_store
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
+from swarmnet.worker.network.reconciler import NetworkReconciler
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors
-from swarmnet.worker.orchestrator.external_processes import Unmanaged
+from swarmnet.worker.orchestrator.process.executor import has_ended
+from swarmnet.worker.orchestrator.reconciler import AssignedTask, TaskAssignment, TaskReconciler
+from swarmnet.worker.orchestrator.store_processes import ExitWatch, LocalDispatcher
 
 log = structlog.get_logger()
 
@@ -70,30 +82,34 @@ class SharedMember:
         self._presence = Presence(self.registry, store, _described(config), address.ttl_s)
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_held, self.check)
         self._executors = make_executors(config, self._task_changed)
-        self._tasks = Unmanaged(self._executors, self._pid_of, self._task_changed)
+        self._exits = ExitWatch(self.endpoints.remove)
         self._resolvers = Resolvers(datapath.run_in_sandbox, Outside(config.resolv_conf), config.names)
-        self._agent = Agent(
+        self._network = NetworkReconciler(
             config.data_path,
             datapath,
             StoreRumours(self.registry),
-            self._tasks,
-            self._report,
-            memory=config.endpoints,
-            retired=config.retired_epochs,
+            endpoints_file=config.endpoints,
+            retired_file=config.retired_epochs,
             encap=config.data_path_udp,
-            name=self._resolvers.serve,
-            dropped=Sweeper().soon,
+            serve_dns=self._resolvers.serve,
+            on_key_dropped=Sweeper().soon,
         )
+        self._agent = Agent(self._network, TaskReconciler(self._executors), self._report)
         datapath.on_soft_limit = self._agent.wake
-        datapath.on_flush = self._agent.mend
+        datapath.on_flush = self._agent.repair
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
         self.desk = StoreModeService(
-            self.registry, self.endpoints, self._keyring, self, _why_plain(config, address)
+            self.registry,
+            self.endpoints,
+            self._keyring,
+            datapath.adopt_namespace,
+            _why_plain(config, address),
         )
+        local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
         self._attachments = Attachments(
             config.state_dir,
-            self._ask,
-            self._tasks.statuses,
+            lambda call: call(local_dispatcher),
+            self._executors.statuses,
             self._executors.read_container,
             self._executors.until_left,
         )
@@ -122,7 +138,7 @@ class SharedMember:
             Reaper(self.registry).run(),
             self._follow_store(),
             saved_state.watch(self._agent.replace_keys),
-            firewall_watch.watch(self._agent.mend),
+            firewall_watch.watch(self._agent.repair),
         )
         self._jobs = [asyncio.create_task(self._supervised(work)) for work in works]
         log.info("worker active", host=self.registry.host_id, cluster_store=str(self._address))
@@ -134,7 +150,8 @@ class SharedMember:
         await asyncio.gather(*self._jobs, return_exceptions=True)
         await self._attachments.close()
         await self._resolvers.close()
-        self._tasks.close()
+        self._exits.watch({})
+        await self._network.close()
         await self._executors.close()
         await self._datapath.close()
         await self._store.close()
@@ -148,12 +165,9 @@ class SharedMember:
             state="inactive",
             error=next(filter(None, (each.last_error for each in self._parts)), ""),
             version=version("swarmnet"),
-            running_tasks=len(self.endpoints.by_task),
+            running_tasks=len(self.endpoints.by_id),
             cluster_store=str(self._address),
         )
-
-    async def adopt_namespace(self, task_id: str, pid: int) -> None:
-        await self._datapath.adopt_namespace(task_id, pid)
 
     def check(self, network: types.Network) -> None:
         """FailedPrecondition if this host cannot have the network, or has no place in the store."""
@@ -185,26 +199,30 @@ class SharedMember:
 
     def _assign(self) -> None:
         """Have the agent carry out what is to be now. Before this host has an index there is nothing."""
+        endpoints = self.endpoints.by_id
+        self._exits.watch({id_: each.pid for id_, each in endpoints.items() if each.pid})
         if not (host := self._presence.host).index:
             return
-        places = self.endpoints.by_task.values()
-        on = {place.network_id for each in places for place in each.task.attachments}
-        wanted = assignment(self.registry.picture, host, places, self._keyring.of(sorted(on)))
-        self._agent.assign(wanted)
-        self._executors.show_networks(frozenset(each.network.name for each in wanted.networks))
-        self._attachments.assigned(each for each in wanted.tasks if not self._pid_of(each.task.meta.id))
+        network = network_assignment(self.registry.picture, host, endpoints.values(), self._keyring.of)
+        commands = {
+            id_: AssignedTask(each.task, each.name, sandbox_of(each), id_ not in self.endpoints.ending)
+            for id_, each in endpoints.items()
+            if not each.pid
+        }
+        self._agent.assign((network, TaskAssignment(commands)))
+        self._executors.show_networks(frozenset(each.network.name for each in network.networks.values()))
+        self._attachments.assigned(each.task for each in commands.values())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self._presence.report(keys.scopes)
-        self.endpoints.note(statuses)
+        for id_ in self.endpoints.ending & statuses.keys():
+            if has_ended(statuses[id_]):
+                self.endpoints.remove(id_)
+        self.endpoints.wake()  # the kernel may have let go of a removed endpoint
 
     def _task_changed(self) -> None:
         self._attachments.note()
         self._agent.wake()
-
-    async def _ask(self, ask: Callable[[Any], Awaitable[Any]]) -> Any:
-        """What managers would be asked, the desk of this host answers."""
-        return await ask(self.desk)
 
     async def _supervised(self, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -214,10 +232,6 @@ class SharedMember:
             if not self.failed.done():
                 self.failed.set_exception(error)
 
-    def _pid_of(self, task_id: str) -> int:
-        found = self.endpoints.by_task.get(task_id)
-        return found.pid if found is not None else 0
-
     def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
         task_id = endpoint.task.meta.id
         if endpoint.pid:
@@ -226,6 +240,95 @@ class SharedMember:
 
     def _is_held(self, task_id: str) -> bool:
         return self._datapath.sandbox_namespace(task_id).exists()
+
+
+class SharedWorker:
+    """What the local service drives. `failed` fails when the process had better be started anew."""
+
+    def __init__(
+        self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], SharedDatapath]
+    ) -> None:
+        self._config, self._address = config, address
+        self._make_datapath = make_datapath
+        self._member: SharedMember | None = None
+        self._locks: list[int] = []
+        self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    @property
+    def member(self) -> SharedMember:
+        assert self._member is not None, "it was started"
+        return self._member
+
+    async def start(self) -> None:
+        """FailedPrecondition, in docker's words, on a host that is of a swarm."""
+        self._locks = lock(self._config)
+        identity = await asyncio.to_thread(IdentityFiles(self._config.state_dir).load)
+        if identity is not None or await _is_in_swarm(self._config.manager_socket):
+            raise swarm_in_use()
+        store, datapath = open_store(self._address), self._make_datapath(self._config)
+        self._member = SharedMember(self._config, self._address, store, datapath)
+        self.failed = self._member.failed
+        await self._member.start()
+
+    async def stop(self) -> None:
+        """Leave tasks and traffic as they are."""
+        if self._member is not None:
+            await self._member.stop()
+            self._member = None
+        while self._locks:
+            os.close(self._locks.pop())
+
+    def info(self) -> local.LocalInfo:
+        return self.member.info()
+
+    async def reading(self) -> Reading:
+        """The values for metrics. This worker is ready without a swarm."""
+        return Reading(error=self.info().error if self._member is not None else "starting", outside="")
+
+    def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
+        return self.member.attach(request, secrets.token_hex(16))
+
+    async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
+        return await self.member.desk.connect(request)
+
+    async def make_place(self, request: local.MakePlaceRequest) -> NoReturn:
+        raise FailedPrecondition(
+            "the networks of a cluster store take containers that run",
+            hint=f"swarmnet attach PID --network {request.network}",
+        )
+
+    async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
+        return await self.member.desk.disconnect(request)
+
+    async def list_endpoints(self, request: local.ListEndpointsRequest) -> local.ListEndpointsResponse:
+        return await self.member.desk.list_endpoints(request)
+
+    async def manage_images(self, question: ImagesQuestion) -> NodeImages:
+        return await self.member.manage_images(question)
+
+    async def join(self, request: local.JoinRequest) -> NoReturn:
+        raise store_in_use()
+
+    async def prepare_take_over(self) -> NoReturn:
+        raise store_in_use()
+
+    async def take_over(self, request: local.TakeOverRequest) -> NoReturn:
+        raise store_in_use()
+
+    async def reconnect(self, request: local.ReconnectRequest) -> NoReturn:
+        raise store_in_use()
+
+    async def leave(self) -> NoReturn:
+        raise FailedPrecondition(
+            "This node is not part of a swarm",
+            hint="Its networks are in a cluster store: see `swarmnet info`.",
+        )
+
+
+async def _is_in_swarm(manager: Path) -> bool:
+    """Whether this host's manager daemon, if there is one, is of a swarm."""
+    info = await glance(manager)
+    return info is not None and info.state not in ("inactive", "error")
 
 
 def _described(config: Config) -> shared.SharedHost:

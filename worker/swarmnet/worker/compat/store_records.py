@@ -1,0 +1,26 @@
+"""The cluster store's encoding of an endpoint, which release 0.1.0 defined as a task with one attachment.
+
+Hosts of different releases share a store without a version gate, so the encoding cannot change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import types_pb2 as types
+
+
+def new_record(
+    endpoint_id: str, host_id: str, name: str, *, pid: int = 0, image: str = "", command: Iterable[str] = ()
+) -> shared.SharedEndpoint:
+    """Return the record of a new endpoint, still without a network. An empty name is derived from the id."""
+    name = name or f"run-{endpoint_id[:12]}"
+    task = types.Task(
+        meta=types.Meta(id=endpoint_id),
+        node_id=host_id,
+        spec=types.ServiceSpec(image=image, command=command, hostname=name),
+        state=types.TASK_STATE_ASSIGNED,
+        desired_state=types.TASK_STATE_RUNNING,
+    )
+    return shared.SharedEndpoint(task=task, name=name, pid=pid)

@@ -1,0 +1,123 @@
+"""The types through which the rest of a worker uses its networks.
+
+    endpoint    an interface on one network, with its addresses
+    sandbox     a network namespace that holds endpoints, at most one for each network
+
+The network reconciler takes a NetworkAssignment and the sandboxes that should exist, and returns a
+NetworkStatus. It does not know what runs in a sandbox. The orchestrator imports nothing else of this package.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.balancing import HostPort
+from swarmnet.core.network.datapath.desired import LocalEndpoint, Peer
+from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.keys.epochs import Epochs
+
+
+@dataclass(frozen=True, slots=True)
+class Sandbox:
+    """A network namespace that should exist on this node. Its endpoints share its `id`."""
+
+    id: str
+    endpoints: tuple[LocalEndpoint, ...]
+    hostname: str
+    extra_hosts: tuple[str, ...] = ()
+    """NAME:ADDRESS entries that the sandbox resolves before any network's names."""
+    dns_servers: tuple[str, ...] = ()
+    """Upstream DNS servers to use instead of the host's."""
+    host_ports: tuple[HostPort, ...] = ()
+    is_mesh: bool = False
+    """True for the sandbox that forwards this node's routing mesh ports."""
+    ingress_ports: frozenset[tuple[str, int]] = frozenset()
+    """The (protocol, port) pairs that the routing mesh may reach in this sandbox."""
+    in_use: bool = False
+    """True while processes may be using the sandbox: its endpoints then stay published through kernel errors
+    and worker restarts, and its networks keep their pair keys."""
+    serving: bool = False
+    """True if DNS and load balancers should send new connections to its endpoints."""
+    superseded: bool = False
+    """True if a replacement exists: the sandbox gets new connections only until that one is known."""
+
+
+@dataclass(frozen=True, slots=True)
+class AssignedNetwork:
+    """A network on this node, the other nodes that are on it, and its named groups of endpoints."""
+
+    network: types.Network
+    peers: tuple[Peer, ...] = ()
+    groups: tuple[EndpointGroup, ...] = ()
+
+    @property
+    def peer_ids(self) -> frozenset[str]:
+        return frozenset(each.node_id for each in self.peers)
+
+
+@dataclass(frozen=True, slots=True)
+class GossipConfig:
+    """The settings that a node needs from the managers to take part in gossip."""
+
+    endpoint_keys: tuple[bytes, ...]
+    """Public keys that verify endpoint signatures; several while the key is being replaced."""
+    voucher: bytes
+    """This node's public keys, signed by the managers."""
+    seeds: tuple[tuple[str, str], ...]
+    """The node id and gossip address of some live workers."""
+    seed_pair_keys: Mapping[str, bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkAssignment:
+    """The networks and keys that this node should have. Networks are keyed by id, keys by scope."""
+
+    node_id: str
+    node_index: int
+    networks: Mapping[str, AssignedNetwork] = field(default_factory=dict)
+    keys: Mapping[str, Epochs] = field(default_factory=dict)
+    key_errors: Mapping[str, str] = field(default_factory=dict)
+    """The reason for each scope whose keys failed validation. Such a scope keeps its previous keys."""
+    sandboxes: tuple[Sandbox, ...] = ()
+    """Sandboxes that no task owns. They exist for as long as they are assigned."""
+    gossip: GossipConfig | None = None
+    """None with a cluster store, where endpoints are neither signed nor gossiped."""
+    mesh_marks: frozenset[str] = frozenset()
+    """The id suffixes (`service_mark`) that identify endpoints of the routing mesh."""
+    epoch_pair_keys: bool = False
+    """True if the cluster version allows a separate pair key for each epoch."""
+    rollback: int = 0
+    """If not 0, the host was restored from a snapshot unless its key ledger has reached this number."""
+
+
+@dataclass(frozen=True, slots=True)
+class SandboxStatus:
+    """The state of a sandbox after a reconciliation."""
+
+    namespace: Path
+    error: str
+    """The reason that one of its networks, interfaces or published ports is missing; empty if none is."""
+    ready: bool
+    """True if a process may start in it: there is no error, and peers can derive its networks' keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkStatus:
+    """The result of a reconciliation. `keys` acknowledges only the epochs that are really installed."""
+
+    sandboxes: Mapping[str, SandboxStatus]
+    keys: dispatcher.KeyReport
+    error: str
+    """The first error of the reconciliation; empty if the node matches its assignment."""
+
+
+def local_endpoints(attachments: Iterable[types.Attachment]) -> tuple[LocalEndpoint, ...]:
+    """Convert the API's attachments into the endpoints of a sandbox, in interface order."""
+    return tuple(
+        LocalEndpoint(a.network_id, tuple(filter(None, (a.address, a.address_v6))), a.mac, a.signature)
+        for a in attachments
+    )

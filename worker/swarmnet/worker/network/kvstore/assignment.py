@@ -1,0 +1,56 @@
+"""Conversion of the cluster store's contents into this host's network assignment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.api.v1 import shared_pb2 as shared
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.datapath.desired import Peer
+from swarmnet.core.network.dns_names import EndpointGroup
+from swarmnet.core.network.kvstore.cache import StoreCache
+from swarmnet.worker.network.interface import AssignedNetwork, NetworkAssignment, Sandbox, local_endpoints
+from swarmnet.worker.network.keys.scopes import parse_scopes
+
+
+def network_assignment(
+    cache: StoreCache,
+    host: shared.SharedHost,
+    endpoints: Collection[shared.SharedEndpoint],
+    keys_of: Callable[[Iterable[str]], Iterable[dispatcher.ScopeKeys]],
+) -> NetworkAssignment:
+    """Return the networks and keys that the host's own `endpoints` need, even if the store has lost these.
+
+    It includes a sandbox for each connected process. `keys_of` returns the keys of the given networks.
+    """
+    joined = {each.task.attachments[0].network_id for each in endpoints}
+    networks = {
+        network.meta.id: _network(cache, network, host, endpoints)
+        for network in cache.networks.networks
+        if network.meta.id in joined
+    }
+    sandboxes = tuple(sandbox_of(each, running=True) for each in endpoints if each.pid)
+    return NetworkAssignment(host.id, host.index, networks, *parse_scopes(keys_of(sorted(joined))), sandboxes)
+
+
+def sandbox_of(endpoint: shared.SharedEndpoint, *, running: bool = False) -> Sandbox:
+    """Return the sandbox that holds a stored endpoint. `running` marks it as in use and serving."""
+    endpoints = local_endpoints(endpoint.task.attachments)
+    return Sandbox(endpoint.task.meta.id, endpoints, endpoint.name, in_use=running, serving=running)
+
+
+def _network(
+    cache: StoreCache, network: types.Network, host: shared.SharedHost, own: Iterable[shared.SharedEndpoint]
+) -> AssignedNetwork:
+    id_ = network.meta.id
+    names = {each.task.meta.id: each.name for each in cache.endpoints.get(id_, {}).values()}
+    names |= {each.task.meta.id: each.name for each in own if each.task.attachments[0].network_id == id_}
+    peers = (
+        Peer(each.id, each.index, each.data_path_address, each.data_path_udp)
+        for each in cache.on_network(id_)
+        if each.id != host.id
+    )
+    return AssignedNetwork(
+        network, tuple(peers), tuple(EndpointGroup(*each) for each in sorted(names.items()))
+    )

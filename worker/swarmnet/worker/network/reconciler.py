@@ -1,0 +1,397 @@
+"""The network reconciler: applies a network assignment to gossip, the kernel and DNS, in that order.
+
+It is the only writer of all three. A kernel error is reported in the status and blocks nothing else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+
+from swarmnet.api.v1.dispatcher_pb2 import NodeNotice
+from swarmnet.core.errors import SwarmnetError
+from swarmnet.core.network.datapath.desired import Desired
+from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.core.network.endpoints import Endpoint, number_of
+from swarmnet.core.network.gossip.members import Rumor, State
+from swarmnet.core.network.keys.epochs import Epochs
+from swarmnet.core.network.keys.pair_key import PairKey
+from swarmnet.core.result_cache import ResultCache
+from swarmnet.core.text.cidr import ip_of
+from swarmnet.host.background_writer import BackgroundWriter
+from swarmnet.worker.network import remote_endpoints
+from swarmnet.worker.network.datapath.report import NetworkReport, Report
+from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes
+from swarmnet.worker.network.dns.naming import build_view, build_zone
+from swarmnet.worker.network.interface import (
+    GossipConfig,
+    NetworkAssignment,
+    NetworkStatus,
+    Sandbox,
+    SandboxStatus,
+)
+from swarmnet.worker.network.keys.epoch_pair_keys import EpochPairKeys
+from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
+from swarmnet.worker.network.keys.scopes import key_report
+
+log = structlog.get_logger()
+
+REPAIR_PERIOD_S: Final = 30.0
+"""The interval at which the whole kernel state is listed and repaired, in case another program changed it."""
+
+
+class Kernel(Protocol):
+    """The data path operations that the network reconciler uses."""
+
+    @property
+    def ledger_number(self) -> int: ...
+    async def apply(self, desired: Desired) -> Report: ...
+    async def reconcile(self) -> Report: ...
+    async def handle_rollback(self, number: int) -> bool: ...
+    def sandbox_namespace(self, sandbox_id: str) -> Path: ...
+
+
+class Discovery(Protocol):
+    """The exchange of endpoints with other nodes: gossip in a swarm, otherwise the cluster store."""
+
+    def set_endpoint_key(self, *public: bytes) -> None: ...
+    def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None: ...
+    def set_epochs(self, epochs: Epochs) -> None: ...
+    def forget(self, scope: str) -> None: ...
+    def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
+    def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
+    def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...
+    def leave_network(self, network_id: str) -> None: ...
+    def restart(self) -> None: ...
+    def endpoints(self, network_id: str) -> tuple[Endpoint, ...]: ...
+    def members(self) -> tuple[Rumor, ...]: ...
+    def installed(self, scope: str) -> tuple[tuple[int, ...], int]: ...
+
+
+@dataclass(slots=True)
+class _Announcer:
+    """A Discovery and the state last passed to it, so that only changes are passed on."""
+
+    discovery: Discovery
+    keys: Mapping[str, Epochs] = field(default_factory=dict)
+    networks: dict[str, tuple[frozenset[str], list[tuple[Endpoint, bytes]]]] = field(default_factory=dict)
+    """The peers and the signed local endpoints of each joined network."""
+    seeds: tuple[tuple[str, str], ...] = ()
+    pair_keys: tuple[bytes, Mapping[str, bytes]] = field(default_factory=lambda: (b"", {}))
+    """Passed on only when they change, because gossip may have learned newer ones from peers since."""
+
+    def set_keys(self, keys: Mapping[str, Epochs], config: GossipConfig | None) -> None:
+        """Install `keys`, drop all other scopes, and then contact the seeds."""
+        if config is not None:
+            self.discovery.set_endpoint_key(*config.endpoint_keys)
+            if (config.voucher, config.seed_pair_keys) != self.pair_keys:
+                self.pair_keys = config.voucher, config.seed_pair_keys
+                self.discovery.set_pair_keys(*self.pair_keys)
+        for scope in self.keys.keys() - keys.keys():
+            if self.networks.pop(scope, None) is not None:
+                self.discovery.leave_network(scope)  # needs the keys that are dropped next
+            self.discovery.forget(scope)
+        for scope, epochs in keys.items():
+            if self.keys.get(scope) != epochs:
+                self.discovery.set_epochs(epochs)
+        self.keys = keys
+        if config is not None and config.seeds != self.seeds:
+            self.seeds = config.seeds
+            self.discovery.join(config.seeds)
+
+    def publish(self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]) -> None:
+        """Publish exactly the endpoints of `sandboxes`, and leave the networks that are not assigned."""
+        for network_id in self.networks.keys() - assignment.networks.keys():
+            del self.networks[network_id]
+            self.discovery.leave_network(network_id)
+        for network_id, endpoints in _signed_endpoints(assignment, sandboxes).items():
+            peers = assignment.networks[network_id].peer_ids
+            if self.networks.get(network_id) != (peers, endpoints):
+                self.networks[network_id] = peers, endpoints
+                self.discovery.set_peers(network_id, peers)
+                self.discovery.publish(network_id, endpoints)
+
+
+def _signed_endpoints(
+    assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]
+) -> dict[str, list[tuple[Endpoint, bytes]]]:
+    """Return the sandboxes' endpoints by network id, without those that still await their signature."""
+    signed: dict[str, list[tuple[Endpoint, bytes]]] = {id_: [] for id_ in assignment.networks}
+    for sandbox in sandboxes:
+        for local in sandbox.endpoints:
+            if local.network_id in signed and (local.signature or assignment.gossip is None):
+                endpoint = Endpoint(
+                    local.network_id,
+                    sandbox.id,
+                    ip_of(local.addresses[0]),
+                    local.mac,
+                    assignment.node_id,
+                    sandbox.serving,
+                    number_of(local.signature),
+                    sandbox.superseded,
+                )
+                signed[local.network_id].append((endpoint, local.signature))
+    return signed
+
+
+class NetworkReconciler:
+    """Keeps a node's keys, tunnels, sandboxes and DNS names as assigned.
+
+    `address` is the node's data path address, and `encap` selects ESP in UDP. `serve_dns` receives the DNS
+    view of each sandbox, `notify` receives events for operators, and `on_key_dropped` is called when the node
+    discards the keys of a scope.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        kernel: Kernel,
+        discovery: Discovery,
+        *,
+        endpoints_file: Path,
+        retired_file: Path | None = None,
+        encap: bool = False,
+        pair_key: PairKey | None = None,
+        pair_keys_dir: Path | None = None,
+        serve_dns: Callable[[Mapping[str, View]], Awaitable[None]] | None = None,
+        notify: Callable[[Iterable[NodeNotice]], None] = lambda _: None,
+        on_key_dropped: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._address, self._encap, self._pair_key = address, encap, pair_key
+        self._kernel = kernel
+        self._programmer = _Programmer(kernel, notify)
+        self._announcer = _Announcer(discovery)
+        self._moved: tuple[str, Discovery] | None = None
+        self._serve_dns = serve_dns
+        self._on_key_dropped = on_key_dropped
+        self._retired = RetiredEpochs(retired_file)
+        self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
+        self._remote = remote_endpoints.load(endpoints_file)
+        self._remote_writer = BackgroundWriter[tuple[Endpoint, ...]](
+            lambda endpoints: remote_endpoints.save(endpoints_file, endpoints), self._remote.everything()
+        )
+        self._zones = ResultCache(build_zone)
+        self._connected: set[str] = set()
+        """The ids of the sandboxes whose interfaces existed after the last pass."""
+        self._zones_outdated = False
+
+    async def reconcile(
+        self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], now: float
+    ) -> NetworkStatus:
+        """Apply the assignment with `sandboxes` in addition to its own, and return the resulting status.
+
+        `now` is the event loop's time at the start of the pass. Work that is due later is left to the next.
+        """
+        sandboxes, self._zones_outdated = (*assignment.sandboxes, *sandboxes), False
+        if self._moved is not None:
+            (self._address, discovery), self._moved = self._moved, None
+            self._announcer = _Announcer(discovery)
+        if assignment.rollback and await self._kernel.handle_rollback(assignment.rollback):
+            log.warning("host was restored from a snapshot; replacing its keys to prevent nonce reuse")
+            self._announcer.discovery.restart()
+        # Gossip gets keys first, so that it can hear a peer that already has the next epoch.
+        await self._update_keys(assignment, sandboxes)
+        # Changes to existing endpoints do not wait for the kernel: peers must stop using a draining one.
+        existing = [each for each in sandboxes if each.in_use or each.id in self._connected]
+        self._announcer.publish(assignment, existing)
+        remote = self._update_remote_endpoints(assignment, now)
+        zones = self._build_zones(assignment, now)
+        desired = Desired(
+            assignment.node_id,
+            assignment.node_index,
+            self._address,
+            desired_networks(assignment, self._announcer.keys, remote, zones),
+            desired_sandboxes(assignment, sandboxes, zones),
+            self._encap,
+            self._pair_key,
+        )
+        report, error = await self._programmer.apply(desired, assignment, sandboxes, now)
+        connected = [each for each in sandboxes if each.id not in report.sandboxes]
+        self._zones_outdated = any(
+            each.serving and not each.in_use and each.id not in self._connected for each in connected
+        )
+        self._connected = {each.id for each in connected}
+        if self._serve_dns is not None:
+            served = (each for each in sandboxes if each.in_use or each.id in self._connected)
+            await self._serve_dns({each.id: build_view(each, assignment.networks, zones) for each in served})
+        # A new endpoint is published only once its interface exists.
+        if connected != existing:
+            self._announcer.publish(assignment, connected)
+        self._remote_writer.keep(self._remote.everything())
+        return self._status(assignment, sandboxes, report, error)
+
+    def failed_status(
+        self, assignment: NetworkAssignment, sandboxes: Sequence[Sandbox], error: str
+    ) -> NetworkStatus:
+        """Return the status to report after a pass was aborted by `error`. It acknowledges no new key."""
+        sandboxes = (*assignment.sandboxes, *sandboxes)
+        report = self._programmer.failed_report(assignment, sandboxes, error)
+        return self._status(assignment, sandboxes, report, error)
+
+    def next_deadline(self, now: float) -> float | None:
+        """Return the time of the next pass that a timer requires, given that the last one began at `now`."""
+        if self._zones_outdated:
+            return now
+        times = self._programmer.repair_at, self._remote.next_end(now)
+        return min((at for at in times if at is not None and at > now), default=None)
+
+    def move(self, address: str, discovery: Discovery) -> None:
+        """Switch to another data path address and a newly started `discovery` in the next pass."""
+        self._moved = address, discovery
+
+    def request_repair(self) -> None:
+        """Make the next pass list and repair the whole kernel state."""
+        self._programmer.repair_requested = True
+
+    async def replace_keys(self) -> None:
+        """Discard the kernel's SAs after a snapshot restore, so that no sequence number is sent twice.
+
+        Raise OSError if the kernel or the disk refuses.
+        """
+        await self._kernel.handle_rollback(self._kernel.ledger_number + 1)
+
+    async def close(self) -> None:
+        """Wait until the remote endpoints are saved."""
+        await self._remote_writer.close()
+
+    async def _update_keys(self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox]) -> None:
+        held = self._announcer.keys
+        keys = await self._retired.admit(assignment.node_id, assignment.keys, held)
+        keys |= {scope: held[scope] for scope in assignment.key_errors.keys() & held.keys()}
+        in_use = {each.network_id for sandbox in sandboxes if sandbox.in_use for each in sandbox.endpoints}
+        keys = self._epoch_pair_keys.assign(assignment, keys, in_use)
+        self._announcer.set_keys(keys, assignment.gossip)
+        if held.keys() - keys.keys():
+            self._on_key_dropped()
+
+    def _update_remote_endpoints(
+        self, assignment: NetworkAssignment, now: float
+    ) -> dict[str, tuple[Endpoint, ...]]:
+        """Return other nodes' endpoints by network id, including those retained for silent nodes."""
+        discovery = self._announcer.discovery
+        alive = frozenset(each.node_id for each in discovery.members() if each.state is not State.DEAD)
+        self._remote.keep_only(assignment.networks)
+        return {
+            id_: self._remote.update(id_, discovery.endpoints(id_), each.peer_ids, alive, now)
+            for id_, each in assignment.networks.items()
+        }
+
+    def _build_zones(self, assignment: NetworkAssignment, now: float) -> dict[str, Zone]:
+        self._zones.keep_only(assignment.networks)
+        zones = {}
+        for id_, each in assignment.networks.items():
+            local = (endpoint for endpoint, _ in self._announcer.networks[id_][1])
+            confirmed = *local, *self._announcer.discovery.endpoints(id_)
+            subnets = tuple(subnet.cidr for subnet in each.network.subnets)
+            unconfirmed = self._remote.doubtful(id_, now)
+            zones[id_] = self._zones.of(id_, each.network.name, subnets, each.groups, confirmed, unconfirmed)
+        return zones
+
+    def _status(
+        self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], report: Report, error: str
+    ) -> NetworkStatus:
+        keys = key_report(
+            self._announcer.keys,
+            {id_ for id_, each in assignment.networks.items() if each.network.encrypted},
+            report.networks,
+            self._announcer.discovery.installed,
+            assignment.key_errors,
+            retired=self._retired.refused,
+        )
+        self._epoch_pair_keys.add_to(keys)
+        errors = (
+            error,
+            self._retired.error,
+            *assignment.key_errors.values(),
+            *(each.error for each in report.networks.values()),
+            *report.sandboxes.values(),
+            *report.unpublished.values(),
+        )
+        statuses = {each.id: self._sandbox_status(each, report) for each in sandboxes}
+        return NetworkStatus(statuses, keys, next(filter(None, errors), ""))
+
+    def _sandbox_status(self, sandbox: Sandbox, report: Report) -> SandboxStatus:
+        error, unpublished = _sandbox_error(sandbox, report), self._epoch_pair_keys.unpublished
+        ready = not error and not any(each.network_id in unpublished for each in sandbox.endpoints)
+        return SandboxStatus(self._kernel.sandbox_namespace(sandbox.id), error, ready)
+
+
+def _sandbox_error(sandbox: Sandbox, report: Report) -> str:
+    """Return the first error among a sandbox's networks, interfaces and published ports."""
+    for endpoint in sandbox.endpoints:
+        network = report.networks.get(endpoint.network_id)
+        if network is None:
+            return f"network {endpoint.network_id} is not on this node"
+        if network.error:
+            return network.error
+    return report.sandboxes.get(sandbox.id) or report.unpublished.get(sandbox.id, "")
+
+
+class _Programmer:
+    """Applies desired states to the kernel, repairs it periodically, and notifies operators of findings."""
+
+    def __init__(self, kernel: Kernel, notify: Callable[[Iterable[NodeNotice]], None]) -> None:
+        self._kernel = kernel
+        self._notify = notify
+        self._last_networks: Mapping[str, NetworkReport] = {}
+        self._last_error = ""
+        self._warned = set[str]()
+        """The ids of the networks whose overlap with a host route was reported."""
+        self.repair_at = 0.0
+        self.repair_requested = False
+
+    async def apply(
+        self, desired: Desired, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], now: float
+    ) -> tuple[Report, str]:
+        """Program the kernel. Return its report, and the error if it could not be programmed at all."""
+        try:
+            report = await self._kernel.apply(desired)
+            self._warn_of_overlaps(assignment, report.shadowed)
+            if self.repair_requested:
+                self.repair_requested, self.repair_at = False, now  # even in the first pass
+            if now >= self.repair_at:
+                if self.repair_at:
+                    report = await self._kernel.reconcile()
+                    repairs = report.repairs.items()
+                    self._notify([NodeNotice(action="repair", network_id=n, reason=r) for n, r in repairs])
+                self.repair_at = asyncio.get_running_loop().time() + REPAIR_PERIOD_S
+        except (SwarmnetError, OSError) as error:
+            reason = " ".join(str(error).splitlines())
+            if reason != self._last_error:
+                log.warning("failed to program the data path", error=reason)
+            self._last_error = reason
+            return self.failed_report(assignment, sandboxes, reason), reason
+        self._last_networks, self._last_error = report.networks, ""
+        invalid = assignment.key_errors.keys() & report.networks.keys()
+        errors = {id_: replace(report.networks[id_], error=assignment.key_errors[id_]) for id_ in invalid}
+        return replace(report, networks=report.networks | errors), ""
+
+    def failed_report(
+        self, assignment: NetworkAssignment, sandboxes: Iterable[Sandbox], error: str
+    ) -> Report:
+        """Return a report for an unknown kernel state: no new epochs, and sandboxes in use stay connected."""
+        last, empty = self._last_networks, NetworkReport()
+        return Report(
+            {id_: replace(last.get(id_, empty), error=error) for id_ in assignment.networks},
+            {each.id: error for each in sandboxes if not each.in_use},
+        )
+
+    def _warn_of_overlaps(self, assignment: NetworkAssignment, routes: Mapping[str, str]) -> None:
+        """Warn once for each network with egress whose subnet hides a host route (`routes`, by subnet)."""
+        for id_ in assignment.networks.keys() - self._warned if routes else ():
+            network = assignment.networks[id_].network
+            subnet = next((each.cidr for each in network.subnets if each.cidr in routes), "")
+            if subnet and not network.internal:
+                self._warned.add(id_)
+                reason = (
+                    f"subnet {subnet} of network {network.name} overlaps {routes[subnet]}, which this host "
+                    "has a route to: the network's tasks here cannot reach hosts and containers there. "
+                    "Create the network again with another --subnet."
+                )
+                log.warning("network subnet overlaps a host route", reason=reason)
+                self._notify([NodeNotice(action="path", network_id=id_, reason=reason)])

@@ -1,0 +1,145 @@
+"""The task reconciler: requests a sandbox for each task, and starts and stops the tasks as assigned.
+
+A task starts once its sandbox is ready. A task that should stop is first withdrawn from DNS and load
+balancing, and keeps its sandbox until it has exited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final, Protocol
+
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
+from swarmnet.worker.network.interface import NetworkStatus, Sandbox
+from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended, task_spec
+
+DRAIN_S: Final = 0.25
+"""The time between withdrawing a task from DNS and stopping it. Gossip needs about a tenth of a second."""
+SUPERSEDED_DRAIN_S: Final = 5.0
+"""The drain period of a task whose replacement runs: nothing waits for it, and a busy peer may lag."""
+
+
+class TaskRunner(Protocol):
+    """The executor operations that the task reconciler uses."""
+
+    def statuses(self) -> Mapping[str, TaskStatus]: ...
+    def is_alive(self, task_id: str) -> bool: ...
+    def start(self, spec: TaskSpec) -> None: ...
+    def stop(self, task_id: str) -> None: ...
+    def forget(self, task_id: str) -> None: ...
+
+
+@dataclass(frozen=True, slots=True)
+class AssignedTask:
+    """A task on this node and the sandbox that it runs in. `should_run` is False if it is to be stopped."""
+
+    task: types.Task
+    service_name: str
+    sandbox: Sandbox
+    should_run: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TaskAssignment:
+    """The tasks that this node should have, and the contents of their secrets and configs, both by id."""
+
+    tasks: Mapping[str, AssignedTask] = field(default_factory=dict)
+    blobs: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    ended: frozenset[str] = frozenset()
+    """The ids of unassigned tasks that the managers still list. Their logs are kept."""
+
+
+class TaskReconciler:
+    """Keeps a node's tasks as assigned. Calls `on_secret_dropped` when a secret or config is unassigned."""
+
+    def __init__(self, runner: TaskRunner, on_secret_dropped: Callable[[], None] = lambda: None) -> None:
+        self._runner = runner
+        self._on_secret_dropped = on_secret_dropped
+        self._blob_ids: frozenset[str] = frozenset()
+        self._stop_at: dict[str, float] = {}
+        """The end of each draining task's drain period, in event loop time."""
+
+    def remove_unassigned(self, assignment: TaskAssignment) -> None:
+        """Stop the tasks that are no longer assigned, and delete those whose logs are not needed either."""
+        if self._blob_ids - assignment.blobs.keys():
+            self._on_secret_dropped()
+        self._blob_ids = frozenset(assignment.blobs)
+        for task_id in self._runner.statuses().keys() - assignment.tasks.keys():
+            if task_id in assignment.ended:
+                self._runner.stop(task_id)
+            else:
+                self._runner.forget(task_id)
+        self._stop_at = {id_: at for id_, at in self._stop_at.items() if id_ in assignment.tasks}
+
+    def sandboxes(self, assignment: TaskAssignment) -> list[Sandbox]:
+        """Return the sandboxes of the tasks that are about to start or still alive, even if stopping."""
+        known, sandboxes = self._runner.statuses(), []
+        for task_id, each in assignment.tasks.items():
+            if self._runner.is_alive(task_id):
+                running = _is_running(known.get(task_id))
+                serving, superseded = running and each.should_run, running and each.task.superseded
+                sandboxes.append(replace(each.sandbox, in_use=True, serving=serving, superseded=superseded))
+            elif each.should_run and task_id not in known:
+                sandboxes.append(each.sandbox)
+        return sandboxes
+
+    def reconcile(self, assignment: TaskAssignment, network: NetworkStatus, now: float) -> None:
+        """Start the tasks whose sandboxes are ready, and stop those whose drain period ended by `now`."""
+        known = self._runner.statuses()
+        for task_id, each in assignment.tasks.items():
+            status, sandbox = known.get(task_id), network.sandboxes.get(task_id)
+            if each.should_run and status is None and sandbox is not None and sandbox.ready:
+                self._runner.start(
+                    task_spec(each.task, each.service_name, sandbox.namespace, assignment.blobs)
+                )
+            elif not each.should_run and status is not None and not has_ended(status):
+                self._drain_and_stop(each.task, status, now)
+
+    def statuses(self, assignment: TaskAssignment, network: NetworkStatus) -> dict[str, TaskStatus]:
+        """Return the status of every assigned task by id, including any network error that affects it."""
+        known, statuses = self._runner.statuses(), {}
+        for task_id, each in assignment.tasks.items():
+            sandbox = network.sandboxes.get(task_id)
+            error = sandbox.error if sandbox is not None else ""
+            statuses[task_id] = _task_status(each, known.get(task_id), error)
+        return statuses
+
+    def started_since(self, reported: Mapping[str, TaskStatus]) -> dict[str, TaskStatus]:
+        """Return the statuses of the tasks that are running now but were not when `reported` was made."""
+        known = self._runner.statuses()
+        pending = (id_ for id_, each in reported.items() if not _is_running(each))
+        return {id_: known[id_] for id_ in pending if _is_running(known.get(id_))}
+
+    def next_deadline(self, now: float) -> float | None:
+        """Return the earliest end of a drain period after `now`, or None if there is none."""
+        return min((at for at in self._stop_at.values() if at > now), default=None)
+
+    def _drain_and_stop(self, task: types.Task, status: TaskStatus, now: float) -> None:
+        """Stop a task after its drain period, which lets peers remove it from DNS and load balancing."""
+        drain_s = SUPERSEDED_DRAIN_S if task.superseded else DRAIN_S
+        stop_at = self._stop_at.setdefault(status.task_id, asyncio.get_running_loop().time() + drain_s)
+        if now >= stop_at or not _is_running(status):
+            self._runner.stop(status.task_id)
+
+
+def _is_running(status: TaskStatus | None) -> bool:
+    return status is not None and status.state == types.TASK_STATE_RUNNING
+
+
+def _task_status(assigned: AssignedTask, known: TaskStatus | None, network_error: str) -> TaskStatus:
+    """Return a task's status for the managers. `known` is the executor's, or None if it never started."""
+    if known is None:
+        task_id = assigned.sandbox.id
+        if assigned.should_run:
+            return TaskStatus(task_id=task_id, state=types.TASK_STATE_PREPARING, message=network_error)
+        return TaskStatus(
+            task_id=task_id, state=types.TASK_STATE_SHUTDOWN, message="stopped before it started"
+        )
+    if not network_error or not _is_running(known):
+        return known
+    hinted = TaskStatus(hint=f"not connected as it should be: {network_error}")
+    hinted.MergeFrom(known)
+    return hinted
