@@ -68,7 +68,7 @@ class FakeKernel:
     """The same SAs as they came, without what was counted since."""
     policies: dict[tuple[int, bytes], bytes] = field(default_factory=dict)
     networks: dict[str, tuple[NetworkLinks, dict[str, Forward]]] = field(default_factory=dict)
-    tasks: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
+    sandboxes: dict[str, tuple[Interface, ...]] = field(default_factory=dict)
     egress: Gateway | None = None
     balancers: dict[str, Balancer] = field(default_factory=dict)
 
