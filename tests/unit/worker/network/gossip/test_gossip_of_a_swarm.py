@@ -19,7 +19,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.session import message_of
-from swarmnet.worker.assignment import keys_of
+from swarmnet.worker.network.keys.scopes import parse_scopes
 
 KEYS = {name: PairKey(SecretBytes(name.encode() * 16)) for name in ("w1", "w2", "w3")}
 
@@ -63,7 +63,7 @@ def worker(name: str, assignment: dispatcher.Assignment) -> Gossip:
     core.start(0.0)
     core.set_endpoint_key(assignment.endpoint_public_key)
     core.set_pair_keys(assignment.voucher, {each.node_id: each.pair_key for each in assignment.gossip_peers})
-    for epochs in keys_of(assignment)[0].values():
+    for epochs in parse_scopes(assignment.keys)[0].values():
         core.set_epochs(epochs)
     core.join([(each.node_id, each.address) for each in assignment.gossip_peers])
     return core
