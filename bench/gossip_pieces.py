@@ -370,7 +370,7 @@ def table(managers: Managers, owners: Sequence[Rumor], endpoints: int) -> list[b
 def _row(key: PairKey, owner: str, row: Sequence[tuple[Endpoint, bytes]]) -> list[bytes]:
     start = int(time.time() * 1000)
     entries = tuple(
-        Entry(owner, endpoint.task_id, start + number, endpoint, signature)
+        Entry(owner, endpoint.id, start + number, endpoint, signature)
         for number, (endpoint, signature) in enumerate(row)
     )
     said = (told[FRAME_HEAD_BYTES:] for _, told in delta_frames(Delta(owner, 0, entries[-1].time, entries)))

@@ -64,7 +64,7 @@ def update_bytes() -> int:
     owner = make_id(bytes(range(16)))
     endpoint, signature = Managers().signed([owner])[0]
     time = 1_700_000_000_000
-    entry = Entry(owner, endpoint.task_id, time, endpoint, signature)
+    entry = Entry(owner, endpoint.id, time, endpoint, signature)
     ((_, frame),) = delta_frames(Delta(owner, time - 1, time, (entry,)))
     assert endpoint.network_id == NETWORK
     return len(frame)

@@ -247,7 +247,7 @@ def test_signatures_in_any_form() -> None:
 
 
 def _delta(endpoint: Endpoint, signature: bytes) -> bytes:
-    entry = pb.TableEntry(task_id=endpoint.task_id.encode(), ip=endpoint.ip.packed, signature=signature)
+    entry = pb.TableEntry(task_id=endpoint.id.encode(), ip=endpoint.ip.packed, signature=signature)
     owner = endpoint.node_id.encode()
     return pb.TableDelta(owner=owner, until=1 << 41, span=9, entries=[entry]).SerializeToString()
 

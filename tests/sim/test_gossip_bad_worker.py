@@ -70,14 +70,14 @@ class Bad:
 
     def entry(self, owner: str, endpoint: Endpoint, ahead_ms: int = AHEAD_MS) -> Delta:
         until = self.now_ms + ahead_ms
-        return Delta(owner, 0, until, (Entry(owner, endpoint.task_id, until, endpoint, self.signature),))
+        return Delta(owner, 0, until, (Entry(owner, endpoint.id, until, endpoint, self.signature),))
 
 
 # -- the twenty forgeries ----------------------------------------------------------------------------------
 
 
 def takes_over_an_address(bad: Bad) -> None:
-    bad.deltas(bad.entry("n002", replace(bad.endpoint, task_id="mine", node_id="n002")))
+    bad.deltas(bad.entry("n002", replace(bad.endpoint, id="mine", node_id="n002")))
 
 
 def takes_over_a_task(bad: Bad) -> None:
@@ -99,7 +99,7 @@ def bends_a_mac(bad: Bad) -> None:
 
 def deletes_anothers_endpoint(bad: Bad) -> None:
     until = bad.now_ms + AHEAD_MS
-    bad.deltas(Delta("n001", 0, until, (Entry("n001", bad.endpoint.task_id, until),)))
+    bad.deltas(Delta("n001", 0, until, (Entry("n001", bad.endpoint.id, until),)))
 
 
 def says_that_another_has_nothing(bad: Bad) -> None:

@@ -491,7 +491,7 @@ async def test_a_running_task_whose_ports_are_not_published_stays_on_its_network
     bench.kernel.unpublished = {TASK: "port 80/tcp not published here"}
     statuses, _ = await bench.after(assigned(task(NET)))
     assert statuses[TASK].hint == "not connected as it should be: port 80/tcp not published here"
-    assert [endpoint.task_id for endpoint, _ in bench.gossip.published[NET]] == [TASK]
+    assert [endpoint.id for endpoint, _ in bench.gossip.published[NET]] == [TASK]
 
 
 async def test_a_kernel_that_takes_nothing_is_told_of_and_tried_again(
@@ -520,7 +520,7 @@ async def test_while_the_kernel_takes_nothing_all_else_goes_on(bench: Bench) -> 
     changed.keys[-1].CopyFrom(keys(NET, types.EPOCH_ROLE_CURRENT, types.EPOCH_ROLE_NEXT))
     statuses, report = await bench.after(changed)
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
-    assert {endpoint.task_id for endpoint, _ in bench.gossip.published[NET]} == {TASK, "o" * 25}
+    assert {endpoint.id for endpoint, _ in bench.gossip.published[NET]} == {TASK, "o" * 25}
     assert TASK in bench.views
     (scope,) = (each for each in report.scopes if each.scope == NET)
     assert (list(scope.installed), scope.sending) == ([1], 1)
@@ -602,7 +602,7 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
     service = "s" * 25
     named = assigned(task(NET))
     named.networks[0].services.add(id=service, name="web")
-    bench.gossip.heard = heard = (replace(ENDPOINT, task_id="u" * 16 + service[-9:]),)
+    bench.gossip.heard = heard = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
     await bench.after(named)
     assert bench.views[TASK].find("web") == (ENDPOINT.ip,)
 
@@ -799,7 +799,7 @@ async def test_a_task_looks_up_what_runs_on_its_networks(bench: Bench) -> None:
     named.networks[0].network.name = "net"
     named.networks[0].services.add(id=service, name="web", addresses=["10.0.1.2"])
     named.networks[0].services.add(id=TASK, name="own")
-    there = replace(ENDPOINT, task_id="u" * 16 + service[-9:])
+    there = replace(ENDPOINT, id="u" * 16 + service[-9:])
     bench.gossip.heard = (there,)
     await bench.after(named)
     view = bench.views[TASK]
@@ -820,8 +820,8 @@ async def test_the_ingress_network_admits_the_mesh_to_published_ports(bench: Ben
     assignment.networks[0].services.add(id=web, ports=[types.PublishedPort(published=8080, target=80)])
     assignment.networks[0].services.add(id=mesh)
     bench.gossip.heard = (
-        replace(ENDPOINT, task_id="u" * 16 + mesh[-9:], serving=False),
-        replace(ENDPOINT, task_id="v" * 16 + web[-9:], ip=ip_address("10.0.1.5"), mac="02:42:0a:00:01:05"),
+        replace(ENDPOINT, id="u" * 16 + mesh[-9:], serving=False),
+        replace(ENDPOINT, id="v" * 16 + web[-9:], ip=ip_address("10.0.1.5"), mac="02:42:0a:00:01:05"),
     )
     await bench.after(assignment)
     desired = bench.kernel.desired[-1]
@@ -836,7 +836,7 @@ async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> No
     mesh.networks[0].network.ingress = True
     published = types.PublishedPort(published=8080, target=80, protocol=types.PORT_PROTOCOL_UDP)
     mesh.networks[0].services.add(id=service, name="web", ports=[published])
-    bench.gossip.heard = (replace(ENDPOINT, task_id="u" * 16 + service[-9:]),)
+    bench.gossip.heard = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
     await bench.after(mesh)
     (desired,) = bench.kernel.desired[-1].sandboxes
     assert desired.ports == (Published("udp", 8080, 80, ("10.0.1.4",)),)

@@ -112,7 +112,7 @@ def rotation(endpoints: Collection[Endpoint], doubtful: Iterable[Endpoint]) -> R
 def _by_service(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]:
     addresses: dict[str, list[Address]] = defaultdict(list)
     for endpoint in endpoints:
-        addresses[service_mark(endpoint.task_id)].append(endpoint.ip)
+        addresses[service_mark(endpoint.id)].append(endpoint.ip)
     return {mark: tuple(sorted(ips, key=lambda ip: (ip.version, int(ip)))) for mark, ips in addresses.items()}
 
 
@@ -135,6 +135,6 @@ def make_zone(
             addresses[name] = addresses.get(name, ()) + (service.virtual or tasks)
             addresses[_TASKS + name] = addresses.get(_TASKS + name, ()) + tasks
     for endpoint in endpoints:
-        if title := titles.get(service_mark(endpoint.task_id)):
+        if title := titles.get(service_mark(endpoint.id)):
             names[endpoint.ip] = title
     return Zone(network, tuple(subnets), addresses, names, targets)

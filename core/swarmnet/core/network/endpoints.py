@@ -66,7 +66,7 @@ class Endpoint:
     """
 
     network_id: str
-    task_id: str
+    id: str
     ip: IPv4Address | IPv6Address
     mac: str
     node_id: str
@@ -76,10 +76,10 @@ class Endpoint:
 
     def signed_bytes(self) -> bytes:
         """What the signature covers: the label, then each field with its length (u16) before it."""
-        network, task, node = self.network_id.encode(), self.task_id.encode(), self.node_id.encode()
+        network, id_, node = self.network_id.encode(), self.id.encode(), self.node_id.encode()
         ip, mac = self.ip.packed, bytes.fromhex(self.mac.replace(":", ""))
         parts = [_LABEL]
-        for part in (network, task, ip, mac, node):
+        for part in (network, id_, ip, mac, node):
             parts += (_U16.pack(len(part)), part)
         return b"".join(parts)
 

@@ -36,12 +36,12 @@ def test_a_signed_endpoint_is_believed() -> None:
     "other",
     [
         replace(ENDPOINT, network_id="net2"),
-        replace(ENDPOINT, task_id="task2"),
+        replace(ENDPOINT, id="task2"),
         replace(ENDPOINT, ip=ip_address("10.0.1.4")),
         replace(ENDPOINT, ip=ip_address("::ffff:10.0.1.3")),
         replace(ENDPOINT, mac="02:42:0a:00:01:04"),
         replace(ENDPOINT, node_id="node2"),
-        replace(ENDPOINT, network_id="nett", task_id="ask"),
+        replace(ENDPOINT, network_id="nett", id="ask"),
     ],
 )
 def test_the_signature_is_for_exactly_that_endpoint(other: Endpoint) -> None:
@@ -55,9 +55,7 @@ def test_junk_is_no_signature_and_no_key(signature: bytes, key: bytes) -> None:
 
 
 def many(count: int) -> list[Endpoint]:
-    return [
-        replace(ENDPOINT, task_id=f"task{index}", ip=ip_address("10.0.1.3") + index) for index in range(count)
-    ]
+    return [replace(ENDPOINT, id=f"task{index}", ip=ip_address("10.0.1.3") + index) for index in range(count)]
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7, 8, 13, BATCH - 1, BATCH, BATCH + 1, 3 * BATCH + 5])

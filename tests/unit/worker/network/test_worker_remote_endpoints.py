@@ -54,7 +54,7 @@ def test_silence_in_between_starts_the_while_anew() -> None:
 
 
 def test_a_silent_nodes_address_is_not_taken_by_who_had_it_before(tmp_path: Path) -> None:
-    holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, task_id="t9", number=4)
+    holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, id="t9", number=4)
     save(tmp_path / "endpoints", [holder])
     remote_endpoints = load(tmp_path / "endpoints")
     assert remote_endpoints.update(NET, (former,), BOTH, frozenset({THERE}), 1) == (holder,)

@@ -27,7 +27,7 @@ def desired_networks(
     networks = []
     for id_, assigned in assignment.networks.items():
         network, targets = assigned.network, zones[id_].targets
-        mesh = (each.mac for each in remote[id_] if service_mark(each.task_id) in assignment.mesh_marks)
+        mesh = (each.mac for each in remote[id_] if service_mark(each.id) in assignment.mesh_marks)
         networks.append(
             DesiredNetwork(
                 id=id_,

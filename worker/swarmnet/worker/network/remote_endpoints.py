@@ -139,8 +139,8 @@ def load(path: Path) -> RemoteEndpoints:
     """What the predecessor of this process believed; nothing if the host restarted or it is unreadable."""
     try:
         return RemoteEndpoints(
-            Endpoint(network_id, task_id, ip_address(ip), mac, node_id, bool(serving), *number)
-            for network_id, task_id, ip, mac, node_id, serving, *number in json.loads(path.read_bytes())
+            Endpoint(network_id, id_, ip_address(ip), mac, node_id, bool(serving), *number)
+            for network_id, id_, ip, mac, node_id, serving, *number in json.loads(path.read_bytes())
         )
     except (FileNotFoundError, ValueError, TypeError):
         return RemoteEndpoints()
@@ -148,5 +148,5 @@ def load(path: Path) -> RemoteEndpoints:
 
 def save(path: Path, endpoints: Iterable[Endpoint]) -> None:
     """Replace the file; like the kernel's state that it mirrors, it need not outlive the host."""
-    rows = [[e.network_id, e.task_id, str(e.ip), e.mac, e.node_id, e.serving, e.number] for e in endpoints]
+    rows = [[e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number] for e in endpoints]
     replace_file(path, json.dumps(rows).encode(), durable=False)

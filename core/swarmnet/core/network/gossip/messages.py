@@ -273,11 +273,11 @@ def vector_frame(vector: pb.Vector) -> bytes:
 
 
 def _entry(network_id: str, owner: str, until: int, since: int, message: pb.TableEntry) -> Entry:
-    time, task_id = until - message.before, unpack_id(message.task_id)
+    time, endpoint_id = until - message.before, unpack_id(message.task_id)
     if time <= since:
         raise Malformed("time")
     if message.deleted:
-        return Entry(owner, task_id, time)
+        return Entry(owner, endpoint_id, time)
     size = len(message.signature)
     if len(message.ip) not in (4, 16) or not MIN_SIGNATURE_BYTES <= size <= MAX_SIGNATURE_BYTES:
         raise Malformed("entry")
@@ -286,8 +286,8 @@ def _entry(network_id: str, owner: str, until: int, since: int, message: pb.Tabl
     ip = ip_address(message.ip)
     mac = message.mac.hex(":") or mac_of_packed(message.ip)
     number = number_of(message.signature)
-    endpoint = Endpoint(network_id, task_id, ip, mac, owner, not message.idle, number, message.superseded)
-    return Entry(owner, task_id, time, endpoint, message.signature)
+    endpoint = Endpoint(network_id, endpoint_id, ip, mac, owner, not message.idle, number, message.superseded)
+    return Entry(owner, endpoint_id, time, endpoint, message.signature)
 
 
 def delta_frames(change: Delta) -> list[tuple[Delta, bytes]]:
@@ -308,7 +308,7 @@ def _pieces(change: Delta) -> list[tuple[Delta, bytes]]:
     pieces: list[tuple[Delta, bytes]] = []
     since, taken, size = change.since, list[Entry](), 0
     for entry in sorted(change.entries, key=lambda each: each.time):
-        room = len(entry.signature) + len(entry.task_id) + 48
+        room = len(entry.signature) + len(entry.endpoint_id) + 48
         if taken and size + room > MAX_DELTA_BYTES - _AROUND_BYTES:
             rest = 0 if since else change.until - taken[-1].time
             pieces.append(_framed(Delta(change.owner, since, taken[-1].time, tuple(taken), rest)))
@@ -327,7 +327,7 @@ def _framed(change: Delta) -> tuple[Delta, bytes]:
 
 
 def _of_entry(entry: Entry, until: int) -> pb.TableEntry:
-    message = pb.TableEntry(task_id=pack_id(entry.task_id), before=until - entry.time)
+    message = pb.TableEntry(task_id=pack_id(entry.endpoint_id), before=until - entry.time)
     if entry.endpoint is None:
         message.deleted = True
     else:

@@ -77,7 +77,7 @@ class Network:
 
     def publish(self, endpoints: Iterable[tuple[Endpoint, bytes]], now: float) -> None:
         """These are all of this node's endpoints on the network."""
-        wanted: Mapping[str, tuple[Endpoint, bytes]] = {each[0].task_id: each for each in endpoints}
+        wanted: Mapping[str, tuple[Endpoint, bytes]] = {each[0].id: each for each in endpoints}
         if (change := self._table.publish(wanted, now)) is None:
             return
         said = len(self._originals.get(self._me, ()))
@@ -132,7 +132,7 @@ class Network:
         if self._endpoints[0] != self._table.changes:
             known = latest(e.endpoint for e in self._table.visible() if e.endpoint)
             seen = (each for each in known if each.node_id != self._me)
-            order = sorted(seen, key=lambda each: (each.ip.version, int(each.ip), each.task_id))
+            order = sorted(seen, key=lambda each: (each.ip.version, int(each.ip), each.id))
             self._endpoints = self._table.changes, tuple(order)
         return self._endpoints[1]
 

@@ -47,7 +47,7 @@ class Entry:
     """One version of one endpoint; without `endpoint` it is a tombstone. Times are > 0."""
 
     owner: str
-    task_id: str
+    endpoint_id: str
     time: int
     endpoint: Endpoint | None = None
     signature: bytes = b""
@@ -142,13 +142,13 @@ class Row:
         else:
             self.gaps[delta.since] = delta.until
         for entry in delta.entries:
-            self.awaited.pop(entry.task_id, None)
-            held = self.entries.get(entry.task_id)
+            self.awaited.pop(entry.endpoint_id, None)
+            held = self.entries.get(entry.endpoint_id)
             if held is None or held.time < entry.time:
-                self.entries[entry.task_id] = entry
-                self.buried_at.pop(entry.task_id, None)
+                self.entries[entry.endpoint_id] = entry
+                self.buried_at.pop(entry.endpoint_id, None)
                 if entry.deleted:
-                    self.buried_at[entry.task_id] = now
+                    self.buried_at[entry.endpoint_id] = now
         if self.known >= self.whole_at:
             self.awaited.clear()
         self.changed_at = now
@@ -165,35 +165,35 @@ class Row:
 
     def reap(self, before: float) -> int:
         """Forget the tombstones made before that time; how many."""
-        old = [task_id for task_id, at in self.buried_at.items() if at < before]
-        for task_id in old:
-            self.reaped = max(self.reaped, self.entries[task_id].time)
-            if self.entries[task_id].time > self.known:
+        old = [endpoint_id for endpoint_id, at in self.buried_at.items() if at < before]
+        for endpoint_id in old:
+            self.reaped = max(self.reaped, self.entries[endpoint_id].time)
+            if self.entries[endpoint_id].time > self.known:
                 self.gaps.clear()  # what fills one may be older than the tombstone: all has to come again
-            del self.buried_at[task_id]
-            del self.entries[task_id]
+            del self.buried_at[endpoint_id]
+            del self.entries[endpoint_id]
         return len(old)
 
     def drop_beyond(self) -> int:
         """Forget what came before its time; how many entries. It will come again."""
-        beyond = [task_id for task_id, entry in self.entries.items() if entry.time > self.known]
-        for task_id in beyond:
-            del self.entries[task_id]
-            self.buried_at.pop(task_id, None)
+        beyond = [endpoint_id for endpoint_id, entry in self.entries.items() if entry.time > self.known]
+        for endpoint_id in beyond:
+            del self.entries[endpoint_id]
+            self.buried_at.pop(endpoint_id, None)
         self.gaps.clear()
         return len(beyond)
 
     def _take_whole(self, delta: Delta) -> None:
         """What the row has of the delta's time and the delta has not is gone."""
-        listed = {entry.task_id for entry in delta.entries}
+        listed = {entry.endpoint_id for entry in delta.entries}
         lost = [
-            task_id
-            for task_id, held in self.entries.items()
-            if delta.since < held.time <= delta.until and task_id not in listed
+            endpoint_id
+            for endpoint_id, held in self.entries.items()
+            if delta.since < held.time <= delta.until and endpoint_id not in listed
         ]
-        for task_id in lost:
-            del self.entries[task_id]
-            self.buried_at.pop(task_id, None)
+        for endpoint_id in lost:
+            del self.entries[endpoint_id]
+            self.buried_at.pop(endpoint_id, None)
 
     def _close_gaps(self) -> None:
         for since in sorted(self.gaps):
@@ -236,13 +236,13 @@ class Table:
         if others remember something, that comes back, and is disputed."""
         held = self._rows[self._me].entries if self._me in self._rows else {}
         news = []
-        for task_id, (endpoint, signature) in wanted.items():
-            old = held.get(task_id)
+        for endpoint_id, (endpoint, signature) in wanted.items():
+            old = held.get(endpoint_id)
             if old is None or (old.endpoint, old.signature) != (endpoint, signature):
-                news.append(Entry(self._me, task_id, self._clock.tick(), endpoint, signature))
+                news.append(Entry(self._me, endpoint_id, self._clock.tick(), endpoint, signature))
         for entry in held.values():
-            if not entry.deleted and entry.task_id not in wanted:
-                news.append(Entry(self._me, entry.task_id, self._clock.tick()))
+            if not entry.deleted and entry.endpoint_id not in wanted:
+                news.append(Entry(self._me, entry.endpoint_id, self._clock.tick()))
         since = self.known(self._me)
         if not news:
             return None
@@ -253,7 +253,7 @@ class Table:
         times."""
         row = self._rows.get(self._me)
         live = [entry for entry in row.entries.values() if not entry.deleted] if row else []
-        said = [Entry(e.owner, e.task_id, self._clock.tick(), e.endpoint, e.signature) for e in live]
+        said = [Entry(e.owner, e.endpoint_id, self._clock.tick(), e.endpoint, e.signature) for e in live]
         return self._put(Delta(self._me, 0, self._clock.tick(), tuple(said)), now)
 
     def apply(self, delta: Delta, now: float) -> Outcome:
@@ -295,12 +295,12 @@ class Table:
         lost = 0
         for row in self._rows.values():
             wrong = [
-                entry.task_id
+                entry.endpoint_id
                 for entry in row.entries.values()
                 if row.owner != self._me and entry.endpoint and not believed(entry.endpoint, entry.signature)
             ]
-            for task_id in wrong:
-                del row.entries[task_id]
+            for endpoint_id in wrong:
+                del row.entries[endpoint_id]
             self._size -= len(wrong)
             lost += len(wrong) + len(row.awaited)
             row.awaited.clear()

@@ -18,7 +18,7 @@ from swarmnet.core.network.gossip.wire_ids import Malformed, pack_id, unpack_id
 
 RUMOR = Rumor("a", "10.0.0.1:7946", 5, State.SUSPECT, "b", 77, b"meta")
 ENDPOINT, SIGNATURE = signed("a", "10.0.1.3")
-DELTA = Delta("a", 40, 55, (Entry("a", ENDPOINT.task_id, 50, ENDPOINT, SIGNATURE), Entry("a", "gone", 55)))
+DELTA = Delta("a", 40, 55, (Entry("a", ENDPOINT.id, 50, ENDPOINT, SIGNATURE), Entry("a", "gone", 55)))
 
 
 def raw(frame: bytes) -> bytes:
@@ -51,7 +51,7 @@ def test_questions_and_answers_are_read_as_they_were_written(said: Question) -> 
 
 def test_a_long_delta_goes_in_pieces_that_fit_and_follow_each_other() -> None:
     entries = [
-        Entry("a", endpoint.task_id, 41 + number, endpoint, signature)
+        Entry("a", endpoint.id, 41 + number, endpoint, signature)
         for number, (endpoint, signature) in enumerate(signed("a", f"10.0.2.{last}") for last in range(1, 60))
     ]
     pieces = delta_frames(Delta("a", 40, 200, tuple(entries)))

@@ -120,7 +120,7 @@ def test_who_comes_after_the_managers_key_was_replaced_hears_all() -> None:
     trio.start("c", "10.0.0.1", "10.0.0.2")
     trio.run(6.0)
     late = trio.cores[trio.address("c")]
-    assert [each.task_id for each in late.endpoints(NETWORK)] == ["a-10.0.0.2"]
+    assert [each.id for each in late.endpoints(NETWORK)] == ["a-10.0.0.2"]
     digests = {core._networks[NETWORK].digest for core in trio.cores.values()}
     assert len(digests) == 1
 
@@ -132,7 +132,7 @@ def test_what_a_node_said_before_its_host_booted_is_gone_with_the_first_sync() -
     trio.start("b")
     trio.run(3.0)
     other = trio.cores[trio.address("b")]
-    assert [each.task_id for each in other.endpoints(NETWORK)] == ["a-10.0.0.1"]
+    assert [each.id for each in other.endpoints(NETWORK)] == ["a-10.0.0.1"]
     trio.pair_keys["a"] = pair_key("later")
     trio.start("a")
     trio.run(1.0)

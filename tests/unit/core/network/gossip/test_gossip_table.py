@@ -20,11 +20,11 @@ def table(me: str = "me", start: int = START) -> Table:
 
 
 def wanted(*ips: str, owner: str = "me") -> dict[str, tuple[Endpoint, bytes]]:
-    return {each[0].task_id: each for each in (signed(owner, ip) for ip in ips)}
+    return {each[0].id: each for each in (signed(owner, ip) for ip in ips)}
 
 
 def tasks(found: Table) -> set[str]:
-    return {entry.task_id for entry in found.visible()}
+    return {entry.endpoint_id for entry in found.visible()}
 
 
 def made(owner: Table, *ips: str) -> Delta:
@@ -40,7 +40,7 @@ def test_publishing_makes_deltas_of_what_changed_and_the_first_one_is_the_whole(
     assert mine.publish(wanted("10.0.1.3", "10.0.1.4"), 0.0) is None
     second = made(mine, "10.0.1.4")
     assert second.since == first.until
-    assert [(e.task_id, e.deleted) for e in second.entries] == [("task-10.0.1.3", True)]
+    assert [(e.endpoint_id, e.deleted) for e in second.entries] == [("task-10.0.1.3", True)]
 
 
 def test_who_has_nothing_says_nothing_until_others_remember_something() -> None:
@@ -83,7 +83,7 @@ def test_who_lacks_something_is_told_exactly_that() -> None:
     row = mine.row("me")
     assert row is not None
     repair = row.since(known)
-    assert {(e.task_id, e.deleted) for e in repair.entries} == {
+    assert {(e.endpoint_id, e.deleted) for e in repair.entries} == {
         ("task-10.0.1.3", True),
         ("task-10.0.1.5", False),
     }
