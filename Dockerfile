@@ -1,4 +1,4 @@
-# One image for both daemons and the CLI; compose.yaml says which of them a container runs.
+# One image for both daemons and the CLI. compose.yaml selects which one a container runs.
 FROM debian:12-slim AS build
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 python3-dev python3-venv gcc ca-certificates \
@@ -13,7 +13,7 @@ COPY client client
 COPY manager manager
 COPY worker worker
 COPY cli cli
-# 1: the sources alone, without compiled parts; quick to build, for trying things out
+# Set to 1 to skip compiling, for a quicker build.
 ARG HATCH_BUILD_NO_HOOKS
 RUN UV_PROJECT_ENVIRONMENT=/opt/swarmnet /opt/uv/bin/uv sync --frozen --no-dev --no-editable --compile-bytecode
 

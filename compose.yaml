@@ -7,9 +7,9 @@
 #       --mount source=web,target=/srv host python3 -m http.server 80 --directory /srv
 #   docker compose down -v
 #
-# Workers program VXLAN and ESP: NET_ADMIN; they make namespaces for networks and tasks, whose settings they write to
-# /proc/sys: SYS_ADMIN. Encrypted networks need the modules xfrm_user and esp4 in this machine's kernel; without them
-# their tasks stay pending, and `swarmnet service ps` says so.
+# Workers need NET_ADMIN for VXLAN and ESP, and SYS_ADMIN to create namespaces and write their /proc/sys settings.
+# Encrypted networks need the kernel modules xfrm_user and esp4 on this machine. Without them, their tasks stay
+# pending, and `swarmnet service ps` shows why.
 
 x-node: &node
   build: .
@@ -69,7 +69,7 @@ services:
     networks: {underlay: {ipv4_address: 10.133.0.23}}
     volumes: ["w3:/var/lib/swarmnet", "w3-run:/run/swarmnet"]
 
-  # Makes one swarm of them, over their sockets, and ends. On hosts of your own you type these commands yourself.
+  # Joins the nodes into one swarm through their sockets, then exits. On real hosts, run these commands by hand.
   swarm:
     image: swarmnet:latest
     networks: [underlay]
@@ -93,7 +93,7 @@ services:
         for host in m2 m3; do join $$host manager; done
         for host in w1 w2 w3; do join $$host worker; done
 
-  # `up` waits for what others depend on, and so until the swarm is made.
+  # Makes `up` wait until the swarm exists, by depending on that service.
   ready:
     image: swarmnet:latest
     network_mode: none
@@ -101,7 +101,7 @@ services:
       swarm: {condition: service_completed_successfully}
     command: ["true"]
 
-# Managers know each other by their addresses, which are to be the same after a restart.
+# Fixed addresses, so that the managers find each other after a restart.
 networks:
   underlay:
     internal: true

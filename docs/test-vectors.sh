@@ -1,17 +1,17 @@
 #!/bin/bash
-# Writes docs/test-vectors.json to stdout: what swarmnet derives, seals and signs, made without any of its code.
+# Print the test vectors for swarmnet's key derivation, encryption and signatures, without using its code.
 #
 #     bash docs/test-vectors.sh > docs/test-vectors.json
 #
-# HKDF, scrypt, SHA-256, Ed25519 and AES in counter mode are `openssl`'s; GHASH (NIST SP 800-38D), which `openssl enc`
-# has not, and base 36 are bash arithmetic; CRC-32 is gzip's. First each of them has to give what the RFCs and the
-# papers say; else this ends with status 1. docs/wire-formats.md explains every construction.
+# openssl provides HKDF, scrypt, SHA-256, Ed25519 and AES-CTR, and gzip provides CRC-32. GHASH (NIST SP 800-38D),
+# which `openssl enc` lacks, and base 36 use bash arithmetic. The script exits with status 1 unless these primitives
+# reproduce the published vectors. docs/wire-formats.md specifies every construction.
 set -eu -o pipefail
 LC_ALL=C
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# --- bytes are written in hexadecimal everywhere
+# --- all byte strings are hexadecimal
 
 hex() { od -An -v -tx1 | tr -d ' \n'; }
 raw() { printf '%b' "$(sed 's/../\\x&/g' <<<"$1")"; }
@@ -90,7 +90,7 @@ gcm_open() {                                                     # key, nonce, c
   printf '%s' "${stream:32}"
 }
 
-# AES-256-GCM-SIV (RFC 8452). Its POLYVAL is GHASH with all bytes the other way round, and the key times x.
+# AES-256-GCM-SIV (RFC 8452). POLYVAL is GHASH with the bytes reversed and the key multiplied by x.
 reversed() { fold -w 32 | while read -r block || [ -n "$block" ]; do fold -w 2 <<<"$block" | tac | tr -d '\n'; done; }
 times_x() {                                                      # a block, as GHASH reads it
   local a=0x${1:0:8} b=0x${1:8:8} c=0x${1:16:8} d=0x${1:24:8}
@@ -175,7 +175,7 @@ published() {                                                    # what, ours, t
 
 echo '['
 
-# --- what others have published, held against the primitives above
+# --- published vectors, to check the primitives above
 
 ikm=$(printf '0b%.0s' {1..22})
 okm=3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865
@@ -259,7 +259,7 @@ for epoch in 1 17; do
   done
 done
 
-# The same between two nodes that have pair keys: what only these share is behind the epoch's secret.
+# The same for two nodes with pair keys: their shared secret is appended to the epoch secret.
 declare -A private=(["$source"]=$(sequence 0x70 32) ["$destination"]=$(sequence 0x90 32))
 for pair in "$source $destination" "$destination $source"; do
   read -r from to <<<"$pair"
@@ -275,7 +275,7 @@ for scope in gossip "$network"; do
   case_ 'gossip key' "secret=$secret" "scope=$scope" epoch=17 "sender=$source" "key=$out"
 done
 
-# Gossip between these two, whose keys the managers vouch for.
+# Gossip between the same two nodes, whose keys the managers have signed.
 managers=$(sequence 0x40 32)
 public=$(x25519_public "${private[$destination]}") mine=$(x25519_public "${private[$source]}")
 shared=$(x25519 "${private[$source]}" "$public")
@@ -311,8 +311,8 @@ for place in '1 258 17' '1 0 1' '4095 65535 15' '2748 4660 4294967296'; do
   case_ 'spi' "network_index=$net" "node_index=$node" "epoch=$epoch" "spi=$out"
 done
 
-# A packet that a Linux 6.1 kernel sent under the first key of epoch 17 above, with extended sequence numbers, caught
-# on the wire: key and salt as `ip xfrm state add … aead 'rfc4106(gcm(aes))' 0x<key><salt> 128 flag esn` takes them.
+# A packet captured from Linux 6.1, sent with the first key of epoch 17 above and extended sequence numbers.
+# The SA came from `ip xfrm state add … aead 'rfc4106(gcm(aes))' 0x<key><salt> 128 flag esn`.
 packet=00101021000000010addd05cebe8190d599cb24e5df54ea5da22a4d4fc88053c6c2dcc2c70f3c4073b4c78b416eef7047ffe4bad4dc0bb
 packet+=7291c7c44d621491e5
 out=$(esp "$secret" "$network" 17 "$source" "$destination")
@@ -334,7 +334,7 @@ for scope in gossip "$network"; do
     "message=$header$sealed"
 done
 
-# --- keys on their way to a worker
+# --- key delivery to a worker
 
 worker=$(sequence 0x30 32) manager=$(sequence 0x50 32)
 workers_public=$(x25519_public "$worker") managers_public=$(x25519_public "$manager")
@@ -364,7 +364,7 @@ for place in '10.0.1.3 0a000103 02420a000103' 'fd00::1:3 fd000000000000000000000
     "signature=$(ed25519_sign "$private" "$message")"
 done
 
-# Three that were placed together: of the first two and then the third.
+# A batch of three endpoints: hash the first two, then the result with the third.
 short() { sha256 "$1" | cut -c 1-40; }                           # the first 20 bytes
 leaf() {                                                         # the last byte of the IP
   local message part
@@ -381,14 +381,14 @@ case_ 'endpoint batch' "private=$private" "public=$(ed25519_public "$private")" 
   "root=$root" ips='10.0.1.3 10.0.1.4 10.0.1.5' \
   "signatures=${ed25519}00$(leaf 4)$(leaf 5) ${ed25519}01$(leaf 3)$(leaf 5) ${ed25519}01$pair"
 
-# One that is alone, with the number of the assignment of its address.
+# A single endpoint with an assignment number.
 numbered=$(text 'swarmnet no.')$(number 258 8)
 root=$(short "01$(leaf 3)$numbered")
 ed25519=$(ed25519_sign "$private" "$(text 'swarmnet/1 batch of endpoints')$root")
 case_ 'endpoint number' "private=$private" "public=$(ed25519_public "$private")" "network=$network" "task=$task" "node=$source" \
   ip=10.0.1.3 number=258 "root=$root" "signature=${ed25519}00$numbered"
 
-# --- what a manager has on disk
+# --- a manager's files
 
 kek=$(sequence 0x60 32) unlock=$(sequence 0x40 32) nonce=$(sequence 0xc0 12)
 keks=0a20$kek                                                     # {keys: [KEK]}

@@ -1,6 +1,5 @@
-# For an agent of Prometheus on each host of the swarm, which sends on what the daemons there tell. Put in the address
-# of the server, which runs with --web.enable-remote-write-receiver and has the rules (alerts.yml), and start it with
-# the host's name:
+# Configuration for a Prometheus agent on each host. Set the address of your server below. The server needs
+# --web.enable-remote-write-receiver and alerts.yml. Start the agent with the host's name:
 #
 #   HOSTNAME=$(hostname) prometheus --agent --config.file=agent.yml
 #   HOSTNAME=$(hostname) prometheus --enable-feature=agent,expand-external-labels --config.file=agent.yml   # Prometheus 2
@@ -15,7 +14,7 @@ scrape_configs:
 remote_write:
   - url: http://prometheus.example:9090/api/v1/write
     write_relabel_configs:
-      # All hosts have the same addresses: by these, one would hide the others. Who has no name sends nothing.
+      # All hosts scrape the same loopback address, so label each series by host. Without a name, send nothing.
       - {source_labels: [host], regex: '(\$.*)?', action: drop}
       - {source_labels: [host], target_label: instance}
       - {regex: host, action: labeldrop}

@@ -1,46 +1,46 @@
-# Alert rules for Prometheus. `make check` tries them with promtool; docs/monitoring.md says how to use them.
+# Prometheus alert rules; see docs/monitoring.md. `make check` tests them with promtool.
 groups:
   - name: swarmnet-managers
     rules:
       - alert: SwarmnetNoLeader
-        # Also when there is no manager left to say so: but not where only workers are seen, and have one.
+        # Also fires if no manager reports at all, unless a visible worker still has a session.
         expr: >-
           max(swarmnet_raft_has_leader) == 0
           or (absent(swarmnet_raft_has_leader) unless on () max(swarmnet_worker_session_up) == 1)
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No manager leads, so nothing can be changed
-          fix: "`swarmnet status` on any manager's host tells which are away, why, and what to do first."
+          summary: The swarm has no leader and accepts no changes
+          fix: "Run `swarmnet status` on any manager to see which managers are down and what to do."
       - alert: SwarmnetManagerUnreachable
         expr: min by (node) (swarmnet_raft_peer_reachable) == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Manager {{ $labels.node }} cannot be reached by another one"
-          fix: "`swarmnet status` on another manager's host tells why, and what to do."
+          summary: "Manager {{ $labels.node }} is unreachable from another manager"
+          fix: "Run `swarmnet status` on another manager for the cause."
       - alert: SwarmnetSlowJournal
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(swarmnet_raft_journal_sync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is slow: every change waits for it"
-          fix: Give the manager's state directory a faster disk.
+          summary: "The disk of {{ $labels.instance }} is slow and delays every change"
+          fix: Move the manager's state directory to a faster disk.
       - alert: SwarmnetBusyManager
         expr: swarmnet_event_loop_busy_max_seconds > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The manager {{ $labels.instance }} has too much to do"
-          fix: Give it more CPU; `swarmnet debug dump` collects what its developers need.
+          summary: "The manager {{ $labels.instance }} is overloaded"
+          fix: Give the manager more CPU. For a bug report, run `swarmnet debug dump`.
       - alert: SwarmnetDiskNearlyFull
-        # Of managers and workers.
+        # Applies to managers and workers.
         expr: swarmnet_disk_free_bytes < swarmnet_disk_low_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left"
-          fix: Make room on the disk of /var/lib/swarmnet; without any, managers take no changes and workers no tasks.
+          fix: Free space under /var/lib/swarmnet. With a full disk, managers accept no changes and workers start no tasks.
   - name: swarmnet-workers
     rules:
       - alert: SwarmnetWorkerDown
@@ -49,17 +49,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} workers are down"
-          fix: "`swarmnet status` names them; `swarmnet node rm` gives up one that is gone for good."
+          fix: "Run `swarmnet status` to list them. Remove permanently lost workers with `swarmnet node rm`."
       - alert: SwarmnetWorkerAlone
         expr: swarmnet_worker_session_up == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The worker {{ $labels.instance }} reaches no manager"
-          fix: Open port 2377/tcp from it to the managers; `swarmnet info` there tells its last error.
+          summary: "The worker {{ $labels.instance }} cannot reach any manager"
+          fix: Allow 2377/tcp from the worker to the managers. Run `swarmnet info` on the worker for the last error.
       - alert: SwarmnetCertificateNotRenewed
-        # Nodes renew before a fifth of a certificate's life is left. Of lives that were changed the shortest counts,
-        # until all certificates are of the new one.
+        # Nodes renew with at least a fifth of the lifetime left. After the lifetime is changed, use the shortest
+        # recent value until all certificates are renewed.
         expr: >-
           min by (node) (swarmnet_certificate_expiry_timestamp_seconds) - time()
           < scalar(
@@ -70,7 +70,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The certificate of {{ $labels.node }} expires within {{ $value | humanizeDuration }}"
-          fix: Its daemon renews it by itself; `swarmnet monitor` there tells what keeps it.
+          fix: Automatic renewal is failing. Run `swarmnet monitor` on that node for the reason.
   - name: swarmnet-encryption
     rules:
       - alert: SwarmnetNetworkUnguarded
@@ -78,33 +78,33 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "On {{ $labels.instance }} a guard against plaintext is missing for network {{ $labels.network }}"
-          fix: The worker puts it back; if it does not, `swarmnet monitor` there tells why.
+          summary: "A plaintext guard of network {{ $labels.network }} is missing on {{ $labels.instance }}"
+          fix: The worker should reinstall the guard. If it does not, run `swarmnet monitor` there for the reason.
       - alert: SwarmnetPlaintextDropped
         expr: sum by (instance, direction) (increase(swarmnet_plaintext_dropped_total[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} dropped packets in clear ({{ $labels.direction }}): an attack, or a peer without keys"
-          fix: "`swarmnet encryption status --per-node` tells who drops; `swarmnet encryption verify NETWORK` whether all is well."
+          summary: "{{ $labels.instance }} dropped plaintext packets ({{ $labels.direction }}): an attack, or a peer without keys"
+          fix: "Run `swarmnet encryption status --per-node` to find the nodes, and `swarmnet encryption verify NETWORK` to test."
       - alert: SwarmnetForgedPackets
         expr: sum by (instance, network) (increase(swarmnet_tunnel_unauthentic_packets[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} got forged or damaged packets on network {{ $labels.network }}"
+          summary: "{{ $labels.instance }} received forged or damaged packets on network {{ $labels.network }}"
           fix: >-
-            `swarmnet encryption status` tells from which peer's address. A few are no attack where this host or that one has just
-            booted: it has another key then.
+            Run `swarmnet encryption status` to find the peer. A few such packets are normal just after either host
+            boots, because its keys change.
       - alert: SwarmnetKeyRotationOverdue
         expr: time() - min by (scope) (swarmnet_key_rotation_due_timestamp_seconds > 0) > 900
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The keys of {{ $labels.scope }} should have been rotated {{ $value | humanizeDuration }} ago"
-          fix: "`swarmnet key ls` tells the step and who is waited for."
+          fix: "Run `swarmnet key ls` to see the current step and the nodes that it waits for."
       - alert: SwarmnetKeyRotationWaits
         expr: max by (scope) (swarmnet_key_rotation_waiting_nodes) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "A rotation of {{ $labels.scope }} waits for {{ $value }} nodes"
-          fix: "`swarmnet key ls` names them; whoever misses the deadline is fenced."
+          fix: "Run `swarmnet key ls` to list them. Nodes that miss the deadline are fenced."

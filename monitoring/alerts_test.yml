@@ -1,4 +1,4 @@
-# promtool test rules: each alert that matters most fires when it should, and not before.
+# Tests for `promtool test rules`: the main alerts fire when they should, and not earlier.
 rule_files: [alerts.yml]
 evaluation_interval: 30s
 tests:
@@ -19,15 +19,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
-              summary: No manager leads, so nothing can be changed
-              fix: "`swarmnet status` on any manager's host tells which are away, why, and what to do first."
+              summary: The swarm has no leader and accepts no changes
+              fix: "Run `swarmnet status` on any manager to see which managers are down and what to do."
       - {eval_time: 2m, alertname: SwarmnetNetworkUnguarded}
       - {eval_time: 1m, alertname: SwarmnetPlaintextDropped}
     promql_expr_test:
       - expr: count(ALERTS{alertname="SwarmnetPlaintextDropped", alertstate="firing"})
         eval_time: 150s
         exp_samples: [{labels: "{}", value: 1}]
-  # A host has booted: before a peer knew its new key, some packets came by the former one. The count stays for hours.
+  # A host rebooted, and a peer briefly sent with its old key. The counter stays up for hours.
   - interval: 30s
     input_series:
       - series: swarmnet_tunnel_unauthentic_packets{instance="w1", network="n", peer="p"}
@@ -52,8 +52,8 @@ tests:
           - exp_labels: {severity: warning, instance: m1}
             exp_annotations:
               summary: The disk of m1 has 1kiB left
-              fix: Make room on the disk of /var/lib/swarmnet; without any, managers take no changes and workers no tasks.
-  # Every manager is dead: their series end, and workers say that they have none.
+              fix: Free space under /var/lib/swarmnet. With a full disk, managers accept no changes and workers start no tasks.
+  # All managers are down: their series end, and workers report no session.
   - interval: 30s
     input_series:
       - series: swarmnet_raft_has_leader{instance="m1"}
@@ -66,13 +66,13 @@ tests:
       - expr: count(ALERTS{alertname="SwarmnetNoLeader", alertstate="firing"})
         eval_time: 4m
         exp_samples: [{labels: "{}", value: 1}]
-  # The same where no worker is seen.
+  # The same, with no worker visible.
   - interval: 30s
     input_series:
       - series: swarmnet_raft_has_leader{instance="m1"}
         values: 1 1 stale
     promql_expr_test: *no_leader
-  # A Prometheus that sees one worker and no manager has nothing to say as long as that worker has one.
+  # A Prometheus that sees only one worker must not alert while that worker has a session.
   - interval: 30s
     input_series:
       - series: swarmnet_worker_session_up{instance="w1"}
@@ -80,7 +80,7 @@ tests:
     promql_expr_test:
       - expr: count(ALERTS{alertname="SwarmnetNoLeader"})
         eval_time: 8m
-  # Certificates of two hours: the one of w1 is renewed in time, the other is not.
+  # Two-hour certificates: w1 renews in time, and the other node does not.
   - interval: 1m
     input_series:
       - series: swarmnet_certificate_lifetime_seconds{instance="m1"}

@@ -1,5 +1,5 @@
-# For a Prometheus on a host of the swarm, with the rules: metrics are on the loopback, so it sees this host alone,
-# and of the swarm what its managers say. To have all hosts in one place: agent.yml.
+# Configuration for a Prometheus server on one host. Metrics listen on loopback, so it sees only this host and, on a
+# manager, the swarm-wide metrics. Use agent.yml to collect from all hosts.
 global:
   scrape_interval: 15s
 rule_files: [alerts.yml]

@@ -12,11 +12,11 @@ from bench.report import Target, line, new_parser, parse, reporting
     ("peer", "in_turns", "ratio"),
     [([0, 2, 4], False, 2.0), ([1, 2, 8], True, 2.0), ([0, 2, 4], True, None), ([0, 0, 4], False, None)],
 )
-def test_a_ratio_is_told_unless_it_would_divide_by_zero(
+def test_ratio_is_reported_unless_it_would_divide_by_zero(
     peer: list[float], in_turns: bool, ratio: float | None
 ) -> None:
-    told = line("b", "case", "ms", [2, 4, 6], None, peer=peer, in_turns=in_turns)
-    assert json.loads(told)["ratio"] == ratio
+    printed = line("b", "case", "ms", [2, 4, 6], None, peer=peer, in_turns=in_turns)
+    assert json.loads(printed)["ratio"] == ratio
 
 
 def test_a_missed_target_fails_the_run_after_all_figures(capsys: pytest.CaptureFixture[str]) -> None:

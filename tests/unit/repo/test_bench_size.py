@@ -1,4 +1,4 @@
-"""The swarms that bench/size.py fills: as if the managers had made them."""
+"""The swarm state that bench/size.py generates is consistent and has the requested size."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.manager.orchestrator.reaper import Reaper
 SHAPE = Shape(workers=5, networks=3, services=6, replicas=4)
 
 
-def test_the_leaders_loops_have_nothing_to_do() -> None:
+def test_generated_state_leaves_the_control_loops_idle() -> None:
     state = make(SHAPE).state
     cluster = state.cluster()
     assert cluster is not None
@@ -28,7 +28,7 @@ def test_the_leaders_loops_have_nothing_to_do() -> None:
         assert not transaction.changed, plan
 
 
-def test_it_is_as_large_as_it_says() -> None:
+def test_generated_state_has_the_requested_size() -> None:
     made = make(SHAPE)
     state = new_state()
     state.restore(made.state.freeze()())

@@ -1,4 +1,4 @@
-"""The Debian package's control file: which hosts it lets itself be installed on."""
+"""The Python versions that the Debian package's control file accepts."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ ROOT = Path(__file__).parents[3]
 OPERATORS = {">=": "ge", "<<": "lt"}
 
 
-def suits(python3: str) -> bool:
-    """Whether each dependency on python3 holds for that version of it, by dpkg's own comparison."""
+def accepts_python(python3: str) -> bool:
+    """Report whether this python3 version satisfies the package's dependencies, according to dpkg."""
     (depends,) = re.findall(r"^Depends: (.*)", (ROOT / "packaging/debian/control").read_text(), re.MULTILINE)
     wanted = [
         re.findall(r"python3 \((\S+) (\S+)\)", each) for each in depends.split(",") if "python3" in each
@@ -23,20 +23,20 @@ def suits(python3: str) -> bool:
     return all(
         any(
             subprocess.run(
-                ["dpkg", "--compare-versions", python3, OPERATORS[how], bound], check=False
+                ["dpkg", "--compare-versions", python3, OPERATORS[operator], bound], check=False
             ).returncode
             == 0
-            for how, bound in alternatives
+            for operator, bound in alternatives
         )
         for alternatives in wanted
     )
 
 
 @pytest.mark.parametrize("python3", ["3.11.2-1+b1", "3.13.5-1"])
-def test_it_suits_debian_12_and_13(python3: str) -> None:
-    assert suits(python3)
+def test_package_accepts_the_python_of_debian_12_and_13(python3: str) -> None:
+    assert accepts_python(python3)
 
 
 @pytest.mark.parametrize("python3", ["3.9.2-3", "3.12.3-0ubuntu2", "3.14.0-1"])
-def test_it_refuses_a_python_that_it_has_no_libraries_for(python3: str) -> None:
-    assert not suits(python3)
+def test_package_rejects_a_python_without_bundled_libraries(python3: str) -> None:
+    assert not accepts_python(python3)

@@ -1,4 +1,4 @@
-"""The lower bounds in pyproject.toml: what pip takes for enough is enough."""
+"""The lower bounds of the dependencies in pyproject.toml."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ ROOT = Path(__file__).parents[3]
 STUBS = ROOT / "proto/swarmnet/api/v1"
 
 
-def lowest() -> dict[str, Version]:
-    """By name, the lowest version that is allowed."""
+def lower_bounds() -> dict[str, Version]:
+    """Return the lowest allowed version of each dependency, by name."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     return {
         requirement.name: Version(bound.version)
@@ -26,21 +26,21 @@ def lowest() -> dict[str, Version]:
 
 
 @pytest.mark.parametrize(
-    ("name", "files", "says"),
+    ("name", "files", "pattern"),
     [
         ("protobuf", "*_pb2.py", r"# Protobuf Python Version: (\S+)"),
         ("grpcio", "*_pb2_grpc.py", r"GRPC_GENERATED_VERSION = '(\S+)'"),
     ],
 )
-def test_the_libraries_are_at_least_as_new_as_the_stubs_demand(name: str, files: str, says: str) -> None:
-    demanded = [re.search(says, path.read_text()) for path in STUBS.glob(files)]
+def test_lower_bounds_satisfy_the_generated_stubs(name: str, files: str, pattern: str) -> None:
+    required = [re.search(pattern, path.read_text()) for path in STUBS.glob(files)]
 
-    assert demanded
-    assert all(found is not None for found in demanded)
-    assert lowest()[name] >= max(Version(found[1]) for found in demanded if found is not None)
+    assert required
+    assert all(found is not None for found in required)
+    assert lower_bounds()[name] >= max(Version(found[1]) for found in required if found is not None)
 
 
-def test_the_parts_of_grpc_that_come_as_packages_of_their_own_are_of_its_release() -> None:
-    bounds = lowest()
+def test_all_grpcio_packages_have_the_same_lower_bound() -> None:
+    bounds = lower_bounds()
 
     assert {bounds[name] for name in bounds if name.startswith("grpcio-")} == {bounds["grpcio"]}

@@ -1,4 +1,4 @@
-"""Packages of Debian 13 for tests on other Debians, from wherever this host has its own."""
+"""packaging/from-debian-13, which unpacks Debian 13 packages on other Debian releases."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ esac
     ("named", "mirror"),
     [({}, "http://mirror.example/debian/"), ({"DEBIAN_MIRROR": "http://near/debian"}, "http://near/debian")],
 )
-def test_they_come_from_the_hosts_mirror_and_who_has_none_is_told(
+def test_uses_the_configured_mirror_and_reports_download_failures(
     tmp_path: Path, named: dict[str, str], mirror: str
 ) -> None:
     apt = tmp_path / "apt-get"
@@ -37,5 +37,5 @@ def test_they_come_from_the_hosts_mirror_and_who_has_none_is_told(
     assert done.returncode == 1
     assert done.stderr.splitlines() == [
         "E: Unable to locate package",
-        f"{mirror} did not give Debian 13's a b: DEBIAN_MIRROR=http://HOST/debian names another mirror",
+        f"cannot download a b from {mirror}: set DEBIAN_MIRROR=http://HOST/debian to use another mirror",
     ]

@@ -1,4 +1,4 @@
-"""What the product imports comes with it or with one of its extras, not only with what tests need."""
+"""Every package that the product imports is a dependency or an extra, not just a test dependency."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ ROOT = Path(__file__).parents[3]
 IMPORTS = re.compile(r"^ *(?:from|import) (\w+)", re.MULTILINE)
 
 
-def test_the_package_brings_all_that_is_imported() -> None:
+def test_every_imported_package_is_a_declared_dependency() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    brought = {re.split(r"[\[<=>]", each)[0] for group in groups for each in group}
+    declared = {re.split(r"[\[<=>]", each)[0] for group in groups for each in group}
     texts = (path.read_text() for path in ROOT.glob("*/swarmnet/**/*.py") if "_pb2" not in path.name)
     imported = {name for text in texts for name in IMPORTS.findall(text)} - sys.stdlib_module_names
     owners = {
@@ -24,4 +24,4 @@ def test_the_package_brings_all_that_is_imported() -> None:
         if name in imported
     }
     assert owners.keys() >= {"grpc", "click", "aiohttp"}
-    assert {name for name, found in owners.items() if name != "swarmnet" and not found & brought} == set()
+    assert {name for name, found in owners.items() if name != "swarmnet" and not found & declared} == set()

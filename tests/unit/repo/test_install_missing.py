@@ -1,4 +1,4 @@
-"""What `make` installs on a host: only what is not there yet, and never in place of something else."""
+"""packaging/install-missing installs only missing packages and never removes one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PRESETS = "/run/systemd/system-preset"
 
 @pytest.fixture
 def host(tmp_path: Path) -> Path:
-    """A folder of programs that stand in for the host's: it has iproute2, and notes what apt is asked for."""
+    """Return a directory of fake host programs: iproute2 is installed, and apt-get records its arguments."""
     programs = {
         "dpkg-query": '[ "$3" = iproute2 ] && echo "install ok installed"',
         "apt-get": f'echo "$@" >>{tmp_path}/asked; cat {PRESETS}/* >{tmp_path}/presets',
@@ -30,8 +30,8 @@ def _program(path: Path, script: str) -> None:
     path.chmod(0o755)
 
 
-def _asked(host: Path, *packages: str) -> str:
-    """The packages that apt was asked to install, behind its options."""
+def _apt_arguments(host: Path, *packages: str) -> str:
+    """Run install-missing and return the arguments of its last apt-get call, or an empty string."""
     in_own_run = f'mount -t tmpfs run /run && "$@" && [ -z "$(ls -A {PRESETS})" ]'
     subprocess.run(
         ["unshare", "--mount", "sh", "-c", in_own_run, "sh", ROOT / "packaging/install-missing", *packages],
@@ -42,37 +42,36 @@ def _asked(host: Path, *packages: str) -> str:
     return asked.read_text().splitlines()[-1] if asked.exists() else ""
 
 
-def test_only_what_is_missing_is_installed_and_nothing_is_removed_for_it(host: Path) -> None:
-    asked = _asked(host, "iproute2", "kmod")
+def test_installs_only_missing_packages_and_removes_none(host: Path) -> None:
+    asked = _apt_arguments(host, "iproute2", "kmod")
     assert asked.endswith(" kmod")
     assert "iproute2" not in asked
     assert "--no-remove" in asked.split()
 
 
-def test_a_repository_that_is_gone_is_in_nobodys_way(host: Path) -> None:
-    """apt then updates the others, and fails all the same."""
+def test_unreachable_repository_does_not_stop_the_installation(host: Path) -> None:
+    """apt-get update refreshes the other repositories, but still exits with an error."""
     _program(host / "apt-get", f'echo "$@" >>{host}/asked; [ "$1" != update ] || exit 100')
-    assert _asked(host, "kmod").endswith(" kmod")
+    assert _apt_arguments(host, "kmod").endswith(" kmod")
 
 
-def test_a_host_that_has_all_is_left_alone(host: Path) -> None:
-    assert _asked(host, "iproute2") == ""
+def test_apt_is_not_run_when_nothing_is_missing(host: Path) -> None:
+    assert _apt_arguments(host, "iproute2") == ""
 
 
-def test_services_that_come_along_are_neither_enabled_nor_started(host: Path) -> None:
-    assert _asked(host, "kmod")
+def test_installed_services_are_neither_enabled_nor_started(host: Path) -> None:
+    assert _apt_arguments(host, "kmod")
     assert (host / "presets").read_text() == "disable *\n"
 
 
-def test_an_engine_from_docker_itself_stays(host: Path) -> None:
-    assert _asked(host, "docker.io").endswith(" docker.io")
+def test_docker_io_is_skipped_when_another_engine_is_installed(host: Path) -> None:
+    assert _apt_arguments(host, "docker.io").endswith(" docker.io")
     _program(host / "dockerd", "exit 1")
     (host / "asked").unlink()
-    assert _asked(host, "docker.io") == ""
+    assert _apt_arguments(host, "docker.io") == ""
 
 
-def test_the_demo_installs_no_engine_store_or_browser() -> None:
-    """Its packages are those that the Makefile names for a lab, and `demo` asks for no others."""
+def test_demo_installs_only_the_lab_packages() -> None:
     made = subprocess.run(
         ["make", "--dry-run", "--always-make", "demo"],
         cwd=ROOT, env=os.environ | {"MAKEFLAGS": ""}, capture_output=True, text=True, check=True,

@@ -1,4 +1,4 @@
-"""The seven source roots are one namespace package, and stay one."""
+"""The source roots form one namespace package, and every RPC declares its roles."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ def test_no_init_file_hides_the_other_roots() -> None:
     assert strays == []
 
 
-def test_every_rpc_says_who_may_call_it() -> None:
-    silent = []
+def test_every_rpc_declares_its_roles() -> None:
+    without_roles = []
     for file in (ca_pb2, control_pb2, dispatcher_pb2, local_pb2, raft_pb2):
         for service in file.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 roles = method.GetOptions().Extensions[options_pb2.roles]
                 if not (roles.manager or roles.worker or roles.client or roles.anyone):
-                    silent.append(method.full_name)
-    assert silent == []
+                    without_roles.append(method.full_name)
+    assert without_roles == []
 
 
-def test_workers_may_call_nothing_of_the_control_api() -> None:
+def test_workers_cannot_call_the_control_api() -> None:
     control = control_pb2.DESCRIPTOR.services_by_name["Control"]
     open_to_workers = [
         method.name

@@ -1,4 +1,4 @@
-"""Every command that a message or a page of the manual names is there, with the options that it is given."""
+"""Every command and option that a message or the manual mentions exists."""
 
 from __future__ import annotations
 
@@ -16,43 +16,42 @@ from swarmnet.cli.main import cli
 
 NAMED: Final = re.compile(r"[`']swarmnet ([a-z-][^`']*)[`']")
 ADVISED: Final = re.compile(r"^ *swarmnet (?!has |chooses )([a-z-].*)", re.MULTILINE)
-"""A line of a message that is the command itself, to be copied; the two words begin sentences."""
+"""A message line that is a command to copy. "swarmnet has" and "swarmnet chooses" start sentences."""
 TYPED: Final = re.compile(r"^ {4}(?:.*[#|$(] ?)?swarmnet ([a-z-].*)", re.MULTILINE)
-OTHERS_OPTIONS: Final = {"create", "run", "exec", "kernel", "attach"}
-"""Behind their arguments stands another program, with its own options."""
-NOT_OURS: Final = "create"
-"""`swarmnet create` is in the words of docker's refusal, and there is none: the line below them has the
-command to use."""
+RUNS_A_PROGRAM: Final = {"create", "run", "exec", "kernel", "attach"}
+"""Commands whose arguments include another program with its own options."""
+DOCKER_ONLY: Final = "create"
+"""Docker's error text mentions `swarmnet create`, which does not exist."""
 
 
-def wrong(typed: str) -> str:
-    """What of it there is not, or nothing."""
+def find_unknown(command_line: str) -> str:
+    """Return a description of the first unknown subcommand or option, or an empty string."""
     command: click.Command = cli
     path = "swarmnet"
-    for word in _words(typed):
+    for word in _words(command_line):
         if word.startswith("-") and word.strip("-"):
-            if not _has(command, word):
+            if not _has_option(command, word):
                 return f"{path} has no {word}"
         elif isinstance(command, click.Group):
             subcommand = command.get_command(click.Context(command), word)
             if subcommand is not None:
                 command, path = subcommand, f"{path} {word}"
-            elif re.fullmatch("[a-z-]+", word):  # else it stands for several, or is an argument
+            elif re.fullmatch("[a-z-]+", word):  # otherwise a placeholder or an argument
                 return f"{path} has no {word}"
-        elif command.name in OTHERS_OPTIONS:
+        elif command.name in RUNS_A_PROGRAM:
             return ""
     return ""
 
 
-def _words(typed: str) -> list[str]:
-    line = re.split(r" [#|<>&]|\\$", typed.replace("\\|", "|"))[0]
+def _words(command_line: str) -> list[str]:
+    line = re.split(r" [#|<>&]|\\$", command_line.replace("\\|", "|"))[0]
     try:
         return shlex.split(line)
-    except ValueError:  # a quotation that goes on in the next line
+    except ValueError:  # a quoted string that continues on the next line
         return line.split()
 
 
-def _has(command: click.Command, word: str) -> bool:
+def _has_option(command: click.Command, word: str) -> bool:
     names = {name for each in command.params for name in (*each.opts, *each.secondary_opts)} | {"--help"}
     option = word.partition("=")[0]
     return (
@@ -82,17 +81,19 @@ def pages() -> Iterator[tuple[str, str]]:
     ],
     ids=["messages", "pages"],
 )
-def test_each_command_that_is_named_is_there(source: object, example: tuple[str, str]) -> None:
+def test_every_mentioned_command_exists(source: object, example: tuple[str, str]) -> None:
     named = list(source())  # type: ignore[operator]
     assert len(named) > 100
     assert example in named
     missing = {
-        f"{where}: {each}: {why}" for where, each in named if each != NOT_OURS and (why := wrong(each))
+        f"{where}: {each}: {why}"
+        for where, each in named
+        if each != DOCKER_ONLY and (why := find_unknown(each))
     }
     assert missing == set()
 
 
-def test_a_command_or_option_that_is_not_there_is_noticed() -> None:
-    assert wrong("node promise w1")
-    assert wrong("node rm --forced w1")
-    assert not wrong("exec -it web.1 sh -x")
+def test_unknown_commands_and_options_are_detected() -> None:
+    assert find_unknown("node promise w1")
+    assert find_unknown("node rm --forced w1")
+    assert not find_unknown("exec -it web.1 sh -x")

@@ -1,4 +1,4 @@
-"""The Debian package's file for systemd-networkd names the worker's links on its host, and nobody else's."""
+"""The package's systemd-networkd file matches the worker's links and no others."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ FILE = Path(__file__).parents[3] / "packaging/network/05-swarmnet.network"
 
 
 @pytest.mark.parametrize(
-    ("link", "is_ours"),
+    ("link", "matches"),
     [
         (EGRESS, True),
         (sandbox_name(make_id(bytes(16))), True),
         *((each, False) for each in ("eth0", "docker0", "t-1")),
     ],
 )
-def test_it_is_for_the_workers_links_alone(link: str, is_ours: bool) -> None:
+def test_file_matches_only_the_workers_links(link: str, matches: bool) -> None:
     parser = ConfigParser()
     parser.optionxform = str  # type: ignore[assignment,method-assign]
     parser.read(FILE)
     assert parser["Link"]["Unmanaged"] == "yes"
-    assert any(fnmatchcase(link, each) for each in parser["Match"]["Name"].split()) is is_ours
+    assert any(fnmatchcase(link, each) for each in parser["Match"]["Name"].split()) is matches

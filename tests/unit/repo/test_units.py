@@ -1,4 +1,4 @@
-"""The systemd units: what they do is tried by packaging/try-units."""
+"""Static checks of the systemd units. packaging/try-units runs them."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ DAEMONS = [unit for unit in sorted(UNITS.glob("*.service")) if "Type=oneshot" no
 
 
 @pytest.mark.parametrize("unit", DAEMONS, ids=lambda path: path.stem)
-def test_a_daemon_starts_again_however_it_ended_and_for_as_long_as_it_takes(unit: Path) -> None:
+def test_daemons_always_restart_without_a_start_limit(unit: Path) -> None:
     lines = unit.read_text().splitlines()
-    assert "Restart=always" in lines, "a process that SIGHUP ends has not failed, for systemd"
+    assert "Restart=always" in lines, "systemd treats death by SIGHUP as a clean exit"
     assert "StartLimitIntervalSec=0" in lines
 
 
-def test_a_worker_has_what_its_tasks_may_ask_for() -> None:
+def test_worker_has_every_capability_that_tasks_may_request() -> None:
     unit = (UNITS / "swarmnet-worker.service").read_text()
     named = " ".join(re.findall(r"^CapabilityBoundingSet=(.*)", unit, re.MULTILINE)).split()
     assert {f"CAP_{each}" for each in DEFAULT_CAPABILITIES | MORE_CAPABILITIES} <= set(named)
 
 
-def test_a_worker_has_no_filter_that_its_tasks_would_inherit() -> None:
+def test_worker_has_no_seccomp_filter_that_tasks_would_inherit() -> None:
     unit = (UNITS / "swarmnet-worker.service").read_text()
     assert not re.search(r"^(SystemCall\w+|Restrict\w+|LockPersonality|MemoryDeny\w+)=", unit, re.MULTILINE)
