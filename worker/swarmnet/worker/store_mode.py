@@ -81,7 +81,7 @@ class SharedMember:
         self.registry.load()
         self._presence = Presence(self.registry, store, _described(config), address.ttl_s)
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_held, self.check)
-        self._executors = make_executors(config, self._task_changed)
+        self.executors = make_executors(config, self._task_changed)
         self._exits = ExitWatch(self.endpoints.remove)
         self._resolvers = Resolvers(datapath.run_in_sandbox, Outside(config.resolv_conf), config.names)
         self._network = NetworkReconciler(
@@ -94,7 +94,7 @@ class SharedMember:
             serve_dns=self._resolvers.serve,
             on_key_dropped=Sweeper().soon,
         )
-        self._agent = Agent(self._network, TaskReconciler(self._executors), self._report)
+        self._agent = Agent(self._network, TaskReconciler(self.executors), self._report)
         datapath.on_soft_limit = self._agent.wake
         datapath.on_flush = self._agent.repair
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
@@ -106,12 +106,12 @@ class SharedMember:
             _why_plain(config, address),
         )
         local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
-        self._attachments = Attachments(
+        self.attachments = Attachments(
             config.state_dir,
             lambda call: call(local_dispatcher),
-            self._executors.statuses,
-            self._executors.read_container,
-            self._executors.until_left,
+            self.executors.statuses,
+            self.executors.read_container,
+            self.executors.until_left,
         )
         self._esp = EspWatch(datapath.start, self._agent.wake)
         self._parts = (self.registry, self._presence, self._keyring, self._agent)
@@ -124,7 +124,7 @@ class SharedMember:
         await self._esp.begin()
         await self._datapath.prepare_egress()
         await self._resolvers.resume()
-        await self._executors.adopt()
+        await self.executors.adopt()
         self.endpoints.resume(self._is_alive)
         self._assign()
         works = (
@@ -148,16 +148,13 @@ class SharedMember:
         for job in self._jobs:
             job.cancel()
         await asyncio.gather(*self._jobs, return_exceptions=True)
-        await self._attachments.close()
+        await self.attachments.close()
         await self._resolvers.close()
         self._exits.watch({})
         await self._network.close()
-        await self._executors.close()
+        await self.executors.close()
         await self._datapath.close()
         await self._store.close()
-
-    async def manage_images(self, question: ImagesQuestion) -> NodeImages:
-        return await self._executors.image_service.manage(question)
 
     def info(self) -> local.LocalInfo:
         return local.LocalInfo(
@@ -177,9 +174,6 @@ class SharedMember:
                 f"this host cannot have encrypted networks: {self._esp.capability.reason}",
                 hint="Run it on another host, or without --opt encrypted.",
             )
-
-    def attach(self, request: local.AttachRequest, request_id: str) -> AsyncGenerator[local.AttachEvent]:
-        return self._attachments.run(request, request_id)
 
     def _store_changed(self) -> None:
         self._changed_event.set()
@@ -210,8 +204,8 @@ class SharedMember:
             if not each.pid
         }
         self._agent.assign((network, TaskAssignment(commands)))
-        self._executors.show_networks(frozenset(each.network.name for each in network.networks.values()))
-        self._attachments.assigned(each.task for each in commands.values())
+        self.executors.show_networks(frozenset(each.network.name for each in network.networks.values()))
+        self.attachments.assigned(each.task for each in commands.values())
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self._presence.report(keys.scopes)
@@ -221,7 +215,7 @@ class SharedMember:
         self.endpoints.wake()  # the kernel may have let go of a removed endpoint
 
     def _task_changed(self) -> None:
-        self._attachments.note()
+        self.attachments.note()
         self._agent.wake()
 
     async def _supervised(self, work: Coroutine[Any, Any, None]) -> None:
@@ -236,7 +230,7 @@ class SharedMember:
         task_id = endpoint.task.meta.id
         if endpoint.pid:
             return self._datapath.is_adopted(task_id, endpoint.pid)
-        return self._executors.is_alive(task_id)
+        return self.executors.is_alive(task_id)
 
     def _is_held(self, task_id: str) -> bool:
         return self._datapath.sandbox_namespace(task_id).exists()
@@ -286,7 +280,7 @@ class SharedWorker:
         return Reading(error=self.info().error if self._member is not None else "starting", outside="")
 
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
-        return self.member.attach(request, secrets.token_hex(16))
+        return self.member.attachments.run(request, secrets.token_hex(16))
 
     async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
         return await self.member.desk.connect(request)
@@ -304,7 +298,7 @@ class SharedWorker:
         return await self.member.desk.list_endpoints(request)
 
     async def manage_images(self, question: ImagesQuestion) -> NodeImages:
-        return await self.member.manage_images(question)
+        return await self.member.executors.image_service.manage(question)
 
     async def join(self, request: local.JoinRequest) -> NoReturn:
         raise store_in_use()

@@ -9,9 +9,10 @@ NetworkStatus. It does not know what runs in a sandbox. The orchestrator imports
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Protocol, TypeVar
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -19,6 +20,8 @@ from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import LocalEndpoint, Peer
 from swarmnet.core.network.dns_names import EndpointGroup
 from swarmnet.core.network.keys.epochs import Epochs
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +116,13 @@ class NetworkStatus:
     keys: dispatcher.KeyReport
     error: str
     """The first error of the reconciliation; empty if the node matches its assignment."""
+
+
+class SandboxRunner(Protocol):
+    """Access to the network namespaces of sandboxes."""
+
+    async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
+        """Call a short function inside the sandbox's namespace. Raise OSError if it does not exist."""
 
 
 def local_endpoints(attachments: Iterable[types.Attachment]) -> tuple[LocalEndpoint, ...]:

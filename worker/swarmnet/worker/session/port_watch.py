@@ -8,17 +8,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.listeners import Listener, listeners
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 _LOOK_S: Final = 5.0
 START_S: Final = 10.0
 """A task has so long to begin to listen."""
@@ -28,20 +28,16 @@ _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "u
 _NAMED_PORTS: Final = 3
 
 
-class Tasks(Protocol):
-    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
-
-
 class PortWatch:
     """`statuses` are those of this node's tasks, `changed` is called when a hint has."""
 
     def __init__(
         self,
-        tasks: Tasks,
+        sandboxes: SandboxRunner,
         statuses: Callable[[], Mapping[str, dispatcher.TaskStatus]],
         changed: Callable[[], None],
     ) -> None:
-        self._tasks, self._statuses, self._changed = tasks, statuses, changed
+        self._sandboxes, self._statuses, self._changed = sandboxes, statuses, changed
         self._assignment = dispatcher.Assignment()
         self._due: dict[str, float] = {}
         self._hints: dict[str, str] = {}
@@ -81,7 +77,9 @@ class PortWatch:
         """The task's hint; empty where the kernel cannot tell, and for a task that has just gone."""
         protocols = {_PROTOCOLS[each.protocol] for each in ports}
         try:
-            return hint_of(ports, await self._tasks.run_in_sandbox(task_id, partial(listeners, protocols)))
+            return hint_of(
+                ports, await self._sandboxes.run_in_sandbox(task_id, partial(listeners, protocols))
+            )
         except OSError as error:
             if str(error) != self._error:
                 self._error = str(error)

@@ -7,28 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address, ip_interface
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.text.timestamps import duration
+from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.pathmtu import Echo
 
-T = TypeVar("T")
 SMALL_BYTES: Final = 100
 _AT_ONCE: Final = 64
 _MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
 """IP_MTU and IPV6_MTU of a connected socket: ip(7), ipv6(7)."""
-
-
-class Tasks(Protocol):
-    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +39,8 @@ class Pair:
 
 
 class Reachability:
-    def __init__(self, tasks: Tasks) -> None:
-        self._tasks = tasks
+    def __init__(self, sandboxes: SandboxRunner) -> None:
+        self._sandboxes = sandboxes
         self._here: tuple[DesiredSandbox, ...] = ()
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         """The endpoints of other nodes, by network."""
@@ -89,7 +85,7 @@ class Reachability:
             destination=pair.destination,
         )
         try:
-            echo, reach.mtu = await self._tasks.run_in_sandbox(
+            echo, reach.mtu = await self._sandboxes.run_in_sandbox(
                 pair.task_id, partial(_open, pair.source, pair.destination)
             )
         except OSError:

@@ -5,8 +5,6 @@
 
 Each boot of the host has another key, even if the run directory survives, and so other ESP keys with each
 peer: nobody knows how far the former ones were used, as the disk may be of an earlier moment.
-
-Release 0.2.0 kept this file in the state directory. It is moved, so that an upgrade interrupts no traffic.
 """
 
 from __future__ import annotations
@@ -20,7 +18,8 @@ import structlog
 
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.files import replace_file, sync_folder
+from swarmnet.host.files import replace_file
+from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
 
 log = structlog.get_logger()
 
@@ -32,15 +31,13 @@ class PairKeyFile:
 
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         self._path = run_dir / "pair.key"
-        self._legacy_path = state_dir / "certificates" / "pair.key"
+        self._legacy = LegacyPairKeyFile(state_dir)
 
     def load(self) -> PairKey:
         """Return the key of this boot, which is made if there is none."""
         boot = UUID(BOOT_ID.read_text().strip()).bytes
-        legacy = _read(self._legacy_path)
-        if len(legacy) == PAIR_KEY_BYTES:  # written before the boot id was added
-            legacy += boot
-        saved = _read(self._path)
+        legacy = self._legacy.read(boot)
+        saved = self._path.read_bytes() if self._path.exists() else b""
         known = (each[:PAIR_KEY_BYTES] for each in (legacy, saved) if each[PAIR_KEY_BYTES:] == boot)
         private = next(known, None) or os.urandom(PAIR_KEY_BYTES)
         if saved != private + boot:
@@ -48,19 +45,10 @@ class PairKeyFile:
                 replace_file(self._path, private + boot)
             except OSError as error:
                 log.warning("failed to save the pair key; a restart will replace it", error=str(error))
-        self._erase_legacy()
+        self._legacy.erase()
         return PairKey(SecretBytes(private))
 
     def erase(self) -> None:
         """Delete the key when the node leaves its swarm."""
         self._path.unlink(missing_ok=True)
-        self._erase_legacy()
-
-    def _erase_legacy(self) -> None:
-        if self._legacy_path.exists():
-            self._legacy_path.unlink()
-            sync_folder(self._legacy_path.parent)
-
-
-def _read(path: Path) -> bytes:
-    return path.read_bytes() if path.exists() else b""
+        self._legacy.erase()
