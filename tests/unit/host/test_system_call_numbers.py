@@ -7,8 +7,7 @@ from typing import Final
 
 import pytest
 
-from swarmnet.host import libc, seccomp
-from swarmnet.worker.network.netlink import bpf
+from swarmnet.host import bpf, libc, seccomp
 from swarmnet.worker.orchestrator.sandbox import counted_calls, restrictions, rootfs
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}

@@ -23,7 +23,7 @@ from swarmnet.core.network.datapath.ebpf import (
     Step,
     assembled,
 )
-from swarmnet.worker.network.netlink import bpf
+from swarmnet.host import bpf
 
 _ATTACH: Final = 8
 _TO_DEVICES: Final = 6
