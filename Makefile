@@ -388,8 +388,8 @@ docs: setup
 	echo 'out/site/index.html'
 
 golden: setup
-	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_cli_golden.py
-	git diff --stat tests/golden
+	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_cli_golden.py tests/unit/core/network/firewall
+	git diff --stat '*golden/*'
 
 # Not after `compiled`: a core that uses a new field compiles only with the new stubs.
 proto: .venv/.synced

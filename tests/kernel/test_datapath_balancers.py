@@ -120,7 +120,7 @@ def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
     task: Task, server: socket.socket
 ) -> None:
     """A packet misses a map only in the instant of its replacement, so here the map is left out."""
-    lines = nftables.ruleset(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
+    lines = nftables.balancer_transaction(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
     (chooses,) = [line for line in lines if " map " in line]
     lines.remove(chooses)
     task.inside(lambda: nftables.run("\n".join(lines)))

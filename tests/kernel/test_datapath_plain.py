@@ -35,9 +35,9 @@ from swarmnet.core.network.datapath.balancing import Virtual
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.layout import VXLAN
 from swarmnet.core.network.endpoints import mac_of
+from swarmnet.core.network.firewall.guard import GUARD
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.firewall.firewall import Firewall, Iptables, Nftables, install
-from swarmnet.worker.network.firewall.guard import GUARD
 from swarmnet.worker.network.ipsec import ipsec, probe, xfrm
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -366,7 +366,7 @@ def test_a_flushed_firewall_is_put_back(lab: Lab, monkeypatch: pytest.MonkeyPatc
     assert host.run(host.datapath.reconcile()).repairs == {}
     host.here(lambda: subprocess.run(flush, check=True))
     told = host.run(host.datapath.reconcile()).repairs[""]
-    assert f"put back: swarmnet ({guard.name})" in told
+    assert f"reinstalled: swarmnet ({guard.name})" in told
     assert host.here(lambda: subprocess.check_output(listing, text=True)) == before
     assert host.run(host.datapath.reconcile()).repairs == {}
 
@@ -375,7 +375,7 @@ def test_a_firewall_that_takes_no_rules_any_more_is_told(lab: Lab, monkeypatch: 
     host = lab.host("w1")
     monkeypatch.setattr(host.datapath, "_guard", Iptables(GUARD, "no-such-iptables"))
     told = host.run(host.datapath.reconcile()).repairs[""]
-    assert told.startswith("firewall rules NOT put back: swarmnet (no-such-iptables): ")
+    assert told.startswith("firewall rules NOT reinstalled: swarmnet (no-such-iptables): ")
     assert "No such file" in told
 
 

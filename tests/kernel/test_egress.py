@@ -310,4 +310,4 @@ def test_the_rules_are_left_alone_once_they_stand(hosts: tuple[Host, Host, Host]
     one, _, _ = hosts
     firewall = one.datapath._gateway.firewall
     assert firewall is not None
-    assert not one.run(firewall.mend())
+    assert not one.run(firewall.repair())

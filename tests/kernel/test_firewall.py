@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -29,11 +30,18 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.worker.network.firewall.egress_rules import isolation_rules
-from swarmnet.worker.network.firewall.firewall import Firewall, Iptables, Nftables, Rules, install_beside
+from swarmnet.core.network.firewall.egress import isolation_rules
+from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD
+from swarmnet.core.network.firewall.model import RuleSet
+from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
+from swarmnet.worker.network.firewall.firewall import (
+    Firewall,
+    Iptables,
+    Nftables,
+    install_beside,
+    install_guard,
+)
 from swarmnet.worker.network.firewall.firewall_watch import watch
-from swarmnet.worker.network.firewall.guard import ARRIVALS, GUARD, install_guard
-from swarmnet.worker.network.firewall.port_rules import Forward, port_rules
 
 
 @pytest.fixture
@@ -86,10 +94,10 @@ def test_no_set_of_ours_touches_another_one(host: Host) -> None:
 
 @pytest.mark.parametrize(
     "ours",
-    [GUARD, isolation_rules(["172.18.0.0/16"]), port_rules([Forward("tcp", 80, "172.18.0.2", 80)], [])],
+    [GUARD, isolation_rules(["172.18.0.0/16"]), port_rules([PortForward("tcp", 80, "172.18.0.2", 80)], [])],
     ids=lambda ours: ours.name,
 )
-def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: Rules) -> None:
+def test_chains_stay_while_their_rules_are_replaced(host: Host, ours: RuleSet) -> None:
     """A packet could pass both a chain and its successor unseen. Those of another priority have to go."""
 
     def hooks() -> list[str]:
@@ -117,26 +125,32 @@ def test_the_last_published_port_takes_all_along(host: Host) -> None:
     assert host.here(setting.read_text) == "0\n"
 
 
-def test_an_upgrade_replaces_the_rules_that_had_no_mark(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the release before had them, four left over from published ports among them."""
+def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
     ours = rules(host)
-    old = [
-        f"-A {rule}"
-        for firewall in (host.datapath._gateway.firewall, host.datapath._ports.firewall)
-        if isinstance(firewall, Iptables)
-        for tables in (firewall.rules.iptables, firewall.rules.ip6tables)
-        for rule in tables.get("nat", ())
-    ]
-    assert old
-    monkeypatch.setattr(Rules, "marked", lambda _, rule: rule)
-    for part in (host.datapath._gateway, host.datapath._ports):
-        firewall = part.firewall
-        assert firewall is not None
-        host.run(firewall.remove())
-        host.run(firewall.install())
-    assert set(old) <= set(rules(host))
-    monkeypatch.undo()
+    for command in ("iptables", "ip6tables"):
+        untagged = re.sub(" -m comment --comment swarmnet-(egress|ports)", "", run(host, f"{command}-save"))
+        run(host, f"{command}-restore", stdin=untagged)
+    assert len(rules(host)) == len(ours)
+    assert rules(host) != ours
+    run(
+        host,
+        "iptables",
+        *[
+            "-A",
+            "FORWARD",
+            "-i",
+            "eth0",
+            "-o",
+            "eth0",
+            "-m",
+            "comment",
+            "--comment",
+            "sn-egress",
+            "-j",
+            "DROP",
+        ],
+    )
     host.restart()
     host.run(host.datapath.prepare_egress())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))
@@ -160,7 +174,7 @@ def test_rules_that_others_remove_are_missed_at_once(host: Host) -> None:
             told.get(timeout=TIMEOUT_S)
             with capture_logs() as logs:
                 assert "swarmnet-ports (iptables)" in host.run(host.datapath.reconcile()).repairs[""]
-        (repair,) = (each for each in logs if each["event"] == "firewall rules put back")
+        (repair,) = (each for each in logs if each["event"] == "firewall rules reinstalled")
         names = [each.split()[0] for each in repair["rules"]]
         assert names[:4] == ["swarmnet-egress", "swarmnet-isolation", "swarmnet-ports", "swarmnet-flows"]
     finally:
@@ -283,19 +297,19 @@ def test_no_user_of_a_host_speaks_on_encrypted_networks(lab: Lab) -> None:
 def test_what_lets_packets_through_is_where_the_host_has_its_own_rules(host: Host) -> None:
     """Though the guard is in the other kind of iptables, as on hosts without nft, and this was there, too."""
     guard = Iptables(GUARD, "iptables-legacy")
-    for each in (guard, Iptables(ARRIVALS, guard.name)):
+    for each in (guard, Iptables(ACCEPT_IPSEC, guard.name)):
         host.run(each.install())
-    assert host.run(install_beside(guard, ARRIVALS)).name == "iptables"
-    assert any(ARRIVALS.name in each for each in rules(host, "iptables"))
+    assert host.run(install_beside(guard, ACCEPT_IPSEC)).name == "iptables"
+    assert any(ACCEPT_IPSEC.name in each for each in rules(host, "iptables"))
     left = rules(host, guard.name)
     assert left
-    assert not any(ARRIVALS.name in each for each in left)
+    assert not any(ACCEPT_IPSEC.name in each for each in left)
 
 
 def test_what_is_to_be_encrypted_leaves_but_for_that_of_users(host: Host) -> None:
     """Whichever of our sets came first, and before all else is refused."""
     run(host, "iptables", "-A", "OUTPUT", "-j", "REJECT")
-    for order in ((GUARD, ARRIVALS), (ARRIVALS, GUARD)):
+    for order in ((GUARD, ACCEPT_IPSEC), (ACCEPT_IPSEC, GUARD)):
         sets = [Iptables(each, "iptables") for each in order]
         for each in sets:
             host.run(each.install())

@@ -98,8 +98,8 @@ def test_fragments_whose_rest_never_comes_leave_room(way: Way, flood) -> None:
     for length in (8, 1200):
         flood(way, length)
     assert way.is_open()
-    rules = way.host.datapath._gateway.fragments
-    assert not way.host.run(rules.mend())
+    rules = way.host.datapath._gateway.quotas["swarmnet-fragments"]
+    assert not way.host.run(rules.repair())
     way.host.run(rules.remove())
     flood(way, 1200)
     assert not way.is_open(0.2), "the control"

@@ -19,7 +19,9 @@ from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.worker.network.nat import udp_timeouts
+from swarmnet.core.network.firewall import quotas
+from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
+from swarmnet.worker.network.firewall import nftables
 
 __all__ = ["hosts"]
 
@@ -151,7 +153,8 @@ def test_one_port_leaves_room_for_others(
 ) -> None:
     """In the host's table of connections: each client has a new flow, as those of name servers have."""
     one, two, outside = hosts
-    monkeypatch.setattr(udp_timeouts, "table_size", lambda: 1600)
+    monkeypatch.setattr(nftables, "conntrack_table_size", lambda: 1600)
+    monkeypatch.setattr(quotas, "host_udp_timeouts", lambda _, real=quotas.host_udp_timeouts: real(1600))
     ports = PORT, PORT + 1
     one.apply(publishing(one, two, *(HostPort("udp", port, TASK_PORT) for port in ports)))
     with one.task_socket(task_id(one)) as server:
@@ -164,6 +167,6 @@ def test_one_port_leaves_room_for_others(
             left_s = [int(row.split()[4]) for row in rows if f"dport={port} " in row]
             assert sum(each > 3600 for each in left_s) == lasting
         assert not one.run(one.datapath._mend_firewall()), "what packets have added is no change"
-    assert udp_timeouts.TABLE in one.here(tables)
+    assert UDP_TIMEOUT_TABLE in one.here(tables)
     one.run(one.datapath.remove_all())
-    assert udp_timeouts.TABLE not in one.here(tables)
+    assert UDP_TIMEOUT_TABLE not in one.here(tables)

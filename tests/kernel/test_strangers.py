@@ -21,7 +21,7 @@ from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
-from swarmnet.worker.network.overlay import links, neighbour_share
+from swarmnet.worker.network.overlay import links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 _STRANGERS = 1000
@@ -88,7 +88,7 @@ def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
 
 def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its namespace may have other ways, so it has the kernel's route, and a part of 50 neighbours."""
-    monkeypatch.setattr(neighbour_share, "most_neighbours", lambda _: 50)
+    monkeypatch.setattr("swarmnet.worker.network.overlay.neighbours.table_size", lambda _: 4 * 50)
     host = lab.host("w1")
     command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
@@ -144,7 +144,7 @@ def with_large_subnet(wanted: Desired) -> Desired:
 def test_a_large_subnet(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
     """The task's part is 50 neighbours here; the control has the usual one."""
     if bounded:
-        monkeypatch.setattr(neighbour_share, "most_neighbours", lambda _: 50)
+        monkeypatch.setattr("swarmnet.worker.network.overlay.neighbours.table_size", lambda _: 4 * 50)
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         assert host.apply(with_large_subnet(desired(host, other, encrypted=False))).sandboxes == {}

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Lab, desired, task_id, task_ip, udp_ports
 
-from swarmnet.worker.network.nat import egress_gateway, flows, port_shares
-from swarmnet.worker.network.nat.port_shares import port_share_rules
+from swarmnet.core.network.firewall import quotas
+from swarmnet.core.network.firewall.quotas import nat_port_quota
+from swarmnet.worker.network.firewall import kernel_limits
 from swarmnet.worker.network.netlink.rtnetlink import SOURCE_PORTS
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -52,7 +53,7 @@ def test_nor_does_it_fill_the_table_by_its_way_out(
 ) -> None:
     """Its part is some 500 flows here; the control has the usual one."""
     if bounded:
-        monkeypatch.setattr(flows, "SHARES", flows.table_size() // 500)
+        monkeypatch.setattr(kernel_limits, "conntrack_table_size", lambda: 4 * 500)
     lab = Lab(tmp_path)
     try:
         host, outside = lab.host("w1"), lab.bare("x")
@@ -65,7 +66,7 @@ def test_nor_does_it_fill_the_table_by_its_way_out(
             for port in range(10_000, 10_000 + 4 * _FLOWS):
                 task.sendto(b"hello", (outside.address, port))
         assert (host.here(lambda: int(_TRACKED.read_text())) < 2 * _FLOWS) is bounded
-        assert not host.run(host.datapath._gateway.flows.mend())
+        assert not host.run(host.datapath._gateway.quotas["swarmnet-flows"].repair())
     finally:
         lab.close()
 
@@ -78,7 +79,7 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
     """The host has 2000 ports here, some 500 for the task; the control has the usual number. A ping has a
     number in place of a port."""
     if bounded:
-        monkeypatch.setattr(egress_gateway, "port_share_rules", lambda: port_share_rules(2000))
+        monkeypatch.setattr(quotas, "nat_port_quota", lambda: nat_port_quota(2000))
     lab = Lab(tmp_path)
     try:
         host, outside = lab.host("w1"), lab.bare("x")
@@ -99,7 +100,7 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
                 with outside.underlay_socket(port) as there:
                     task.sendto(b"hello", (outside.address, port))
                     assert there.recv(100) == b"hello"
-        assert not host.run(host.datapath._gateway.port_shares.mend())
+        assert not host.run(host.datapath._gateway.quotas["swarmnet-port-shares"].repair())
     finally:
         lab.close()
 
@@ -107,7 +108,7 @@ def test_nor_does_it_use_up_the_ports_towards_an_address(
 @pytest.mark.parametrize("bounded", [True, False])
 def test_nor_the_few_ports_below_1024(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
     if not bounded:
-        monkeypatch.setattr(port_shares, "_RESERVED", 1 << 20)
+        monkeypatch.setattr(quotas, "nat_port_quota", lambda: nat_port_quota(privileged_ports=1 << 20))
     lab = Lab(tmp_path)
     try:
         host, outside = lab.host("w1"), lab.bare("x")

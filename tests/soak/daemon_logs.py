@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 _LINE: Final = re.compile(r"timestamp=(\S+) level=\w+ (.*)")
-_DAILY: Final = ("data path programmed", "task changed", "data key", "firewall rules put back")
+_DAILY: Final = ("data path programmed", "task changed", "data key", "firewall rules reinstalled")
 """Events that are told all the time, and explain nothing."""
 _TAIL_BYTES: Final = 1 << 18
 _LONGEST: Final = 200

@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from swarmnet.worker.network.firewall import firewall
-from swarmnet.worker.network.firewall.guard import install_guard
+from swarmnet.worker.network.firewall.firewall import install_guard
 
 
 @pytest.mark.parametrize(("missing", "told"), [("", 0), ("--uid-owner", 1)])

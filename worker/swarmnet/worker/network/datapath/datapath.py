@@ -33,11 +33,11 @@ from swarmnet.core.network.datapath.layout import Layout, Layouts, fitted
 from swarmnet.core.network.datapath.plan import Step, plan
 from swarmnet.core.network.datapath.repairs import repairs
 from swarmnet.core.network.datapath.xfrm import Sa
+from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC
 from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, report
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall_state import firewall_state
-from swarmnet.worker.network.firewall.guard import ARRIVALS, install_guard
 from swarmnet.worker.network.ipsec.counters import counters
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.expiry import Expiries
@@ -89,7 +89,7 @@ class Datapath:
         self._capability = Capability(esp=False, reason="the data path is not started")
         self._started = False
         self._guard: firewall.Firewall | None = None
-        self._arrivals: firewall.Firewall | None = None
+        self._accept_ipsec: firewall.Firewall | None = None
         self._firewall_seen = ""
         self._quiet, self._half_closed = run_dir / "quiet-links", run_dir / "half-closed"
         self._gateway = EgressGateway(
@@ -209,7 +209,7 @@ class Datapath:
         await self._ports.remove(self._gateway)
         await self._run(lambda: stop_forwarding(self._sockets[0], self._quiet))
         await self._run(forget_half_closed, self._half_closed)
-        for rules in (self._guard, self._arrivals, self._gateway):
+        for rules in (self._guard, self._accept_ipsec, self._gateway):
             if rules is not None:
                 await rules.remove()
         if failures:
@@ -265,11 +265,11 @@ class Datapath:
 
     async def _install_guard(self) -> str:
         try:
-            self._guard = self._guard or await install_guard()
+            self._guard = self._guard or await firewall.install_guard()
         except NotSupportedHere as error:
             return str(error)
         with suppress(NotSupportedHere):  # nobody drops anything by iptables where there is none
-            self._arrivals = await firewall.install_beside(self._guard, ARRIVALS)
+            self._accept_ipsec = await firewall.install_beside(self._guard, ACCEPT_IPSEC)
         log.info("second guard in place", firewall=self._guard.name)
         return ""
 
@@ -281,8 +281,8 @@ class Datapath:
         if state and state == self._firewall_seen:
             return ""
         gateway = self._gateway
-        urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall, self._arrivals
-        repaired = await firewall.repair((*urgent, *gateway.limits))
+        urgent = self._guard, gateway.firewall, gateway.isolation, self._ports.firewall, self._accept_ipsec
+        repaired = await firewall.repair((*urgent, *gateway.quotas.values()))
         self._firewall_seen = "" if repaired else state
         return repaired
 

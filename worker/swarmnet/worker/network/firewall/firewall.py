@@ -1,359 +1,312 @@
-"""Rules of ours in the host's firewall: put in as a whole, put back when a hand undid them, taken out.
+"""Installation, repair and removal of rule sets in the host's firewall.
 
-Whichever firewall takes them has them: nftables in a table of ours, iptables at the head of its own chains,
-each with the set's name as its comment. By that alone a set knows its rules: none touches another's, or those
-of other programs, whatever these speak of.
+A rule set is either an nftables table, or iptables rules tagged with its name as a comment. It never touches
+the rules of another set or another program. iptables is still needed where nftables works, because an accept
+in one nftables table cannot override a drop in another.
 """
 
 from __future__ import annotations
 
 import asyncio
-import asyncio.subprocess
 import shutil
+from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import chain, takewhile
+from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 
 from swarmnet.core.errors import NotSupportedHere
+from swarmnet.core.network.firewall import iptables, nftables
+from swarmnet.core.network.firewall.guard import GUARD, PORT_GUARD
+from swarmnet.core.network.firewall.model import RuleSet, Unsupported
+from swarmnet.worker.compat.legacy_firewall import untagged_rules
 from swarmnet.worker.network.firewall.firewall_state import IPV4_TABLES, IPV6_TABLES, used_tables
 
 log = structlog.get_logger()
 
 _IPV6: Final = Path("/proc/sys/net/ipv6")
-"""This folder is there if the kernel has IPv6."""
-
-
 _LEGACY: Final = "iptables-legacy"
-_USED: Final = {
-    _LEGACY: IPV4_TABLES,
-    "ip6tables-legacy": IPV6_TABLES,
-}
-"""The files with the names of the tables that were ever used. Others have no rule, and none to list."""
-_REFUSES_ALL: Final = ("-j REJECT", "-j DROP")
-"""How a rule begins, behind its chain, that ends a chain for everybody."""
-_LEADS: Final = " -j DNAT "
-"""Is in rules that lead connections elsewhere. The first such rule counts, so others' stand before ours."""
-
-
-@dataclass(frozen=True, slots=True)
-class Rules:
-    """One set of rules in both languages. `nftables`: the chains in the inet table `name`; without any there,
-    nftables is not asked.
-
-    `iptables` and `ip6tables`: by table, the rules in order, each with its chain, as iptables lists them but
-    for the comment. `last`: those of the filter table, for both, that come after what others decide; only a
-    refusal of all that is left stands behind them. `former`: rules of release 0.1.0, which had no comment;
-    so had those that are here still. `lasting`: the table stays while its rules are replaced. Connections may
-    refer to what else it has; and a packet could pass both a new chain and the one that it replaces unseen.
-    """
-
-    name: str
-    nftables: str = ""
-    iptables: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    ip6tables: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    last: Sequence[str] = ()
-    former: Sequence[str] = ()
-    lasting: bool = False
-
-    def marked(self, rule: str) -> str:
-        match, jump, target = rule.rpartition(" -j ")
-        return f"{match} -m comment --comment {self.name}{jump}{target}"
-
-    def among(self, rules: Iterable[str]) -> list[str]:
-        """The rules that belong to this set."""
-        mark = f" --comment {self.name} "
-        plain = {*chain(*self.iptables.values(), *self.ip6tables.values()), *self.last, *self.former}
-        return [each for each in rules if mark in each or each in plain]
-
-
-class Firewall(Protocol):
-    """A firewall that can hold the rules."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def rules(self) -> Rules: ...
-
-    async def install(self) -> None:
-        """Put the rules in, or leave them. OSError or `CommandFailed` if this firewall is not to be had."""
-
-    async def change(self, rules: Rules) -> Firewall:
-        """Have these in their place, under the same name. OSError or `CommandFailed` if that fails."""
-
-    async def mend(self) -> bool:
-        """Put back what is gone of the installed rules; whether anything was. OSError, `CommandFailed`."""
-
-    async def remove(self) -> None:
-        """Take the rules out; nothing if they are not there. OSError or `CommandFailed` if that fails."""
+_USED_TABLES: Final = {_LEGACY: IPV4_TABLES, "ip6tables-legacy": IPV6_TABLES}
+_own_commands: Final = deque[int](maxlen=100)
 
 
 class CommandFailed(Exception):
-    """A firewall command said no. The message is its own."""
-
-
-_own_commands: Final = deque[int](maxlen=100)
-"""The last processes by which this worker has changed rules."""
+    """A firewall command exited with an error. The message is the command's own."""
 
 
 def is_own_command(pid: int) -> bool:
+    """Report whether `pid` belongs to one of the firewall commands that this worker ran recently."""
     return pid in _own_commands
 
 
 async def _run(*argv: str, stdin: str = "") -> str:
-    """Standard output. CommandFailed with the line of standard error that says why."""
+    """Run a command and return its standard output. Raise CommandFailed if it fails."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*argv, stdin=pipe, stdout=pipe, stderr=pipe)
     _own_commands.append(process.pid)
-    out, said = await process.communicate(stdin.encode())
+    stdout, stderr = await process.communicate(stdin.encode())
     if process.returncode != 0:
-        lines = said.decode(errors="replace").strip().splitlines() or [f"status {process.returncode}"]
+        lines = stderr.decode(errors="replace").strip().splitlines() or [f"status {process.returncode}"]
         raise CommandFailed(next((line for line in lines if "rror" in line), lines[-1]))
-    return out.decode(errors="replace")
+    return stdout.decode(errors="replace")
 
 
-@dataclass(slots=True)
-class Nftables:
-    """A table of our own, for IPv4 and IPv6.
+@dataclass
+class Firewall(ABC):
+    """A rule set in the firewall back end `name`. Its methods raise OSError or CommandFailed."""
 
-    Protocols are numbers, in the rules and as they are listed: nft looks most names up in /etc/protocols,
-    which a host may lack, or get meanwhile.
-    """
+    rules: RuleSet
+    name: str
 
-    rules: Rules
-    name: str = "nftables"
-    _installed: str = ""
-    """The table as nft lists it, without counters."""
-
+    @abstractmethod
     async def install(self) -> None:
-        """Puts the rules in by one transaction: at no moment are there neither the old nor the new ones."""
-        if self.rules.lasting:
-            with suppress(CommandFailed):  # chains of these names are there, of another kind or priority
-                await self._put(f"add table inet {self.rules.name}\nflush table inet {self.rules.name}\n")
-                return
-        await self._put(self._removal())
+        """Install the rules without a gap. Raise Unsupported if this back end cannot express them."""
 
-    async def _put(self, clearing: str) -> None:
-        table = f"table inet {self.rules.name} {{\n{self.rules.nftables}}}\n"
-        await _run("nft", "-f", "-", stdin=clearing + table)
-        self._installed = await self._listed()
+    @abstractmethod
+    async def repair(self) -> bool:
+        """Reinstall the rules if another program changed them, and report whether it did."""
 
-    async def change(self, rules: Rules) -> Firewall:
-        changed = Nftables(rules, self.name)
+    @abstractmethod
+    async def remove(self) -> None:
+        """Remove the rules, if they are installed."""
+
+    async def change(self, rules: RuleSet) -> Firewall:
+        """Replace the rules with a set of the same name, and return the new installation."""
+        changed = replace(self, rules=rules)
         await changed.install()
         return changed
 
-    async def mend(self) -> bool:
+
+@dataclass
+class Nftables(Firewall):
+    """A rule set as an nftables table, for IPv4 and IPv6."""
+
+    name: str = "nftables"
+    _installed: str = ""
+
+    async def install(self) -> None:
         try:
-            if await self._listed() == self._installed:
+            await _run("nft", "-f", "-", stdin=nftables.transaction(self.rules))
+        except CommandFailed:  # a kept table may have chains of the same name but another type or priority
+            await _run("nft", "-f", "-", stdin=nftables.transaction(self.rules, recreate=True))
+        self._installed = await self._list()
+
+    async def repair(self) -> bool:
+        with suppress(CommandFailed):  # the table is gone
+            if await self._list() == self._installed:
                 return False
-        except CommandFailed:
-            pass  # there is no such table
         await self.install()
         return True
 
     async def remove(self) -> None:
-        await _run("nft", "-f", "-", stdin=self._removal())
+        await _run(
+            "nft", "-f", "-", stdin=f"add table inet {self.rules.name}\ndelete table inet {self.rules.name}\n"
+        )
 
-    def _removal(self) -> str:
-        return f"add table inet {self.rules.name}\ndelete table inet {self.rules.name}\n"
-
-    async def _listed(self) -> str:
-        terse = ["--terse"] if " dynamic" in self.rules.nftables else []  # packets add to such sets
+    async def _list(self) -> str:
+        """Return the table as nft lists it, without the counters and set elements that packets change."""
+        terse = ["--terse"] if " dynamic" in nftables.table(self.rules) else []
         return await _run("nft", "--numeric", "--stateless", *terse, "list", "table", "inet", self.rules.name)
 
 
-@dataclass(frozen=True, slots=True)
-class Iptables:
-    """Rules in the built-in chains. `name` is the command, e.g. iptables-legacy.
+@dataclass
+class Iptables(Firewall):
+    """A rule set in the built-in iptables chains. `name` is the command, such as iptables-legacy.
 
-    They are there for IPv4, and for IPv6 where the kernel has it. Whole tables are listed and written at a
-    time, since each call of the command is slow where forks are.
+    Whole tables are listed and written at once, because each call of the command costs a fork.
     """
 
-    rules: Rules
-    name: str
-
     async def install(self) -> None:
-        await self.mend()
+        await self.repair()
 
-    async def change(self, rules: Rules) -> Firewall:
-        """What this set has had, the next one knows by its name."""
-        changed = Iptables(rules, self.name)
-        await changed.mend()
-        return changed
-
-    async def mend(self) -> bool:
-        mended = False
-        for command, head in self._commands():
-            if await self._replace(command, head, self.rules.last if head else ()):
-                mended = True
-        return mended
+    async def repair(self) -> bool:
+        rules = self.rules.rules_for("iptables")
+        wanted = {each: list(iptables.render(rules, each, self.rules.name)) for each in _ip_versions()}
+        changed = [await self._replace(version, lines) for version, lines in wanted.items()]
+        return any(changed)
 
     async def remove(self) -> None:
-        for command, _ in self._commands():
-            await self._replace(command, {}, ())
+        for version in _ip_versions():
+            await self._replace(version, ())
 
-    def _commands(self) -> Iterator[tuple[str, Mapping[str, Sequence[str]]]]:
-        yield self.name, self.rules.iptables
-        if _IPV6.exists():
-            yield self.name.replace("iptables", "ip6tables"), self.rules.ip6tables
+    async def _replace(self, version: int, wanted: Sequence[iptables.Line]) -> bool:
+        """Make `wanted` the set's only rules, atomically for each table. Report whether anything changed."""
+        command = self.name if version == 4 else self.name.replace("iptables", "ip6tables")
+        listed = await _list_iptables(command, required=bool(wanted))
+        script = []
+        for table in sorted({each.table for each in wanted} | listed.keys()):
+            first = [each.text for each in wanted if each.table == table and not each.last]
+            last = [each.text for each in wanted if each.table == table and each.last]
+            present = listed.get(table, [])
+            legacy = untagged_rules(self.rules, version, present)
+            own = [each for each in present if f" --comment {self.rules.name} " in each or each in legacy]
+            complete = sorted(own, key=_chain) == sorted([*first, *last], key=_chain)
+            if not (complete and all(_is_last(each, present) for each in last)):
+                others = [each for each in present if each not in own]
+                script += [f"*{table}", *_commands(own, others, first, last), "COMMIT"]
+        if script:  # an unchanged table is left out: the kernel may lack it
+            await _run(f"{command}-restore", "-w", "--noflush", stdin="\n".join([*script, ""]))
+        return bool(script)
 
-    async def _replace(self, command: str, head: Mapping[str, Sequence[str]], last: Sequence[str]) -> bool:
-        """Have these there and no others of the set, each table at one stroke. Whether that was a change."""
-        listed = await self.listed(command, needed=bool(head))
-        lines = []
-        for table in sorted(head.keys() | listed.keys()):
-            first = [self.rules.marked(each) for each in head.get(table, ())]
-            behind = [self.rules.marked(each) for each in last] if table == "filter" else []
-            there = listed.get(table, [])
-            ours = self.rules.among(there)
-            whole = sorted(ours, key=_chain) == sorted([*first, *behind], key=_chain)
-            if not (whole and all(_is_last(each, there) for each in behind)):
-                others = [each for each in there if each not in ours]
-                lines += [f"*{table}", *_changes(ours, others, first, behind), "COMMIT"]
-        if lines:  # a kernel may lack a table that needs nothing
-            await _run(f"{command}-restore", "-w", "--noflush", stdin="\n".join([*lines, ""]))
-        return bool(lines)
 
-    @staticmethod
-    async def listed(command: str, *, needed: bool) -> dict[str, list[str]]:
-        """Everybody's rules by table. A command that is missing has none, unless it is `needed`."""
-        rules: dict[str, list[str]] = {}
-        if command in _USED and not used_tables(_USED[command]):
-            return rules
-        try:
-            saved = await _run(f"{command}-save")
-        except FileNotFoundError:
-            if needed:
-                raise
-            return rules
-        table = ""
-        for line in saved.splitlines():
-            if line.startswith("*"):
-                table = line[1:]
-            elif line.startswith("-A "):
-                rules.setdefault(table, []).append(line.removeprefix("-A "))
+def _ip_versions() -> tuple[int, ...]:
+    return (4, 6) if _IPV6.exists() else (4,)
+
+
+async def _list_iptables(command: str, *, required: bool) -> dict[str, list[str]]:
+    """Return all programs' iptables rules by table. A missing command has none, unless it is `required`."""
+    rules: dict[str, list[str]] = {}
+    if command in _USED_TABLES and not used_tables(_USED_TABLES[command]):
         return rules
+    try:
+        saved = await _run(f"{command}-save")
+    except FileNotFoundError:
+        if required:
+            raise
+        return rules
+    table = ""
+    for line in saved.splitlines():
+        if line.startswith("*"):
+            table = line[1:]
+        elif line.startswith("-A "):
+            rules.setdefault(table, []).append(line.removeprefix("-A "))
+    return rules
 
 
-def _changes(
-    ours: Iterable[str], others: Sequence[str], first: Sequence[str], behind: Iterable[str]
+def _commands(
+    own: Iterable[str], others: Sequence[str], first: Sequence[str], last: Iterable[str]
 ) -> Iterator[str]:
-    """The commands that remove `ours`, put `first` at the head of its chains, and `behind` and what leads
-    connections elsewhere after the others'."""
-    yield from (f"-D {each}" for each in ours)
-    yield from (f"-I {each}" for each in reversed(first) if _LEADS not in each)
-    yield from (f"-A {each}" for each in first if _LEADS in each)
-    added = Counter(_chain(each) for each in first if _LEADS not in each)
-    for each in behind:
+    """Yield iptables-restore commands that delete `own`, and insert `first` before and `last` after `others`.
+
+    DNAT rules are appended: the first one that matches wins, and other programs keep their ports.
+    """
+    inserted = [each for each in first if " -j DNAT " not in each]
+    yield from (f"-D {each}" for each in own)
+    yield from (f"-I {each}" for each in reversed(inserted))
+    yield from (f"-A {each}" for each in first if " -j DNAT " in each)
+    added = Counter(map(_chain, inserted))
+    for each in last:
         name, _, rule = each.partition(" ")
         added[name] += 1
-        yield f"-I {name} {len(_decisions(name, others)) + added[name]} {rule}"
+        yield f"-I {name} {len(_reachable(name, others)) + added[name]} {rule}"
 
 
-def _decisions(name: str, rules: Iterable[str]) -> list[str]:
-    """The chain's rules up to the refusal of all that is left: what is behind that, no packet gets to."""
-    in_chain = (each for each in rules if _chain(each) == name)
-    return list(takewhile(lambda each: not each.partition(" ")[2].startswith(_REFUSES_ALL), in_chain))
+def _reachable(chain: str, rules: Iterable[str]) -> list[str]:
+    """Return the rules of a chain that come before its first unconditional REJECT or DROP."""
+    in_chain = (each for each in rules if _chain(each) == chain)
+    return list(
+        takewhile(lambda each: not each.startswith((f"{chain} -j REJECT", f"{chain} -j DROP")), in_chain)
+    )
 
 
-def _is_last(rule: str, there: Sequence[str]) -> bool:
-    """Whether no packet gets to the rule that others may forbid. A firewall that is turned on later adds its
-    rules at the end."""
-    decisions = _decisions(_chain(rule), there)
-    if rule not in decisions:
-        return False
-    return all(each.endswith("-j ACCEPT") for each in decisions[decisions.index(rule) :])
+def _is_last(rule: str, present: Sequence[str]) -> bool:
+    """Report whether `rule` is reachable and followed only by ACCEPT rules.
+
+    A firewall that is enabled later appends its rules, and its drops must still apply.
+    """
+    reachable = _reachable(_chain(rule), present)
+    return rule in reachable and all(
+        each.endswith("-j ACCEPT") for each in reachable[reachable.index(rule) :]
+    )
 
 
 def _chain(rule: str) -> str:
     return rule.partition(" ")[0]
 
 
-async def install(*choices: Rules) -> Firewall:
-    """The first firewall that takes the first of these sets, or else the next one. NotSupportedHere, with
-    what each said, if none does."""
-    return await _first([each for rules in choices for each in _firewalls(rules)])
+async def install(*choices: RuleSet) -> Firewall:
+    """Install the first of the rule sets that any back end accepts. Raise NotSupportedHere if none does."""
+    return await _install_first([each for rules in choices for each in _backends(rules)])
 
 
-def _firewalls(rules: Rules) -> list[Firewall]:
-    iptables = Iptables(rules, _LEGACY), Iptables(rules, "iptables")
-    return [Nftables(rules), *iptables] if rules.nftables else [*iptables]
+async def install_guard() -> Firewall:
+    """Install the strongest firewall guard that this host supports. Raise NotSupportedHere if it has none."""
+    guard = await install(GUARD, PORT_GUARD)
+    if guard.rules is PORT_GUARD:
+        log.warning(
+            "users of this host can send packets into encrypted networks",
+            reason=f"{guard.name} cannot block them: that needs nftables, or xt_bpf and xt_owner",
+        )
+    return guard
 
 
-async def install_beside(other: Firewall | None, rules: Rules) -> Firewall:
-    """Installs rules that let something through. iptables has them if it can: whoever uses it there may let
-    through what is his own and drop the rest. Of its two kinds that is the one that this host calls so.
+async def install_beside(other: Firewall | None, rules: RuleSet) -> Firewall:
+    """Install accepting rules beside the host's own: in its default iptables, or else wherever they work.
 
-    `other`: a firewall that is known to work."""
+    `other` is an installed rule set, whose back end is known to work. Raise NotSupportedHere.
+    """
     if isinstance(other, Iptables):
-        installed = await _first([Iptables(rules, name) for name in dict.fromkeys(("iptables", other.name))])
+        installed = await _install_first(
+            [Iptables(rules, name) for name in dict.fromkeys(("iptables", other.name))]
+        )
     else:
-        installed = await _first(_firewalls(rules)[::-1])
-    if installed.name == "iptables" and _program("iptables") != _program(_LEGACY):
+        installed = await _install_first(_backends(rules)[::-1])
+    if installed.name == "iptables" and _resolve("iptables") != _resolve(_LEGACY):
         try:
-            await Iptables(rules, _LEGACY).remove()  # an earlier worker may have had them there
+            await Iptables(rules, _LEGACY).remove()  # a previous worker may have installed them there
         except (OSError, CommandFailed) as error:
-            log.warning("earlier firewall rules not removed", firewall=_LEGACY, error=str(error))
+            log.warning("failed to remove previous firewall rules", firewall=_LEGACY, error=str(error))
     return installed
 
 
-async def install_apart(other: Firewall | None, rules: Rules) -> Firewall:
-    """Install rules in a table of nftables, where no iptables command removes them, or else as
-    `install_beside` does."""
+async def install_apart(other: Firewall | None, rules: RuleSet) -> Firewall:
+    """Install rules in nftables, where no iptables command can flush them, or else as `install_beside`."""
     with suppress(NotSupportedHere):
-        return await _first([Nftables(rules)])
+        return await _install_first([Nftables(rules)])
     return await install_beside(other, rules)
 
 
-async def rules_of_others(table: str) -> list[str]:
-    """What other programs have in that table for IPv4, in either kind of iptables."""
-    rules: list[str] = []
-    for name in ("iptables", _LEGACY):
-        with suppress(OSError, CommandFailed):  # this host has none of that kind
-            rules += (await Iptables.listed(name, needed=False)).get(table, [])
-    return [each for each in rules if " --comment swarmnet" not in each]
+def _backends(rules: RuleSet) -> list[Firewall]:
+    return [Nftables(rules), Iptables(rules, _LEGACY), Iptables(rules, "iptables")]
 
 
-def _program(name: str) -> Path:
-    """The file behind the links by which Debian has a command be one or the other."""
-    return Path(shutil.which(name) or name).resolve()
+def _resolve(command: str) -> Path:
+    """Return the executable behind a command. Debian links iptables to its legacy or its nft variant."""
+    return Path(shutil.which(command) or command).resolve()
 
 
-async def _first(firewalls: Sequence[Firewall]) -> Firewall:
-    refusals = []
+async def _install_first(firewalls: Sequence[Firewall]) -> Firewall:
+    errors = []
     for firewall in firewalls:
         try:
             await firewall.install()
-        except (OSError, CommandFailed) as error:
-            refusals.append(f"{firewall.name}: {error}")
+        except (OSError, CommandFailed, Unsupported) as error:
+            errors.append(f"{firewall.name}: {error}")
         else:
             return firewall
     raise NotSupportedHere(
-        f"no firewall took the rules that are needed ({'; '.join(refusals)})",
+        f"cannot install the required firewall rules ({'; '.join(errors)})",
         hint="Install nftables or iptables; the kernel needs nf_tables, or ip_tables with xt_policy, "
         "xt_conntrack, xt_mark and xt_MASQUERADE.",
     )
 
 
+async def foreign_rules(table: str) -> list[str]:
+    """Return other programs' IPv4 rules in an iptables table, from both iptables variants."""
+    rules: list[str] = []
+    for name in ("iptables", _LEGACY):
+        with suppress(OSError, CommandFailed):  # this host lacks the variant
+            rules += (await _list_iptables(name, required=False)).get(table, [])
+    return [each for each in rules if " --comment swarmnet" not in each]
+
+
 async def repair(firewalls: Iterable[Firewall | None]) -> str:
-    """Reinstall the rule sets that have changed, in this order. Return what was done, or an empty string."""
+    """Reinstall the rule sets that have changed, in order. Return a summary, or an empty string."""
     repaired, outcomes = [], []
     for each in filter(None, firewalls):
         name = f"{each.rules.name} ({each.name})"
         try:
-            if await each.mend():
+            if await each.repair():
                 repaired.append(name)
         except (OSError, CommandFailed) as error:
             log.warning("failed to repair firewall rules", rules=name, error=str(error))
-            outcomes.append(f"firewall rules NOT put back: {name}: {error}")
+            outcomes.append(f"firewall rules NOT reinstalled: {name}: {error}")
     if repaired:
-        log.warning("firewall rules put back", rules=repaired)
-        outcomes.append(f"firewall rules put back: {', '.join(repaired)}")
+        log.warning("firewall rules reinstalled", rules=repaired)
+        outcomes.append(f"firewall rules reinstalled: {', '.join(repaired)}")
     return "; ".join(outcomes)

@@ -10,19 +10,26 @@ from __future__ import annotations
 import ctypes
 import socket
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer, Published
+from swarmnet.core.network.datapath.balancing import Balancer
+from swarmnet.core.network.firewall.balancer import balancer_rules
+from swarmnet.core.network.firewall.model import (
+    PROTOCOL_NUMBERS,
+    Action,
+    Dnat,
+    Rule,
+    Unsupported,
+    require_supported,
+)
 from swarmnet.worker.network.firewall.firewall_state import IPV4_TABLES, ask, used_tables
 from swarmnet.worker.network.netlink.netlink import Netlink
 
 _REPLACE, _INFO, _ENTRIES = 64, 64, 65
 _NAT_TABLE, RAW_TABLE = b"nat", b"raw"
 _HOOKS: Final = {_NAT_TABLE: (0, 1, 3, 4), RAW_TABLE: (0, 3)}
-"""The numbers of the hooks: before routing, in, out, after routing."""
-_IN_COMING, _OUT, _LEAVING = 0, 3, 4
+_HOOK_NUMBERS: Final = {"prerouting": 0, "input": 1, "output": 3, "postrouting": 4}
 _DROP, _ACCEPT, _RETURN = -1, -2, -5
 
 _IP: Final = struct.Struct("=4s4s4s4s16s16x16s16xHBB")
@@ -40,14 +47,16 @@ _PORTS: Final = struct.Struct("=HHHH8x")
 _TO_LOCAL: Final = struct.pack("=HHI", 0, 1 << 2, 0)
 """The match addrtype, revision 1: the destination is of the type RTN_LOCAL."""
 _NAME_BYTES: Final = 30
-_NUMBERS: Final = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+_MATCHES: Final = {"in_link": str, "destination": str, "to_local": bool, "protocol": str, "port": int}
+"""The matches that `encode` supports, with the type of value that each may have."""
 
 
 class Iptables:
     name = "iptables"
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        replace(_NAT_TABLE, {hook: list(_rules(balancer, hook)) for hook in _HOOKS[_NAT_TABLE]}, mark)
+        rules = (each for each in balancer_rules(balancer).rules_for("iptables") if each.ip_version() != 6)
+        replace(_NAT_TABLE, encode(rules), mark)
 
     def names(self) -> list[str]:
         """The names of the chains."""
@@ -101,49 +110,53 @@ def table(
     return _PUT.pack(name, hooks, len(entries), len(content), *first, *last, old_count, counters) + content
 
 
-def _rules(balancer: Balancer, hook: int) -> Iterator[bytes]:
-    if hook == _OUT:
-        yield from _outgoing(balancer)
-    elif hook == _IN_COMING and balancer.ports:
-        yield _entry(_verdict(_ACCEPT), _extension("addrtype", _TO_LOCAL, 1), link=INGRESS_LINK)
-        yield _entry(_verdict(_DROP), link=INGRESS_LINK)
-        for each in balancer.ports:
-            yield from _published(each)
-    elif hook == _LEAVING and balancer.ports:
-        yield _entry(_extension("MASQUERADE", _NAT.pack(1, 0, bytes(4), bytes(4), bytes(2), bytes(2))))
+def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
+    """Return IPv4 NAT rules as ipt_entry structures, by hook. Raise Unsupported for any other rule."""
+    entries: dict[int, list[bytes]] = {}
+    for rule in rules:
+        matches = require_supported(rule, _MATCHES)
+        plain = all(isinstance(value, _MATCHES[name]) for name, value in matches.items())
+        if not plain or rule.chain.table != "nat" or rule.ip_version() == 6:
+            raise Unsupported(f"cannot encode {rule}")
+        encoded = (_entry(target, sample, **matches) for sample, target in _targets(rule.action))
+        entries.setdefault(_HOOK_NUMBERS[rule.chain.hook], []).extend(encoded)
+    return entries
 
 
-def _published(port: Published) -> Iterator[bytes]:
-    at = _extension(port.protocol, _PORTS.pack(0, 0xFFFF, port.number, port.number))
-    for share, target in _shared(port.of_version(4)):
-        yield _entry(_translation(target, port.target), at + share, protocol=_NUMBERS[port.protocol])
-
-
-def _outgoing(balancer: Balancer) -> Iterator[bytes]:
-    for protocol in (socket.IPPROTO_TCP, socket.IPPROTO_UDP):
-        to_resolver = _translation(RESOLVER_ADDRESS, RESOLVER_PORT)
-        yield _entry(to_resolver, destination=RESOLVER_ADDRESS, protocol=protocol)
-    for virtual in balancer.virtuals:
-        if ":" not in virtual.address:
-            for share, target in _shared(virtual.targets):
-                yield _entry(_translation(target), share, destination=virtual.address)
-
-
-def _shared(targets: Sequence[str]) -> Iterator[tuple[bytes, str]]:
-    """A match for each: it takes its share of what those before it have left."""
-    for left, target in zip(range(len(targets), 0, -1), targets, strict=True):
-        yield _extension("statistic", _STATISTIC.pack(0, 0, _CERTAIN // left)) if left > 1 else b"", target
+def _targets(action: Action) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the iptables targets of an action, each after the match that selects its share of packets."""
+    match action:
+        case Dnat(addresses, port):
+            for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
+                sample = _extension("statistic", _STATISTIC.pack(0, 0, _CERTAIN // left)) if left > 1 else b""
+                yield sample, _translation(address, port)
+        case "masquerade":
+            yield b"", _extension("MASQUERADE", _NAT.pack(1, 0, bytes(4), bytes(4), bytes(2), bytes(2)))
+        case "accept" | "drop":
+            yield b"", _verdict(_ACCEPT if action == "accept" else _DROP)
+        case _:
+            raise Unsupported(f"cannot encode the action {action!r}")
 
 
 def _entry(
-    target: bytes, match: bytes = b"", *, destination: str = "", protocol: int = 0, link: str = ""
+    target: bytes,
+    sample: bytes = b"",
+    *,
+    in_link: str = "",
+    destination: str = "",
+    to_local: bool = False,
+    protocol: str = "",
+    port: int = 0,
 ) -> bytes:
     to = socket.inet_aton(destination) if destination else bytes(4)
     mask = b"\xff" * 4 if destination else bytes(4)
-    link_mask = b"\xff" * (len(link) + 1) if link else b""
-    address = _IP.pack(bytes(4), to, bytes(4), mask, link.encode(), link_mask, protocol, 0, 0)
-    target_at = _ENTRY.size + len(match)
-    return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + match + target
+    link_mask = b"\xff" * (len(in_link) + 1) if in_link else b""
+    number = PROTOCOL_NUMBERS[protocol] if protocol else 0
+    address = _IP.pack(bytes(4), to, bytes(4), mask, in_link.encode(), link_mask, number, 0, 0)
+    matches = _extension("addrtype", _TO_LOCAL, 1) if to_local else b""
+    matches += (_extension(protocol, _PORTS.pack(0, 0xFFFF, port, port)) if port else b"") + sample
+    target_at = _ENTRY.size + len(matches)
+    return _ENTRY.pack(address, 0, target_at, target_at + len(target), 0, 0, 0) + matches + target
 
 
 def _extension(name: str, data: bytes = b"", revision: int = 0) -> bytes:

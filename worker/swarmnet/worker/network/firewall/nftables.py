@@ -15,17 +15,17 @@ import os
 import struct
 import threading
 from collections import deque
-from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
-from socket import IPPROTO_TCP, IPPROTO_UDP
 from typing import Final
 
-from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import INGRESS_LINK, Balancer, Published, Virtual
+from swarmnet.core.network.datapath.balancing import Balancer
+from swarmnet.core.network.firewall.balancer import UDP_COUNTER, UDP_COUNTER_NAME, balancer_rules
+from swarmnet.core.network.firewall.nftables import transaction
+from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
 from swarmnet.host.libc import check, libc
-from swarmnet.worker.network.nat import udp_timeouts
+from swarmnet.worker.network.firewall.kernel_limits import conntrack_table_size
 from swarmnet.worker.network.netlink.netlink import (
     NETLINK_NETFILTER,
     Netlink,
@@ -44,17 +44,11 @@ _CHAIN_NAME: Final = 3
 _OBJECT_TABLE, _OBJECT_NAME, _OBJECT_TYPE, _OBJECT_DATA = 1, 2, 3, 4
 _COUNTER, _PACKETS = 1, 2
 _TABLE: Final = "swarmnet"
-_MARKED: Final = "swarmnet-marked"
-_COUNTS: Final = "swarmnet-counts"
-_BEGUN: Final = "begun"
+_MARK_TABLE: Final = "swarmnet-marked"
 _CLONE_FILES: Final = 0x400
 _MAX_UNCLOSED: Final = 512
 """Sockets open faster than they close, and the library ends the process at descriptor 1024."""
 _unclosed: Final = deque[Future[None]]()
-_TO_RESOLVER: Final = "".join(
-    f"    ip daddr {RESOLVER_ADDRESS} meta l4proto {each:d} dnat ip to {RESOLVER_ADDRESS}:{RESOLVER_PORT}\n"
-    for each in (IPPROTO_TCP, IPPROTO_UDP)
-)
 
 
 class Nftables:
@@ -64,10 +58,10 @@ class Nftables:
         self._bears_silence = True
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        rules = ruleset(balancer, mark)
+        rules = balancer_transaction(balancer, mark)
         if first and self._bears_silence:
             try:
-                run(rules + udp_timeouts.task_rules())
+                run(rules + transaction(sandbox_udp_timeouts(conntrack_table_size())))
             except OSError:
                 self._bears_silence = False  # or there is no translation at all, as is seen now
             else:
@@ -84,12 +78,12 @@ class Nftables:
         finally:
             netlink.close()
         if all(string(chain, _TABLE_NAME) != _TABLE for chain in chains):  # a mark without its rules
-            chains = [chain for chain in chains if string(chain, _TABLE_NAME) != _MARKED]
-        chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARKED)
+            chains = [chain for chain in chains if string(chain, _TABLE_NAME) != _MARK_TABLE]
+        chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARK_TABLE)
         return [string(chain, _CHAIN_NAME) for chain in chains]
 
     def begun(self, netlink: Netlink) -> int | None:
-        named = text(_OBJECT_TABLE, _COUNTS) + text(_OBJECT_NAME, _BEGUN)
+        named = text(_OBJECT_TABLE, UDP_COUNTER.name) + text(_OBJECT_NAME, UDP_COUNTER_NAME)
         counter = attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4, "big"))
         try:
             (answer,) = netlink.ask(_GET_OBJECT, _INET + named + counter)
@@ -147,82 +141,11 @@ def _leave_files() -> None:
     enter_that_of(os.getpid())
 
 
-def ruleset(balancer: Balancer, mark: str) -> str:
-    """One transaction. Addresses without targets are refused after translation has left them as they are.
-
-    While no worker listens, questions for names are not refused: who asks would give up and not ask again.
-    What is counted stays: the first packets of all flows of UDP that begin here, but for such questions.
-
-    The chains stay, too: a packet could pass a new one before it counts, and the old one when it counts no
-    more. In some kernels it can also miss a map that is just replaced; then it takes the first target.
-    """
-    served = [each for each in balancer.virtuals if each.targets]
-    missed = [Virtual(each.address, each.targets[:1]) for each in served if len(each.targets) > 1]
-    rules = "".join(f"    {_rule(each)}\n" for each in (*served, *missed))
-    refused = "".join(f"    {_to(each.address)} reject\n" for each in balancer.virtuals if not each.targets)
-    return f"""\
-add table inet {_COUNTS}
-add counter inet {_COUNTS} {_BEGUN}
-add chain inet {_COUNTS} output {{ type nat hook output priority -101; policy accept; }}
-flush chain inet {_COUNTS} output
-add rule inet {_COUNTS} output ip daddr {RESOLVER_ADDRESS} accept
-add rule inet {_COUNTS} output meta l4proto udp counter name {_BEGUN}
-add table inet {_MARKED}
-delete table inet {_MARKED}
-add table inet {_MARKED}
-add chain inet {_MARKED} {mark}
-add table inet {_TABLE}
-flush table inet {_TABLE}
-table inet {_TABLE} {{
-  chain output {{
-    type nat hook output priority -100; policy accept;
-{_TO_RESOLVER}{rules}  }}
-{_published(balancer.ports)}  chain refused {{
-    type filter hook output priority 0; policy accept;
-    ip saddr {RESOLVER_ADDRESS} icmp type destination-unreachable drop
-{refused}  }}
-}}
-"""
-
-
-def _rule(virtual: Virtual) -> str:
-    family = "ip6" if ":" in virtual.address else "ip"
-    return f"{_to(virtual.address)} dnat {family} to {_one_of(virtual.targets)}"
-
-
-def _one_of(targets: Sequence[str]) -> str:
-    if len(targets) == 1:
-        return f"[{targets[0]}]" if ":" in targets[0] else targets[0]
-    numbered = ", ".join(f"{number} : {target}" for number, target in enumerate(targets))
-    return f"numgen random mod {len(targets)} map {{ {numbered} }}"
-
-
-def _published(ports: Sequence[Published]) -> str:
-    """The chains for published ports; none without such ports, as each chain costs every packet."""
-    if not ports:
-        return ""
-    rules = "".join(
-        f"    {port.protocol} dport {port.number} dnat {family} to {_one_of(some)}:{port.target}\n"
-        for port in ports
-        for family, version in (("ip", 4), ("ip6", 6))
-        if (targets := port.of_version(version))
-        for some in dict.fromkeys((targets, targets[:1]))
-    )
-    return f"""\
-  chain prerouting {{
-    type nat hook prerouting priority -100; policy accept;
-    iifname "{INGRESS_LINK}" fib daddr type local accept
-    iifname "{INGRESS_LINK}" drop
-{rules}  }}
-  chain postrouting {{
-    type nat hook postrouting priority 100; policy accept;
-    masquerade
-  }}
-"""
-
-
-def _to(address: str) -> str:
-    return f"{'ip6' if ':' in address else 'ip'} daddr {address}"
+def balancer_transaction(balancer: Balancer, mark: str) -> str:
+    """Return the nft commands that replace a sandbox's balancer, and record `mark` as a chain's name."""
+    table = f"table inet {_MARK_TABLE}"
+    marker = f"add {table}\ndelete {table}\nadd {table}\nadd chain inet {_MARK_TABLE} {mark}\n"
+    return transaction(UDP_COUNTER) + marker + transaction(balancer_rules(balancer))
 
 
 @cache

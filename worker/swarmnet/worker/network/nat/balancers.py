@@ -16,10 +16,11 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.core.network.datapath.balancing import Balancer, is_stale_for, leaves_stale_flows
+from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
 from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.firewall.iptables import Iptables
 from swarmnet.worker.network.firewall.nftables import Nftables, has_table
-from swarmnet.worker.network.nat import dns_redirect, udp_timeouts
+from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink.conntrack import forget_udp, set_timeouts
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -110,7 +111,7 @@ class Balancers:
     def _bears_silence(self) -> bool:
         """Whether a process before this one has seen to it."""
         netlink = Netlink(NETLINK_NETFILTER)
-        there = has_table(netlink, udp_timeouts.TABLE)
+        there = has_table(netlink, UDP_TIMEOUT_TABLE)
         self._closing.submit(netlink.close)
         return there
 

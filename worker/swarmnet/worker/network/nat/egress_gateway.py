@@ -13,17 +13,14 @@ import structlog
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS, choose, shadowed
+from swarmnet.core.network.firewall import quotas
+from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.text.cidr import subnet_of
-from swarmnet.worker.network.firewall import firewall
-from swarmnet.worker.network.firewall.egress_rules import egress_rules, isolation_rules
+from swarmnet.worker.network.firewall import firewall, kernel_limits
 from swarmnet.worker.network.nat.egress import HAS_IPV6, quiet_links
-from swarmnet.worker.network.nat.flows import flow_rules
-from swarmnet.worker.network.nat.port_shares import port_share_rules
-from swarmnet.worker.network.nat.udp_timeouts import host_rules
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
-from swarmnet.worker.network.overlay.fragments import fragment_rules
 
 log = structlog.get_logger()
 
@@ -50,23 +47,12 @@ class EgressGateway:
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
         """The rules that mark packets for the bridge's gate. The gate is installed only after them."""
-        self.flows: firewall.Firewall | None = None
-        """What keeps one task from filling the host's table of connections, where the kernel can do that."""
-        self.silence: firewall.Firewall | None = None
-        """What has the kernel remember silent flows of UDP, where it can do that."""
-        self.port_shares: firewall.Firewall | None = None
-        """What leaves ports towards each address outside to other tasks, where the kernel can do that."""
-        self.fragments: firewall.Firewall | None = None
-        """What leaves the host room for incomplete IP fragments, where the kernel can do that."""
+        self.quotas: dict[str, firewall.Firewall] = {}
+        """The quota rule sets that this kernel supports, by name. Traffic also flows without them."""
         self.subnets: tuple[str, ...] = ()
         self.refusal = "the way out is not open yet"
         self.shadowed: Mapping[str, str] = {}
         """Networks' subnets that this host has a route to as well, and where that leads."""
-
-    @property
-    def limits(self) -> Sequence[firewall.Firewall | None]:
-        """The rule sets that traffic can do without for a moment."""
-        return self.flows, self.silence, self.port_shares, self.fragments
 
     async def open(self, beside: firewall.Firewall | None) -> None:
         """Go on with what a predecessor left, or choose."""
@@ -84,7 +70,7 @@ class EgressGateway:
         return "" if is_out and self.subnets else self.refusal
 
     async def remove(self) -> None:
-        for rules in (self.firewall, self.isolation, *self.limits):
+        for rules in (self.firewall, self.isolation, *self.quotas.values()):
             if rules is not None:
                 await rules.remove()
 
@@ -102,16 +88,7 @@ class EgressGateway:
                     self.firewall = await firewall.install_beside(beside, rules)
                 else:
                     self.firewall = await self.firewall.change(rules)
-                await self._limit_flows(self.firewall, subnets)
-                self.silence = self.silence or await _by_nftables(
-                    host_rules(), "silent UDP of tasks is forgotten as soon as other UDP"
-                )
-                self.port_shares = self.port_shares or await _by_nftables(
-                    port_share_rules(), "a task can use up the ports of this host towards an address"
-                )
-                self.fragments = self.fragments or await _by_nftables(
-                    fragment_rules(), "a task can fill the room that this host has for IP fragments"
-                )
+                await self._install_quotas(subnets)
                 log.info("way out open", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:
             self.subnets = self.subnets or host.now
@@ -130,26 +107,38 @@ class EgressGateway:
         elif self.isolation.rules != rules:
             self.isolation = await self.isolation.change(rules)
 
-    async def _limit_flows(self, beside: firewall.Firewall, subnets: Sequence[str]) -> None:
-        rules = flow_rules(subnets)
-        try:
-            if self.flows is None:
-                self.flows = await firewall.install_beside(beside, rules)
-            else:
-                self.flows = await self.flows.change(rules)
-        except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
-            log.warning("a task can fill the table of connections of this host", reason=str(error))
-
-
-async def _by_nftables(rules: firewall.Rules, without: str) -> firewall.Firewall | None:
-    """Rules that only nftables has. `without`: what is so on a host that lacks it."""
-    installed = firewall.Nftables(rules)
-    try:
-        await installed.install()
-    except (OSError, firewall.CommandFailed) as error:
-        log.warning(without, reason=str(error))
-        return None
-    return installed
+    async def _install_quotas(self, subnets: Sequence[str]) -> None:
+        size = kernel_limits.conntrack_table_size()
+        beside, apart = firewall.install_beside, firewall.install_apart
+        for install, rules, risk in (
+            (
+                beside,
+                quotas.conntrack_quota(subnets, size),
+                "one container can fill this host's conntrack table",
+            ),
+            (
+                apart,
+                quotas.host_udp_timeouts(size),
+                "idle UDP flows of containers expire after the default timeout",
+            ),
+            (
+                apart,
+                quotas.nat_port_quota(),
+                "one container can use up this host's NAT ports for a destination",
+            ),
+            (
+                apart,
+                quotas.fragment_quota(kernel_limits.reassembly_limits()),
+                "one container can fill this host's IP reassembly memory",
+            ),
+        ):
+            try:
+                if (installed := self.quotas.get(rules.name)) is None:
+                    self.quotas[rules.name] = await install(self.firewall, rules)
+                elif installed.rules != rules:
+                    self.quotas[rules.name] = await installed.change(rules)
+            except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
+                log.warning(risk, reason=str(error))
 
 
 def read_host(underlay: Netlink, memory: Path) -> Host:

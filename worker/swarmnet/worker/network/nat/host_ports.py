@@ -25,9 +25,9 @@ from swarmnet.core.network.datapath.balancing import Flow, HostPort
 from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import reserved_port_use
+from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.files import replace_file
-from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, install_beside, rules_of_others
-from swarmnet.worker.network.firewall.port_rules import Forward, port_rules
+from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, install_beside
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import is_taken, led_ports
 from swarmnet.worker.network.nat.relays import Relays
@@ -55,7 +55,7 @@ class HostPorts:
         self._memory = memory
         self._run = run
         self._known = _load(memory)
-        self._done: tuple[tuple[Forward, ...], tuple[str, ...]] | None = None
+        self._done: tuple[tuple[PortForward, ...], tuple[str, ...]] | None = None
         """What was published last, at which subnets; None: not by this process yet."""
         self._told: dict[Port, str] = {}
         self._anothers_on_ipv6: frozenset[Port] = frozenset()
@@ -111,7 +111,7 @@ class HostPorts:
         again only after the next `look`, or for other ports."""
         new = _ports_of(desired) - set(map(_port, self._known))
         if new and (self._led is None or new != self._led[0]):
-            led = list(led_ports(await rules_of_others("nat")))
+            led = list(led_ports(await foreign_rules("nat")))
             found = {(kind, number) for kind, number in new if any(number in r for k, r in led if k == kind)}
             self._led = new, found
         return self._led[1] if new and self._led is not None else frozenset()
@@ -131,7 +131,7 @@ class HostPorts:
         self._told = {port: what for port, what in self._told.items() if port in refused or port in ours}
         return refused
 
-    def _anothers(self, forwards: Iterable[Forward]) -> frozenset[Forward]:
+    def _anothers(self, forwards: Iterable[PortForward]) -> frozenset[PortForward]:
         """Those whose port a process of this host has on IPv6 alone. It keeps that, and what comes by IPv4 is
         the task's."""
         ours = {_port(each) for each in self._known if ":" in each.address}
@@ -154,7 +154,7 @@ class HostPorts:
         return text
 
     async def _publish(
-        self, forwards: tuple[Forward, ...], gateway: EgressGateway, sandboxes: AbstractSet[str]
+        self, forwards: tuple[PortForward, ...], gateway: EgressGateway, sandboxes: AbstractSet[str]
     ) -> None:
         """Whatever moment the process is killed, the memory has all that may be published. `tasks`: their
         addresses at the way out."""
@@ -174,7 +174,7 @@ class HostPorts:
         if forwards:
             _let_loopback_pass(True)  # the rule that keeps tasks from using it is there
 
-    async def _program(self, forwards: tuple[Forward, ...], gateway: EgressGateway) -> None:
+    async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
         rules = port_rules(forwards, gateway.subnets, before=self._known)
         if not forwards:
             _let_loopback_pass(False)
@@ -187,7 +187,7 @@ class HostPorts:
             self.firewall = None
 
 
-def _port(of: Forward | HostPort) -> Port:
+def _port(of: PortForward | HostPort) -> Port:
     return of.protocol, of.number
 
 
@@ -201,11 +201,11 @@ def _use_by_swarm(port: Port, desired: Desired) -> str:
     return reserved_port_use(*port)
 
 
-def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[Forward]:
+def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[PortForward]:
     for sandbox in desired.sandboxes:
         for address in egress.get(sandbox.id, ()):
             for port in sandbox.host_ports:
-                yield Forward(port.protocol, port.number, address, port.target)
+                yield PortForward(port.protocol, port.number, address, port.target)
 
 
 def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
@@ -214,7 +214,7 @@ def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandbox
 
 
 def _forget_flows(
-    forwards: Iterable[Forward], numbers: Iterable[int], is_gone: Callable[[str], bool]
+    forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool]
 ) -> None:
     """Forgets those flows of UDP to these ports that do not go where new flows go now, and what tasks began
     from there that are gone."""
@@ -238,12 +238,12 @@ def _let_loopback_pass(yes: bool) -> None:
             _ROUTE_LOOPBACK.write_text(str(int(yes)))
 
 
-def _load(memory: Path) -> tuple[Forward, ...]:
+def _load(memory: Path) -> tuple[PortForward, ...]:
     try:
-        return tuple(Forward(*each) for each in json.loads(memory.read_bytes()))
+        return tuple(PortForward(*each) for each in json.loads(memory.read_bytes()))
     except (FileNotFoundError, ValueError, TypeError):
         return ()
 
 
-def _row(forwards: Iterable[Forward]) -> bytes:
+def _row(forwards: Iterable[PortForward]) -> bytes:
     return json.dumps([astuple(each) for each in forwards]).encode()

@@ -19,6 +19,7 @@ from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Flow
+from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
 from swarmnet.host.files import replace_file
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
@@ -47,8 +48,6 @@ _NESTED: Final = 0x8000
 
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
 """The settings of the namespace that the thread is in."""
-SILENT_H: Final = 2
-"""So many hours UDP may be silent: longer than the one after which many programs speak again."""
 _ESTABLISHED, _HALF_CLOSED = "nf_conntrack_tcp_timeout_established", "nf_conntrack_tcp_timeout_close_wait"
 _PATIENCE: Final = {
     _ESTABLISHED: 2_000_000,
@@ -57,7 +56,7 @@ _PATIENCE: Final = {
     "nf_conntrack_tcp_timeout_fin_wait": 300,
     "nf_conntrack_tcp_timeout_last_ack": 300,
     "nf_conntrack_udp_timeout": 120,
-    "nf_conntrack_udp_timeout_stream": SILENT_H * 3600,
+    "nf_conntrack_udp_timeout_stream": UDP_IDLE_H * 3600,
     "nf_conntrack_tcp_be_liberal": 1,
 }
 """Timeouts in seconds. TCP whose ends are silent, or of which one end has no more to say, is kept as long as

@@ -34,7 +34,7 @@ from swarmnet.worker.network.overlay import ingress
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
 from swarmnet.worker.network.overlay.classifiers import Direction, Guard, guard_port, port_is_guarded
 from swarmnet.worker.network.overlay.namespaces import Namespaces
-from swarmnet.worker.network.overlay.neighbour_share import limit_neighbours
+from swarmnet.worker.network.overlay.neighbours import limit_neighbours
 
 log = structlog.get_logger()
 

@@ -1,0 +1,116 @@
+"""Firewall rules for egress: traffic between sandboxes and the outside, through the egress bridge.
+
+Outgoing packets are masqueraded. Incoming packets must be replies, or addressed to a published port.
+Sandboxes may not send to the plain VXLAN port: with the host's address they could reach any plain network.
+Unless their address is in the open range (datapath/egress.py), they may not connect to link-local addresses,
+cloud metadata services, or the ports of managers and workers. Replies to such addresses and ports pass,
+because the client of a published port may use them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from swarmnet.core.limits import PLAIN_VXLAN_PORT
+from swarmnet.core.network.datapath.egress import EGRESS, open_parts
+from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
+from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.firewall.model import SRCNAT, Chain, Not, Rule, RuleSet, SetMark, version_of
+
+_METADATA: Final = (
+    *("169.254.0.0/16", "100.100.100.200", "168.63.129.16", "192.0.0.192"),
+    *("fd00:ec2::/32", "fd20:ce::254", "fd00:c1::a9fe:a9fe", "fd00:100::100:200", "fd00:42::42"),
+    "fd00:a9fe:a9fe::1",
+)
+"""Cloud metadata services. IPv4: link-local, Alibaba, Azure, Oracle. IPv6: Amazon, Google, Oracle, Alibaba,
+Scaleway, Akamai."""
+
+_INPUT, _FORWARD = Chain("input"), Chain("forward")
+_RESTRICTED: Final = Chain("", name="of_the_host")
+_FINAL: Final = Chain("postrouting", "mangle", 1000)
+"""Runs after other programs' chains, which may overwrite marks."""
+
+_FROM_SANDBOX: Final = (
+    Rule(_INPUT, "reject", in_link=EGRESS),
+    Rule(_FORWARD, "reject", in_link=EGRESS, out_link=Not(EGRESS)),
+)
+_NO_VXLAN: Final = tuple(
+    Rule(chain, "drop", in_link=EGRESS, protocol="udp", port=PLAIN_VXLAN_PORT) for chain in (_INPUT, _FORWARD)
+)
+_NO_UNSOLICITED: Final = Rule(
+    _FORWARD, "drop", out_link=EGRESS, state=Not(("established", "related", "dnat"))
+)
+
+
+def isolation_rules(subnets: Sequence[str]) -> RuleSet:
+    """Return the rules that filter egress traffic and mark admitted packets for the gate (datapath/gate.py).
+
+    `subnets` are those of the egress bridge, IPv4 first.
+    """
+    open_ranges = open_parts(subnets)
+    in_nftables = (
+        Rule(_RESTRICTED, "return", direction="reply"),
+        *(Rule(_RESTRICTED, "return", source=each) for each in open_ranges),
+        *_restrict(Rule(_RESTRICTED, "reject")),
+        *_NO_VXLAN,
+        *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),
+        _NO_UNSOLICITED,
+    )
+    # The mangle table cannot reject, and runs before the filter table, which can (see `egress_rules`). So a
+    # forbidden request passes here and its reply is dropped.
+    drop_reply = Rule(_FINAL, "drop", out_link=EGRESS, state="established", direction="reply")
+    in_iptables = (
+        _NO_UNSOLICITED._replace(chain=Chain("forward", "mangle")),
+        *(_reversed(rule) for each in open_ranges for rule in _restrict(drop_reply, each)),
+    )
+    rules = (
+        *(each._replace(only="nftables") for each in in_nftables),
+        *(each._replace(only="iptables") for each in in_iptables),
+        Rule(_FINAL, SetMark(ADMITTED, MARK_MASK), out_link=EGRESS),
+    )
+    return RuleSet("swarmnet-isolation", rules, keep_table=True)
+
+
+def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> RuleSet:
+    """Return the rules that masquerade egress traffic from `subnets`, IPv4 first.
+
+    Egress turns on IP forwarding. The rules keep it off between the `non_forwarding` links, except for
+    connections that the host itself translates, as kube-proxy does.
+
+    In iptables they also accept egress traffic, which a firewall such as docker's would otherwise drop by
+    policy, and so must repeat the isolation rules. Other programs' explicit drops still apply.
+    """
+    requests = [each._replace(direction="original") for each in _FROM_SANDBOX]
+    in_iptables = (
+        *_NO_VXLAN,
+        *(rule for base in requests for each in open_parts(subnets) for rule in _restrict(base, each)),
+        _NO_UNSOLICITED,
+        Rule(_FORWARD, "accept", out_link=EGRESS),
+        Rule(_FORWARD, "accept", in_link=EGRESS, last=True),
+    )
+    rules = [each._replace(only="iptables") for each in in_iptables]
+    if links := tuple(non_forwarding):
+        rules.append(Rule(_FORWARD, "drop", in_link=links, out_link=links, state=Not("dnat")))
+    nat = Chain("postrouting", "nat", SRCNAT)
+    rules += (Rule(nat, "masquerade", source=each, out_link=Not(EGRESS)) for each in subnets)
+    return RuleSet("swarmnet-egress", tuple(rules), keep_table=True)
+
+
+def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
+    """Yield a copy of `base` for each restricted destination.
+
+    With an `open_range`, the rules cover its IP version only and exempt the sources in it.
+    """
+    versions = (version_of(open_range),) if open_range else (4, 6)
+    closed = base._replace(source=Not(open_range)) if open_range else base
+    yield from (closed._replace(destination=each) for each in _METADATA if version_of(each) in versions)
+    if 6 in versions:  # only the host is on this link; neighbour discovery needs ICMPv6
+        yield base._replace(destination="fe80::/10", protocol=Not("icmpv6"))
+    yield from (closed._replace(protocol=protocol, port=ports) for protocol, ports in DAEMONS.items())
+
+
+def _reversed(rule: Rule) -> Rule:
+    """Return the rule with its source and destination swapped, so that it matches the replies."""
+    assert not isinstance(rule.port, int | range)
+    return rule._replace(source=rule.destination, destination=rule.source, source_port=rule.port, port=None)

@@ -1,0 +1,123 @@
+"""The iptables renderer: rules for the built-in chains, spelled exactly as iptables-save prints them.
+
+The worker compares the two texts to find out whether its rules are still installed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from ipaddress import ip_network
+from itertools import product
+from typing import Any, Final, NamedTuple
+
+from swarmnet.core.network.firewall.model import (
+    SAMPLE_RATE,
+    VXLAN_FLAGS,
+    Dnat,
+    Not,
+    Rule,
+    SetMark,
+    Unsupported,
+    Values,
+    require_supported,
+    values_of,
+)
+
+_IS_VXLAN: Final = (
+    (0x20, 0, 0, 0xFFFFF034),  # A = offset of the payload (SKF_AD_OFF + SKF_AD_PAY_OFFSET of linux/filter.h)
+    (0x07, 0, 0, 0),  # X = A
+    (0x40, 0, 0, 0),  # A = the word at X
+    (0x15, 0, 1, VXLAN_FLAGS),
+    (0x06, 0, 0, 1),
+    (0x06, 0, 0, 0),
+)
+"""A classic BPF program (linux/bpf_common.h) that matches a VXLAN header."""
+_BYTECODE: Final = ",".join([str(len(_IS_VXLAN)), *(" ".join(map(str, each)) for each in _IS_VXLAN)])
+_STATES: Final = ("new", "related", "established", "dnat")
+"""In the order that iptables-save prints."""
+
+
+class Line(NamedTuple):
+    """One iptables rule. `text` starts with the chain; `last` is `Rule.last`."""
+
+    table: str
+    text: str
+    last: bool
+
+
+def render(rules: Iterable[Rule], version: int, comment: str = "") -> Iterator[Line]:
+    """Yield the iptables rules for one IP version, each tagged with `comment`. Raise Unsupported."""
+    tag = f"-m comment --comment {comment}" if comment else ""
+    for rule in rules:
+        if not rule.chain.hook:
+            raise Unsupported("cannot create a chain without a hook")
+        if rule.ip_version() in (0, version):
+            parts = [_MATCHES[name](rule, value) for name, value in require_supported(rule, _MATCHES).items()]
+            for words in product([rule.chain.hook.upper()], *parts, [tag], [_target(rule, version)]):
+                yield Line(rule.chain.table, " ".join(filter(None, words)), rule.last)
+
+
+def _target(rule: Rule, version: int) -> str:
+    match rule.action:
+        case "accept" | "drop" | "masquerade" as verdict:
+            return f"-j {verdict.upper()}"
+        case "reject" if rule.chain.table == "filter":
+            return f"-j REJECT --reject-with {'icmp6' if version == 6 else 'icmp'}-port-unreachable"
+        case Dnat((address,), port) if port:
+            return f"-j DNAT --to-destination {f'[{address}]' if version == 6 else address}:{port}"
+        case SetMark(value, mask):
+            return f"-j MARK --set-xmark {value:#x}/{mask:#x}"
+    raise Unsupported(f"cannot express the action {rule.action!r} in the {rule.chain.table} table")
+
+
+def _option(flag: str, match: Values | Not, spell: Callable[[str], object] = str) -> list[str]:
+    """Return one option for each value of the match, because an iptables rule takes only one."""
+    values = values_of(match)
+    if isinstance(match, Not) and len(values) > 1:
+        raise Unsupported(f"cannot negate several values of {flag}")
+    return [f"{'! ' * isinstance(match, Not)}{flag} {spell(each)}" for each in values]
+
+
+def _port(rule: Rule, ports: int | range | tuple[int, ...]) -> list[str]:
+    if isinstance(ports, tuple):
+        return [f"-m multiport --dports {','.join(map(str, ports))}"]
+    return [f"-m {rule.protocol} --dport {f'{ports[0]}:{ports[-1]}' if isinstance(ports, range) else ports}"]
+
+
+def _state(_: Rule, states: Values | Not) -> list[str]:
+    names = ",".join(sorted(values_of(states), key=_STATES.index)).upper()
+    return [f"-m conntrack {'! ' * isinstance(states, Not)}--ctstate {names}"]
+
+
+def _ipsec(rule: Rule, protection: str) -> list[str]:
+    policy = "none" if protection == "none" else f"ipsec --mode {protection}"
+    return [f"-m policy --dir {'out' if rule.chain.hook == 'output' else 'in'} --pol {policy}"]
+
+
+def _over_flows(rule: Rule, limit: int) -> list[str]:
+    host = ip_network("::/128" if rule.ip_version() == 6 else "0.0.0.0/32")
+    blocked = f"--name swarmnet-full{host.version} --mask {host.netmask.exploded} --rsource"
+    sample = f"-m statistic --mode random --probability {1 / SAMPLE_RATE:.11f}"
+    count = f"--connlimit-above {max(limit // SAMPLE_RATE, 1)} --connlimit-mask {host.prefixlen}"
+    return [
+        f"-m recent --rcheck --seconds 1 {blocked}",
+        f"{sample} -m connlimit {count} --connlimit-saddr -m recent --set {blocked}",
+    ]
+
+
+_MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
+    "source": lambda _, subnets: _option("-s", subnets, ip_network),
+    "destination": lambda _, subnets: _option("-d", subnets, ip_network),
+    "in_link": lambda _, links: _option("-i", links),
+    "out_link": lambda _, links: _option("-o", links),
+    "protocol": lambda _, name: _option("-p", name, lambda each: each.replace("icmpv6", "ipv6-icmp")),
+    "to_local": lambda *_: ["-m addrtype --dst-type LOCAL"],
+    "source_port": lambda _, ports: [f"-m multiport --sports {','.join(map(str, ports))}"],
+    "state": _state,
+    "direction": lambda rule, way: [f"{'' if rule.state else '-m conntrack '}--ctdir {way.upper()}"],
+    "port": _port,
+    "ipsec": _ipsec,
+    "non_root": lambda *_: ["-m owner --uid-owner 1-4294967294"],
+    "vxlan": lambda *_: [f'-m bpf --bytecode "{_BYTECODE}"'],  # the slowest: encrypted packets never reach it
+    "over_flows": _over_flows,
+}

@@ -1,0 +1,158 @@
+"""Firewall rules as data, independent of the back end.
+
+The other modules of this package either describe rule sets or render them (nftables.py, iptables.py). A
+renderer raises `Unsupported` for anything that it cannot express; it never leaves out a match. Where the back
+ends need different rules, each such rule names its back end in `only`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+Backend: TypeAlias = Literal["nftables", "iptables"]
+Values: TypeAlias = str | tuple[str, ...]
+"""One value, or several of which any matches."""
+
+MANGLE, DSTNAT, FILTER, SRCNAT = -150, -100, 0, 100
+"""The standard netfilter hook priorities."""
+PROTOCOL_NUMBERS: Final = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58}
+VXLAN_FLAGS: Final = 0x08000000
+"""The first word of a VXLAN header (RFC 7348, section 5)."""
+SAMPLE_RATE: Final = 64
+"""`Rule.over_flows` counts one new flow in this many: the kernel scans all counted flows each time."""
+
+
+class Unsupported(Exception):
+    """A firewall back end cannot express a rule set."""
+
+
+class Chain(NamedTuple):
+    """A netfilter hook at which rules run, or a chain without a hook that rules jump to.
+
+    iptables uses the built-in chain of `table`. nftables uses a chain of its own at `priority`, which is
+    called `name` or else after the hook.
+    """
+
+    hook: Literal["prerouting", "input", "forward", "output", "postrouting", ""]
+    table: Literal["filter", "mangle", "nat"] = "filter"
+    priority: int = FILTER
+    name: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Not:
+    """The negation of a match: none of the values."""
+
+    values: Values
+
+
+@dataclass(frozen=True, slots=True)
+class Dnat:
+    """Destination NAT to one of `addresses`, chosen at random, and to `port` unless that is 0."""
+
+    addresses: tuple[str, ...]
+    port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SetMark:
+    """Set the packet mark. iptables changes only the bits of `mask`; nftables writes the whole mark."""
+
+    value: int
+    mask: int
+
+
+Action: TypeAlias = Literal["accept", "drop", "reject", "return", "masquerade", ""] | Dnat | SetMark | Chain
+"""The effect of a rule on a matching packet. A `Chain` is jumped to; "" continues with the next rule."""
+
+
+class Rule(NamedTuple):
+    """A firewall rule: `action` applies to the packets in `chain` that satisfy every match that is set."""
+
+    chain: Chain
+    action: Action
+    only: Backend | None = None
+    version: int = 0
+    """The IP version, 4 or 6. Needed only if no address in the rule implies it."""
+    last: bool = False
+    """In iptables, place the rule after other programs' rules, so that their drops apply first."""
+
+    in_link: Values | Not | None = None
+    out_link: Values | Not | None = None
+    source: Values | Not | None = None
+    destination: Values | Not | None = None
+    to_local: Literal[True] | None = None
+    """The destination is an address of this network namespace."""
+    protocol: str | Not | None = None
+    source_port: tuple[int, ...] | None = None
+    port: int | range | tuple[int, ...] | None = None
+    """The destination port. Both port matches need `protocol`."""
+    state: Values | Not | None = None
+    """The conntrack state: new, established, related, or (only within `Not`) dnat."""
+    direction: Literal["original", "reply"] | None = None
+    ipsec: Literal["none", "transport"] | None = None
+    """The IPsec protection that the packet arrived with or, at the output hook, will leave with."""
+    non_root: Literal[True] | None = None
+    """The sending socket belongs to a user other than root."""
+    vxlan: Literal[True] | None = None
+    """The UDP payload starts like a VXLAN header."""
+    over_flows: int | None = None
+    """The source address has about this many flows or more. It then keeps matching for one second."""
+    nft: str | None = None
+    """Matches and statements in nftables syntax, for features that iptables lacks."""
+
+    def ip_version(self) -> int:
+        """Return the IP version that the rule applies to, or 0 for both."""
+        targets = self.action.addresses if isinstance(self.action, Dnat) else None
+        addresses = self.source or self.destination or targets
+        return version_of(values_of(addresses)[0]) if addresses else self.version
+
+    def matches(self) -> dict[str, Any]:
+        """Return the matches that are set, by field name."""
+        return {name: value for name, value in zip(_MATCHES, self[5:], strict=True) if value is not None}
+
+
+_MATCHES: Final = Rule._fields[5:]
+
+
+@dataclass(frozen=True, slots=True)
+class RuleSet:
+    """Rules that are installed and replaced together. `name` is the nftables table or the iptables comment.
+
+    `declarations` are nftables objects that `Rule.nft` refers to. With `keep_table`, an update flushes the
+    table and does not recreate it: connections may refer to its objects, and a packet can miss both a chain
+    and its replacement. `replaces` are rules that release 0.1.0 installed in place of these.
+    """
+
+    name: str
+    rules: tuple[Rule, ...]
+    declarations: tuple[str, ...] = ()
+    keep_table: bool = False
+    replaces: tuple[Rule, ...] = ()
+
+    def rules_for(self, backend: Backend) -> list[Rule]:
+        """Return the rules for a back end. Raise Unsupported if all rules are for the other one."""
+        if rules := [rule for rule in self.rules if rule.only in (None, backend)]:
+            return rules
+        raise Unsupported(f"{self.name} has no rules for {backend}")
+
+
+def values_of(match: Values | Not) -> tuple[str, ...]:
+    """Return the values of a match as a tuple, ignoring negation."""
+    values = match.values if isinstance(match, Not) else match
+    return (values,) if isinstance(values, str) else values
+
+
+def version_of(address: str) -> int:
+    """Return the IP version of an address or subnet: 4 or 6."""
+    return 6 if ":" in address else 4
+
+
+def require_supported(rule: Rule, renderers: Mapping[str, Callable[..., object]]) -> dict[str, Any]:
+    """Return the rule's matches in the order of `renderers`. Raise Unsupported if one has no renderer."""
+    matches = rule.matches()
+    if missing := matches.keys() - renderers.keys():
+        raise Unsupported(f"cannot match on {', '.join(sorted(missing))}")
+    return {name: matches[name] for name in renderers if name in matches}

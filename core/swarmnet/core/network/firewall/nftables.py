@@ -1,0 +1,162 @@
+"""The nftables renderer: a rule set as one table of the inet family.
+
+Protocols without a port match are written as numbers. nft looks most names up in /etc/protocols, which a host
+may lack.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import product
+from typing import Any, Final
+
+from swarmnet.core.network.firewall.model import (
+    PROTOCOL_NUMBERS,
+    SAMPLE_RATE,
+    VXLAN_FLAGS,
+    Chain,
+    Dnat,
+    Not,
+    Rule,
+    RuleSet,
+    SetMark,
+    Unsupported,
+    Values,
+    require_supported,
+    values_of,
+)
+
+FAMILY: Final = {4: "ip", 6: "ip6"}
+
+
+def transaction(rule_set: RuleSet, *, recreate: bool = False) -> str:
+    """Return the nft commands that atomically replace the rule set's table. Raise Unsupported.
+
+    `recreate` deletes the table first even if the rule set asks to keep it.
+    """
+    clear = "flush" if rule_set.keep_table and not recreate else "delete"
+    return f"add table inet {rule_set.name}\n{clear} table inet {rule_set.name}\n{table(rule_set)}"
+
+
+def table(rule_set: RuleSet) -> str:
+    """Return the nft definition of the rule set's table. Raise Unsupported."""
+    lines = list(rule_set.declarations)
+    chains: dict[Chain, list[Rule]] = {}
+    for rule in rule_set.rules_for("nftables"):
+        chains.setdefault(rule.chain, []).append(rule)
+        if rule.over_flows:
+            lines += counting_sets(rule.ip_version(), f"ipv{rule.ip_version()}_addr")
+    for chain, rules in chains.items():
+        lines += [
+            f"chain {chain.name or chain.hook} {{",
+            *(f"  {each}" for each in _chain(chain, rules)),
+            "}",
+        ]
+    return "".join([f"table inet {rule_set.name} {{\n", *(f"  {line}\n" for line in lines), "}\n"])
+
+
+def dynamic_set(name: str, key_type: str, *, timeout: bool = True) -> str:
+    """Return the declaration of a set that rules add elements to."""
+    return f"set {name} {{ type {key_type}; size 65535; flags dynamic{',timeout' * timeout}; }}"
+
+
+def counting_sets(version: int, key_type: str) -> tuple[str, str]:
+    """Return the declarations of the sets that `over_flows` uses."""
+    return dynamic_set(f"counted{version}", key_type, timeout=False), dynamic_set(f"full{version}", key_type)
+
+
+def over_flows(version: int, key: str, limit: int) -> list[str]:
+    """Return two matches for keys with over `limit` flows: those already blocked, and those found now."""
+    count = f"add @counted{version} {{ {key} ct count over {max(limit // SAMPLE_RATE, 1)} }}"
+    block = f"add @full{version} {{ {key} timeout 1s }}"
+    return [f"{key} @full{version}", f"numgen random mod {SAMPLE_RATE} 0 {count} {block}"]
+
+
+def _chain(chain: Chain, rules: Sequence[Rule]) -> Iterator[str]:
+    if chain.hook:
+        kind = "nat" if chain.table == "nat" else "filter"
+        yield f"type {kind} hook {chain.hook} priority {chain.priority}; policy accept;"
+    for position, rule in enumerate(rules, 1):
+        if isinstance(rule.state, Not) and "dnat" in (states := values_of(rule.state)):
+            # DNAT is a status here, and a negated status match would miss packets without a conntrack entry.
+            # An accept rule exempts the translated ones, but also from any later rule.
+            if position < len(rules):
+                raise Unsupported("a rule that exempts DNAT must be the last of its chain")
+            rest = tuple(each for each in states if each != "dnat")
+            yield from _rule(rule._replace(action="accept", state=None, nft="ct status dnat"))
+            yield from _rule(rule._replace(state=Not(rest) if rest else None))
+        else:
+            yield from _rule(rule)
+
+
+def _rule(rule: Rule) -> Iterator[str]:
+    """Yield one line for each combination of the alternatives that the matches and the action render to."""
+    parts = [_MATCHES[name](rule, value) for name, value in require_supported(rule, _MATCHES).items()]
+    if not (rule.source or rule.destination) and (version := rule.ip_version()):
+        parts.insert(0, [f"meta nfproto ipv{version}"])
+    for words in product(*parts, _action(rule)):
+        yield " ".join(filter(None, words))
+
+
+def _action(rule: Rule) -> list[str]:
+    match rule.action:
+        case Dnat(addresses, port):
+            start, end = f"dnat {FAMILY[rule.ip_version()]} to", f":{port}" if port else ""
+            first = (
+                f"{start} [{addresses[0]}]{end}" if ":" in addresses[0] else f"{start} {addresses[0]}{end}"
+            )
+            if len(addresses) == 1:
+                return [first]
+            # On some kernels a packet can miss a map that is being replaced. It then takes the first target.
+            targets = ", ".join(f"{number} : {address}" for number, address in enumerate(addresses))
+            return [f"{start} numgen random mod {len(addresses)} map {{ {targets} }}{end}", first]
+        case SetMark(value):
+            return [f"meta mark set {value:#x}"]
+        case Chain() as chain:
+            return [f"jump {chain.name}"]
+        case verdict:
+            return [f"counter {verdict}" if rule.ipsec or rule.non_root else verdict]  # for operators
+
+
+def _any_of(match: Values | Not, spell: Callable[[str], object] = str) -> str:
+    values = [str(spell(each)) for each in values_of(match)]
+    text = values[0] if len(values) == 1 else f"{{ {', '.join(values)} }}"
+    return f"!= {text}" if isinstance(match, Not) else text
+
+
+def _ports(ports: int | range | tuple[int, ...]) -> str:
+    if isinstance(ports, range):
+        return f"{ports[0]}-{ports[-1]}"
+    return str(ports) if isinstance(ports, int) else _any_of(tuple(map(str, ports)))
+
+
+def _protocol(rule: Rule, protocol: str | Not) -> list[str]:
+    implied = rule.port or rule.source_port
+    return ["" if implied else f"meta l4proto {_any_of(protocol, PROTOCOL_NUMBERS.__getitem__)}"]
+
+
+def _ipsec(rule: Rule, protection: str) -> list[str]:
+    if protection != "none":
+        raise Unsupported("cannot match on the IPsec mode")
+    return ["rt ipsec missing" if rule.chain.hook == "output" else "meta ipsec missing"]
+
+
+_MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
+    "in_link": lambda _, links: ["iifname " + _any_of(links, '"{}"'.format)],
+    "out_link": lambda _, links: ["oifname " + _any_of(links, '"{}"'.format)],
+    "source": lambda rule, subnets: [f"{FAMILY[rule.ip_version()]} saddr {_any_of(subnets)}"],
+    "destination": lambda rule, subnets: [f"{FAMILY[rule.ip_version()]} daddr {_any_of(subnets)}"],
+    "to_local": lambda *_: ["fib daddr type local"],
+    "protocol": _protocol,
+    "source_port": lambda rule, ports: [f"{rule.protocol} sport {_ports(ports)}"],
+    "port": lambda rule, ports: [f"{rule.protocol} dport {_ports(ports)}"],
+    "vxlan": lambda *_: [f"@th,64,32 {VXLAN_FLAGS:#x}"],
+    "state": lambda _, states: [f"ct state {_any_of(states)}"],
+    "direction": lambda _, direction: [f"ct direction {direction}"],
+    "ipsec": _ipsec,
+    "non_root": lambda *_: ["meta skuid != 0"],
+    "over_flows": lambda rule, limit: over_flows(
+        rule.ip_version(), f"{FAMILY[rule.ip_version()]} saddr", limit
+    ),
+    "nft": lambda _, text: [text],
+}

@@ -1,0 +1,162 @@
+"""Firewall rules that limit each sandbox to a quarter of a kernel table that the whole host shares.
+
+Only the conntrack quota can be expressed in iptables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from swarmnet.core.limits import RESOLVER_ADDRESS
+from swarmnet.core.network.datapath.ebpf import FROM_PACKET_SOCKET, FROM_RAW_SOCKET
+from swarmnet.core.network.datapath.egress import EGRESS
+from swarmnet.core.network.firewall.model import DSTNAT, MANGLE, SRCNAT, Chain, Not, Rule, RuleSet, version_of
+from swarmnet.core.network.firewall.nftables import FAMILY, counting_sets, dynamic_set, over_flows
+from swarmnet.core.text.cidr import subnet_of
+
+SHARES: Final = 4
+UDP_IDLE_H: Final = 2
+"""The conntrack timeout of idle UDP flows in hours. Many programs send again after one hour."""
+UDP_TIMEOUT_TABLE: Final = "swarmnet-silence"
+
+_PREROUTING: Final = Chain("prerouting", "mangle", MANGLE)
+_UDP_TIMEOUT: Final = (
+    f"ct timeout silent {{ protocol udp; policy = {{ unreplied : {UDP_IDLE_H * 3600}, "
+    f"replied : {UDP_IDLE_H * 3600} }}; }}"
+)
+_AFTER_ROUTING: Final = Chain("postrouting", "nat", SRCNAT - 1)
+"""A NAT chain sees only the first packet of each flow."""
+
+
+def conntrack_quota(subnets: Sequence[str], table_size: int) -> RuleSet:
+    """Return the rules that limit the egress flows of each sandbox, for a conntrack table of that size."""
+    rules = []
+    for subnet in subnets:
+        version = version_of(subnet)
+        new = Rule(_PREROUTING, "drop", version=version, in_link=EGRESS, state="new")
+        # The port filter checks only the last 32 bits of an IPv6 source. By varying the other bits, a sandbox
+        # could get any number of quotas.
+        valid = subnet if version == 4 else f"{subnet.partition('/')[0]}/96"
+        rules += [new._replace(source=Not(valid)), new._replace(over_flows=table_size // SHARES)]
+    return RuleSet("swarmnet-flows", tuple(rules))
+
+
+def nat_port_quota(ports: int = 65536 - 1024, privileged_ports: int = 1024 - 600) -> RuleSet:
+    """Return the rules that limit a sandbox's share of the NAT source ports towards each destination.
+
+    The conntrack table is often larger than the number of `ports`, so its quota is not enough. Flows from
+    ports below 1024, as NFS uses, are translated to the few `privileged_ports` and counted without sampling.
+    """
+    rules = [Rule(_PREROUTING, "accept", in_link=Not(EGRESS)), Rule(_PREROUTING, "accept", state=Not("new"))]
+    sets: list[str] = []
+    for version, ip in FAMILY.items():
+        key_type = f"ipv{version}_addr . ipv{version}_addr . inet_proto . inet_service"
+        sets += [
+            *counting_sets(version, key_type),
+            dynamic_set(f"reserved{version}", key_type, timeout=False),
+        ]
+        flow = f"{ip} saddr . {ip} daddr . meta l4proto . th"
+        count = f"add @reserved{version} {{ {flow} dport ct count over {privileged_ports // SHARES} }}"
+        matches = [f"meta l4proto {{ 6, 17 }} th sport < 1024 {count}"]
+        for protocols, service in (("6, 17", "dport"), ("1, 58", "sport")):  # ICMP has its type at sport
+            over = over_flows(version, f"{flow} {service}", ports // SHARES)
+            matches += (f"meta l4proto {{ {protocols} }} {each}" for each in over)
+        rules += (Rule(_PREROUTING, "drop", nft=each) for each in matches)
+    return RuleSet("swarmnet-port-shares", tuple(rules), tuple(sets))
+
+
+class Reassembly(NamedTuple):
+    """The kernel's memory limit and timeout for incomplete fragmented packets of one IP version."""
+
+    memory_bytes: int
+    timeout_s: int
+
+
+def fragment_quota(limits: Mapping[int, Reassembly]) -> RuleSet:
+    """Return the rules that limit a sandbox's share of the memory for IP reassembly. `limits`: by IP version.
+
+    Only a sandbox that writes its own headers can send fragments that are never completed, and its port
+    filter marks such packets (datapath/ebpf.py). Fragments from packet sockets are dropped, because their
+    frames can be padded to any size. Fragments from raw sockets, as ping uses, are rate-limited.
+    """
+    chain = Chain("prerouting", "mangle", -450)  # before reassembly
+    rules, sets = [Rule(chain, "accept", in_link=Not(EGRESS))], []
+    for version, source, fragment in (
+        (4, "ip saddr", "ip frag-off & 0x3fff != 0"),
+        (6, "ip6 saddr & ::ffff:ffff", "exthdr frag exists"),  # the port filter checks only these bits
+    ):
+        # The kernel charges a fragment at most 1024 bytes plus twice its length. Each of the two gets half of
+        # the share: a quarter as a burst, and a quarter until the first fragments time out.
+        quarter, timeout_s = limits[version].memory_bytes // SHARES // 4, max(limits[version].timeout_s, 1)
+        count, length = max(quarter // 1024, 1), max(quarter // 2, 1)
+        rules.append(Rule(chain, "drop", nft=f"meta mark {FROM_PACKET_SOCKET} {fragment}"))
+        for name, rate in (
+            (f"counted{version}", f"{max(count * 60 // timeout_s, 1)}/minute burst {count} packets"),
+            (f"weighed{version}", f"{max(length // timeout_s, 1)} bytes/second burst {length} bytes"),
+        ):
+            sets.append(dynamic_set(name, f"ipv{version}_addr"))
+            over = f"update @{name} {{ {source} timeout {timeout_s}s limit rate over {rate} }}"
+            rules.append(Rule(chain, "drop", nft=f"meta mark {FROM_RAW_SOCKET} {fragment} {over}"))
+    rules.append(
+        Rule(chain, "", nft=f"meta mark {{ {FROM_PACKET_SOCKET}, {FROM_RAW_SOCKET} }} meta mark set 0")
+    )
+    return RuleSet("swarmnet-fragments", tuple(rules), tuple(sets))
+
+
+def neighbour_quota(subnets: Sequence[str], table_sizes: Mapping[int, int]) -> RuleSet | None:
+    """Return the rules that limit a sandbox's neighbour entries, or None if its subnets are small enough.
+
+    `subnets` are the on-link ones and `table_sizes` is by IP version. Each destination takes an entry, even
+    if it does not exist: the kernel resolves it for 3 s and keeps the result for at least 5 s.
+    """
+    rules, sets = [], []
+    for version, bits in ((4, 32), (6, 128)):
+        own = [each for each in subnets if version_of(each) == version]
+        limit = table_sizes[version] // SHARES
+        if sum(1 << (bits - int(each.rpartition("/")[2])) for each in own) > limit:
+            name, chain = f"asked{version}", Chain("postrouting", name=f"postrouting{version}")
+            sets.append(
+                f"set {name} {{ type ipv{version}_addr; size {limit}; flags dynamic,timeout; timeout 10s; }}"
+            )
+            drop = Rule(chain, "drop", destination=tuple(sorted(set(map(subnet_of, own)))))
+            rules += [
+                drop._replace(action="accept", nft=f"update @{name} {{ {FAMILY[version]} daddr }}"),
+                drop,
+            ]
+    return RuleSet("swarmnet-neighbours", tuple(rules), tuple(sets)) if rules else None
+
+
+def host_udp_timeouts(table_size: int) -> RuleSet:
+    """Return the rules that give UDP flows from and to sandboxes a conntrack timeout of `UDP_IDLE_H`.
+
+    With the kernel's defaults (30 s unanswered, else 120 s), NAT loses late replies and moves idle clients to
+    another backend. Long timeouts may fill a quarter of the table, and a quarter of that for one destination
+    port, because DNS opens a flow for each query. Further flows keep the defaults.
+    """
+    flows = table_size // SHARES
+    per_port = f"add @ports {{ ct original proto-dst timeout {UDP_IDLE_H}h {_rate(flows // SHARES)} }}"
+    extend = f'{per_port} {_rate(flows)} ct timeout set "silent"'
+    rules = (
+        Rule(Chain("prerouting", "nat", DSTNAT - 1), "", in_link=EGRESS, protocol="udp", nft=extend),
+        Rule(_AFTER_ROUTING, "", out_link=EGRESS, protocol="udp", nft=extend),
+    )
+    return RuleSet(
+        UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT, dynamic_set("ports", "inet_service")), keep_table=True
+    )
+
+
+def sandbox_udp_timeouts(table_size: int) -> RuleSet:
+    """Return the equivalent of `host_udp_timeouts` inside a sandbox. DNS queries keep the default timeout."""
+    rules = (
+        Rule(_AFTER_ROUTING, "accept", nft=f"ct original ip daddr {RESOLVER_ADDRESS}"),
+        Rule(
+            _AFTER_ROUTING, "", protocol="udp", nft=f'{_rate(table_size // SHARES)} ct timeout set "silent"'
+        ),
+    )
+    return RuleSet(UDP_TIMEOUT_TABLE, rules, (_UDP_TIMEOUT,), keep_table=True)
+
+
+def _rate(flows: int) -> str:
+    """Return a rate limit that admits at most `flows` within one timeout, half of them as a burst."""
+    return f"limit rate {max(flows // 2 // UDP_IDLE_H, 1)}/hour burst {max(flows // 2, 1)} packets"

@@ -1,0 +1,21 @@
+"""Recognition of the iptables rules of release 0.1.0, which were not tagged with their rule set's name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from swarmnet.core.network.firewall import iptables
+from swarmnet.core.network.firewall.model import RuleSet
+
+
+def untagged_rules(rule_set: RuleSet, version: int, listed: Iterable[str]) -> set[str]:
+    """Return the `listed` iptables rules that release 0.1.0 installed for the purpose of `rule_set`."""
+    known = {
+        each.text for each in iptables.render((*rule_set.rules_for("iptables"), *rule_set.replaces), version)
+    }
+    is_egress = rule_set.name == "swarmnet-egress"
+    return {
+        each
+        for each in listed
+        if each in known or (is_egress and each.endswith("--comment sn-egress -j DROP"))
+    }
