@@ -4,7 +4,7 @@ SHELL := /bin/bash
 .ONESHELL:
 
 BIN := .venv/bin
-# What a lab with encrypted networks needs; all that `make demo` installs.
+# Packages for a lab with encrypted networks. `make demo` installs only these.
 LAB_PACKAGES := ca-certificates iproute2 iptables iputils-ping kmod libseccomp2 python3 python3-venv user-mode-linux
 # On a processor with AMX the lab compiles a small library for user-mode-linux.
 AMX_PACKAGES := $(shell grep -qsw amx_tile /proc/cpuinfo && echo gcc libc6-dev)
@@ -18,55 +18,72 @@ unexport PYTHONDONTWRITEBYTECODE
 export DEBIAN_FRONTEND := noninteractive
 export PATH := $(CURDIR)/$(UML):$(PATH)
 
-.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+.PHONY: help setup bytecode compiled check test test-quick test-host test-kernel test-vm test-compose test-docker-tools product demo bench-cli bench-docker-api bench-cluster bench-scale bench-loops bench-logs bench-size bench-idle-connections bench-strangers bench-gossip bench-raft bench-keys bench-kvstore bench-datapath sim sim-years sim-raft sim-rotation chaos-raft hitless upgrade attack kills drills soak fuzz fresh package try-lowest try-pythons try-fresh docs golden proto dashboard clean
+
+define HELP
+Use:
+  demo                    Show an encrypted network in a lab on this machine
+  product                 Install swarmnet in .venv, with the packages that a lab needs
+  package                 Build and test the wheels, sdist and Debian package in dist/
+
+Develop:
+  setup                   Install everything for development
+  check                   Run linters, mypy and the model checker; check generated files, links and alert rules
+  docs                    Regenerate the reference pages, and build the site in out/site
+  proto                   Regenerate the gRPC stubs
+  golden                  Regenerate the expected CLI output in tests/golden; review the diff
+  dashboard               Rebuild the dashboard page from cli/dashboard
+  clean                   Remove .venv, out/ and caches
+
+Test (ARGS="FILE -k NAME" selects tests for test-host and test-kernel):
+  test                    Run all tests
+  test-quick              Run the unit, scenario and short simulation tests
+  test-host               Run the tests that work on any kernel
+  test-kernel             Run the tests that need ESP
+  test-vm                 Test the Debian package on two VMs [FROM_DEB=FILE to upgrade from it]
+  test-compose            Test compose.yaml with Compose 1.29 and v2
+  test-docker-tools       Test three Docker clients, the SDK, Traefik and Ansible
+  fresh                   Run the demo on a fresh Debian [RELEASE=trixie TARGETS="check test"]
+  try-fresh               Install the packages from dist/ on fresh Debian 12 and 13
+  try-lowest              Test the lowest allowed library versions
+  try-pythons             Test Python 3.11 to 3.14 (needs micromamba)
+
+Simulate (SEED=7 replays one run):
+  sim                     Gossip under faults [SEEDS=1000 NODES=25]
+  sim-years               False failure detection under packet loss [ARGS="--nodes 25 --loss 0.1"]
+  sim-raft                Raft under faults [SEEDS=10000]
+  sim-rotation            Key rotation under faults [SEEDS=2000]
+  fuzz                    Fuzz each parser [SECONDS=600]
+
+Inject faults:
+  attack                  Attack the data path; nothing may be delivered or leak [COUNT=50]
+  chaos-raft              Check real managers for linearizability [MINUTES=10 SEED=7]
+  drills                  Run the recovery procedures [ARGS="--only lost-majority"]
+  hitless                 Rotate keys under traffic and faults, without loss [ROTATIONS=1000 SEED=1]
+  kills                   Kill the data path during changes [KILLS=200 SEED=1]
+  soak                    Run a swarm under churn [MINUTES=60 SEED="1 2 3"]
+  upgrade                 Upgrade node by node under traffic, without loss [FROM=0.2.0 or a commit]
+
+Benchmark (prints JSON lines):
+  bench-cli               Command latency
+  bench-cluster           A small cluster, then bench-scale [ARGS="--beside COMMIT" to compare]
+  bench-datapath          The data path, compared with hand-configured tunnels [ARGS=--quick]
+  bench-docker-api        Load on a manager from a waiting Docker client
+  bench-gossip            Gossip, compared with memberlist [ARGS=--quick or "--only update --nodes 50"]
+  bench-idle-connections  Call latency with 10,000 idle unauthenticated connections
+  bench-keys              Rotation of 1,000 scopes on 200 workers, and of one key on 1,000
+  bench-kvstore           Store mode on etcd, ZooKeeper and a Consul test double
+  bench-logs              Cost of a 10 GB task log to a worker
+  bench-loops             Cost of one change to the control loops, at two swarm sizes
+  bench-raft              Raft, compared with etcd [ARGS=--quick]
+  bench-scale             10,000 tasks on 500 simulated workers, and a drained node
+  bench-size              Failover and latency with hundreds of simulated workers
+endef
 
 help:
-	@echo 'make demo           the main job, shown in a lab on this machine'
-	echo 'make product        swarmnet in .venv, with what a lab on this machine needs'
-	echo 'make test           every test; the ones marked "kernel" in a kernel with ESP'
-	echo 'make test-quick     unit, scenario and short simulation tests, in under 90 seconds'
-	echo 'make test-host      only those for any kernel;   make test-kernel   only those that need ESP'
-	echo '                    ARGS="tests/kernel/test_x.py -k name" chooses'
-	echo 'make test-vm        the Debian package on two VMs with a stock kernel and systemd;   FROM_DEB=FILE   upgrade from that package'
-	echo 'make test-compose   compose.yaml with a Docker engine that it starts: the image built, the lab tried with Compose 1.29 and v2'
-	echo 'make test-docker-tools  docker clients of three releases, Traefik, Ansible and the SDK on a swarm; encrypted networks in the ESP kernel'
-	echo 'make check          ruff, mypy, import-linter, stubs current, links of the docs, alert rules, the model of key rotation'
-	echo 'make bench-cluster  the figures of a cluster, then bench-scale, JSON lines;   ARGS="--beside COMMIT"   an earlier release as well'
-	echo 'make bench-cli      how long commands take to answer, JSON lines'
-	echo 'make bench-docker-api  what a waiting docker client costs a manager, JSON lines'
-	echo 'make bench-scale    10,000 tasks on 500 workers, and a drained node, JSON lines'
-	echo 'make bench-raft     Raft beside etcd, JSON lines;   ARGS=--quick   in a minute'
-	echo 'make bench-gossip   gossip beside memberlist, which it installs, JSON lines;   ARGS=--quick, or "--only update --nodes 50"'
-	echo 'make bench-keys     rotations of 1,000 scopes on 200 workers, and a key to 1,000, JSON lines'
-	echo 'make bench-kvstore  networks through etcd, ZooKeeper and a stand-in for Consul, JSON lines'
-	echo 'make bench-datapath the data path beside tunnels and tables made by hand, in the ESP kernel, JSON lines;   ARGS=--quick'
-	echo 'make sim-raft       SEEDS=10000 clusters of managers under faults, in memory;   SEED=7 tells that story'
-	echo 'make sim-rotation   SEEDS=2000 stories of key rotations under faults, in memory;   SEED=7 tells that one'
-	echo 'make sim            SEEDS=1000 NODES=25  clusters of gossip under faults, in memory;   SEED=7 tells that story'
-	echo 'make sim-years      a million node-hours of gossip under losses: is a live node ever held for dead?   ARGS="--nodes 25 --loss 0.1"'
-	echo 'make fresh          RELEASE=trixie   the demo on a fresh Debian, in out/fresh;   TARGETS="check test"   others'
-	echo 'make package        wheel, sdist and Debian package in dist/, each tried'
-	echo 'make try-fresh      wheel and Debian package on fresh Debians 12 and 13;   make try-lowest   the oldest libraries allowed'
-	echo "make try-pythons    conda-forge's Pythons 3.11 to 3.14; it needs micromamba"
-	echo 'make docs           the documentation as a site, in out/site'
-	echo 'make dashboard      the page of swarmnet dashboard, built anew of cli/dashboard'
-	echo 'make proto          the Python code of proto/, written anew after a change of the .proto files'
-	echo 'make golden         what commands print, written anew as the tests expect it;   read the difference'
-	echo 'make fuzz           SECONDS=600   of hostile bytes for each parser of gossip;   SEED=7'
-	echo 'make chaos-raft     MINUTES=10 SEED=7   managers as processes under random faults, histories checked'
-	echo 'make hitless        ROTATIONS=1000 SEED=1   keys rotate under streams and faults: nothing may be lost; JSON lines'
-	echo 'make drills         disasters, with what an operator types; JSON lines;   ARGS="--only lost-majority"'
-	echo 'make upgrade        FROM=0.2.0, or a commit   a swarm of that release is upgraded node by node under streams: nothing may be lost; JSON lines'
-	echo 'make attack         COUNT=50   packets of each sort of attack on the data path: nothing may be delivered or leak; JSON lines'
-	echo 'make soak           MINUTES=60 SEED="1 2 3"   a swarm with the churn of a real one: nothing may be given up, replaced or left over; JSON lines'
-	echo 'make bench-loops    what one more change costs the control loops, beside a tenth of everything, JSON lines'
-	echo 'make bench-logs     what a log of 10 GB costs a worker, JSON lines'
-	echo 'make bench-strangers  a call beside 10,000 silent connections of strangers, JSON lines'
-	echo 'make bench-size     hundreds of workers and ten times the usual size, JSON lines'
-	echo 'make kills          KILLS=200 SEED=1   SIGKILL for a data path in the middle of changes: nothing lost or left; JSON lines'
-	echo 'make setup          what all of these need: Debian packages, .venv'
+	@:$(info $(HELP))
 
-# --- setup: each step leaves a stamp and is done again only when its input changed
+# --- setup: each step leaves a stamp file and runs again only when its inputs change
 setup: bytecode compiled .venv/bin/promtool $(UML)
 
 # A lab starts many processes at once, and in user-mode-linux compiling is slow. pytest compiles test_*.py itself.
@@ -77,12 +94,12 @@ COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 
 .venv/.lab-packages: Makefile
 	@$(INSTALL) $(LAB_PACKAGES) $(AMX_PACKAGES)
-	[ -x $(BIN)/python ] || /usr/bin/python3 -m venv .venv   # the package from above: twice as fast as one built without its options
+	[ -x $(BIN)/python ] || /usr/bin/python3 -m venv .venv   # Debian's Python is twice as fast as an unoptimized build
 	touch $@
 
 .venv/.packages: .venv/.lab-packages
 	@$(INSTALL) $(TEST_PACKAGES)
-	# From Debian 13 on docker's client and its builder are packages of their own.
+	# From Debian 13, Docker's client and buildx are separate packages.
 	docker buildx version >/dev/null 2>&1 || ! apt-cache show docker-buildx >/dev/null 2>&1 || $(INSTALL) docker-cli docker-buildx
 	touch $@
 
@@ -90,7 +107,7 @@ COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 	@[ -x $(BIN)/uv ] || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv
 	touch $@
 
-# What the product needs to run, beside whatever else is there already.
+# Install the runtime dependencies, and keep any other installed packages.
 .venv/.product: .venv/.uv pyproject.toml uv.lock
 	@echo 'Installing Python packages into .venv'
 	HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --no-dev --inexact --compile-bytecode
@@ -100,13 +117,13 @@ COMPILED = .venv/lib/python3*/site-packages/swarmnet/core/compiled.sha256
 	@HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --compile-bytecode
 	touch $@
 
-# The core of gossip and Raft, compiled (core/compile.py), unless that was made of these very sources. HATCH_BUILD_NO_HOOKS=1: without.
+# Compile the modules listed in core/compile.py unless they are current. HATCH_BUILD_NO_HOOKS=1 skips this.
 compiled: .venv/.synced
 	@sha256sum --check --status $(COMPILED) 2>/dev/null ||
 	  $(BIN)/uv sync --frozen --quiet --reinstall-package swarmnet
-	[ -n "$(HATCH_BUILD_NO_HOOKS)" ] || sha256sum --check --quiet $(COMPILED)   # a build falls back to the sources where compiling fails
+	[ -n "$(HATCH_BUILD_NO_HOOKS)" ] || sha256sum --check --quiet $(COMPILED)   # detect a build that fell back to the sources
 
-# The one program that checks our alert rules: from Debian 13 on a package of its own, before that a part of prometheus.
+# promtool checks the alert rules. It is a separate package from Debian 13, and part of prometheus before that.
 .venv/bin/promtool: .venv/.packages
 	@folder=$$(mktemp -d)
 	apt-cache show prometheus >/dev/null 2>&1 || apt-get update -qq
@@ -116,7 +133,7 @@ compiled: .venv/.synced
 	install $$folder/usr/bin/promtool $@
 	rm -r $$folder
 
-# Of a package of Debian 13 the one program: $(call from-debian-13,PACKAGE,PATH), made as the target.
+# $(call from-debian-13,PACKAGE,PATH): extract one program from a Debian 13 package as the target.
 define from-debian-13
 @folder=$$(mktemp -d)
 mkdir -p $(@D)
@@ -125,8 +142,8 @@ install $$folder/$2 $@
 rm -r $$folder
 endef
 
-# Debian 12's user-mode-linux takes twice as long as 13's to start a process. That one needs a newer C library, so it has a root of its own.
-# Where it is not to be had this folder stays empty, and the system's own is used.
+# Debian 12's user-mode-linux takes twice as long as 13's to start a process. The newer one needs a newer C library, so it gets its own root.
+# If the download fails, this directory stays empty and the system's user-mode-linux is used.
 $(UML): packaging/linux.uml | .venv/.packages
 	@folder=$$(mktemp -d)
 	rm -rf $@
@@ -138,15 +155,15 @@ $(UML): packaging/linux.uml | .venv/.packages
 	  ln -s usr/lib64 $@/root/lib64
 	  install packaging/linux.uml $@
 	else
-	  echo "Tests that need ESP run in this system's own user-mode-linux, which may take twice as long; to try again: rm -r $@"
+	  echo "Using the system's user-mode-linux, so ESP tests may take twice as long. To retry the download: rm -r $@"
 	fi
 	rm -r $$folder
 
-# Compose v2, which Debian has from 13 on.
+# Compose v2 is available from Debian 13.
 .venv/bin/docker-compose-v2: .venv/.packages
 	$(call from-debian-13,docker-compose,usr/libexec/docker/cli-plugins/docker-compose)
 
-# Docker's SDK and Ansible with its modules for docker, which Ansible's package has among a hundred others.
+# Docker's SDK and Ansible, with only the Docker collections from Ansible's large package.
 TOOLS := .venv/docker-tools
 $(TOOLS)/python: .venv/.uv
 	@folder=$$(mktemp -d)
@@ -164,21 +181,21 @@ $(TOOLS)/python: .venv/.uv
 $(TOOLS)/docker-13: .venv/.packages
 	$(call from-debian-13,docker-cli,usr/bin/docker)
 
-# The newest client, and Traefik, which Debian has not.
+# The newest Docker client and Traefik, which Debian lacks.
 $(TOOLS)/conda:
 	@command -v micromamba >/dev/null || { echo 'test-docker-tools needs micromamba' >&2; exit 1; }
 	micromamba create --yes --quiet --prefix $(CURDIR)/$@ --channel conda-forge docker-cli traefik
 
 # --- quality
-# By the sources alone: `make -j2 check test` installs the package anew meanwhile.
+# Use the sources directly, because `make -j2 check test` reinstalls the package concurrently.
 check: private export PYTHONPATH := proto:core:host:client:manager:worker:cli
 check: .venv/.synced .venv/bin/promtool
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/lint-imports
 	$(BIN)/python proto/generate.py --check
-	(cd cli/dashboard; sha256sum --check --quiet built.sha256)   # if not: make dashboard
-	$(BIN)/python docs/build.py
+	(cd cli/dashboard; sha256sum --check --quiet built.sha256)   # on failure, run `make dashboard`
+	$(BIN)/python docs/build.py --check
 	$(BIN)/promtool check rules monitoring/alerts.yml
 	$(BIN)/promtool test rules monitoring/alerts_test.yml
 	$(BIN)/python -m tests.sim.rotation_model
@@ -267,7 +284,7 @@ test-docker-tools: setup $(TOOLS)/python $(TOOLS)/docker-13 $(TOOLS)/conda
 	$(RUN_KERNEL) $(PYTEST) -k encrypted tests/{tools/test_beside_tasks,e2e/test_docker_client,engine/test_container_services}.py $(ARGS)
 
 # --- the product
-# From the sources, which takes no compiler, unless what was compiled is of these very sources.
+# Run from the sources, which needs no compiler, unless the compiled modules are current.
 product: .venv/.product
 	@sha256sum --check --status $(COMPILED) 2>/dev/null || [ ! -e "$$(echo $(COMPILED))" ] ||
 	  HATCH_BUILD_NO_HOOKS=1 $(BIN)/uv sync --frozen --quiet --no-dev --inexact --reinstall-package swarmnet
@@ -300,7 +317,7 @@ bench-logs: setup
 bench-size: setup
 	@$(BIN)/python -m bench.size $(ARGS)
 
-bench-strangers: setup
+bench-idle-connections bench-strangers: setup
 	@$(BIN)/python -m bench.strangers $(ARGS)
 
 bench-gossip: setup
@@ -395,7 +412,7 @@ golden: setup
 proto: .venv/.synced
 	$(BIN)/python proto/generate.py
 
-# What browsers get is built by who changes it, and committed. Its sums are those of sources and page alike.
+# The built page is committed. built.sha256 covers the sources and the page, so `make check` detects a stale build.
 dashboard:
 	@command -v npm >/dev/null || $(INSTALL) nodejs npm
 	cd cli/dashboard
