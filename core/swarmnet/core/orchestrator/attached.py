@@ -1,6 +1,6 @@
-"""What `swarmnet run` can ask for its command: what a service asks for each of its tasks.
+"""The service options that `swarmnet run` accepts for its command.
 
-No secrets and configs: the managers give a worker only those that an operator has given to a service.
+Secrets and configs are excluded: the managers send a worker only those that an operator granted to a service.
 """
 
 from __future__ import annotations
@@ -9,6 +9,6 @@ from typing import Final
 
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns"
 _PROCESS: Final = "user groups workdir entrypoint init health stop_signal stop_grace_period oom_score_adj"
-_RIGHTS: Final = "cap_add cap_drop read_only container_labels"
-OF_A_COMMAND: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _RIGHTS)).split())
-"""The fields of a ServiceSpec that such a command may have."""
+_PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
+OF_A_COMMAND: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
+"""The ServiceSpec fields that the command of `swarmnet run` may set."""

@@ -1,8 +1,9 @@
-"""Resources that only an operator knows, such as GPUs. A node has them by name or by number; a task reserves
-so many of a kind, and is told which it got.
+"""Generic resources, such as GPUs, which an operator declares on a node by name or by count.
 
-    swarmnet-worker --generic-resource gpu=GPU-45cb --generic-resource gpu=GPU-45cc --generic-resource ssd=3
-    swarmnet service create --generic-resource gpu=1 ...        its tasks have DOCKER_RESOURCE_GPU=GPU-45cb
+A task reserves a number of one kind, and learns from its environment which ones it got.
+
+      swarmnet-worker --generic-resource gpu=GPU-45cb --generic-resource gpu=GPU-45cc --generic-resource ssd=3
+      swarmnet service create --generic-resource gpu=1 ...        its tasks get DOCKER_RESOURCE_GPU=GPU-45cb
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _VARIABLE: Final = "DOCKER_RESOURCE_"
 
 
 def parse_owned(texts: Iterable[str]) -> list[types.GenericResource]:
-    """What a node has: KIND=NAME for each, or KIND=NUMBER. InvalidArgument."""
+    """Parse a node's resources, each given as KIND=NAME or KIND=NUMBER. Raise InvalidArgument if invalid."""
     resources: dict[str, types.GenericResource] = {}
     for text in texts:
         kind, _, value = text.partition("=")
@@ -29,8 +30,8 @@ def parse_owned(texts: Iterable[str]) -> list[types.GenericResource]:
         is_number = value.isascii() and value.isdecimal()
         if owned.count or (owned.names and is_number) or value in owned.names:
             raise InvalidArgument(
-                f"--generic-resource {text!r} does not fit another one of {kind}",
-                hint="Name each of a kind once, or say how many there are.",
+                f"--generic-resource {text!r} conflicts with another value for {kind}",
+                hint="For each kind, give either distinct names or a single count.",
             )
         if is_number:
             owned.count = _count(value, text)
@@ -40,7 +41,7 @@ def parse_owned(texts: Iterable[str]) -> list[types.GenericResource]:
 
 
 def parse_wanted(texts: Iterable[str]) -> dict[str, int]:
-    """How many a task reserves: KIND=NUMBER. InvalidArgument."""
+    """Parse a task's reservations, given as KIND=NUMBER, into counts by kind. Raise InvalidArgument."""
     counts = {}
     for text in texts:
         kind, _, value = text.partition("=")
@@ -58,7 +59,7 @@ def _count(value: str, text: str) -> int:
 def left(
     owned: Iterable[types.GenericResource], taken: Iterable[types.GenericResource]
 ) -> dict[str, types.GenericResource]:
-    """What a node has left, by kind."""
+    """Return a node's unreserved generic resources, by kind."""
     resources = {}
     for resource in owned:
         resources[resource.kind] = types.GenericResource(
@@ -67,7 +68,7 @@ def left(
     for resource in taken:
         if (mine := resources.get(resource.kind)) is not None:
             names = [name for name in mine.names if name not in resource.names]
-            mine.names[:] = names[resource.count :]  # taken while they were only counted: nobody knows which
+            mine.names[:] = names[resource.count :]  # reserved before they had names
             mine.count = max(0, mine.count - amount(resource))
     return resources
 
@@ -79,7 +80,7 @@ def amount(resource: types.GenericResource | None) -> int:
 def choose(
     free: Mapping[str, types.GenericResource], wanted: Mapping[str, int]
 ) -> Iterator[types.GenericResource]:
-    """The resources that a task gets. There must be enough of each kind."""
+    """Yield the resources to assign to a task. `free` must have enough of each wanted kind."""
     for kind, number in sorted(wanted.items()):
         if names := free[kind].names:
             yield types.GenericResource(kind=kind, names=names[:number])
@@ -88,6 +89,6 @@ def choose(
 
 
 def variables(given: Iterable[types.GenericResource]) -> Iterator[str]:
-    """The environment variables that tell a task its resources, with the names that docker gives them."""
+    """Yield docker's DOCKER_RESOURCE_* environment variables for the resources assigned to a task."""
     for each in given:
         yield f"{_VARIABLE}{each.kind.upper()}={','.join(each.names) or each.count}"

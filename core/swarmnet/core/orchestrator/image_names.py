@@ -1,7 +1,10 @@
-"""Names of images, as `docker save` has them, and the folders of the store that hold them.
+"""Image names: their registries, their short forms, and their directories in a worker's image store.
 
-nginx:latest                    nginx:latest        and by the name nginx
-registry.example:5000/web:2     registry.example:5000%2Fweb:2
+      image                           directory
+      nginx:latest                    nginx:latest, also found as nginx
+      registry.example:5000/web:2     registry.example:5000%2Fweb:2
+
+The syntax is that of https://github.com/distribution/reference.
 """
 
 from __future__ import annotations
@@ -10,28 +13,28 @@ import re
 from typing import Final
 
 HOST: Final = "host"
-"""The name that stands for the host's own files, where an image is expected."""
+"""The image name that stands for the host's own root file system."""
 _SLASH: Final = "%2F"
-"""How a slash is written in the name of a folder."""
+"""The escape for a slash in a directory name."""
 _LATEST: Final = ":latest"
-_USUAL: Final = ("docker.io/", "library/")
+_DEFAULT_PREFIXES: Final = ("docker.io/", "library/")
 _NAME: Final = re.compile(r"[A-Za-z0-9][\w.\-]*(:\d+(?=/))?(/[A-Za-z0-9][\w.\-]*)*(:[\w.\-]+)?", re.ASCII)
-_LONGEST: Final = 200
-"""The limit of a folder's name here. File systems allow 255 bytes, and a slash takes three."""
+_MAX_LENGTH: Final = 200
+"""The length limit of an image's directory name, after escaping. File systems allow 255 bytes."""
 
 
 def familiar(name: str) -> str:
-    """The name as users of docker write it."""
-    for each in _USUAL:
+    """Return docker's familiar form of a name, without the prefixes docker.io/ and library/."""
+    for each in _DEFAULT_PREFIXES:
         name = name.removeprefix(each)
     return name
 
 
 def folder_of(name: str) -> str:
-    """The folder of the image. ValueError for a name that an image cannot have."""
+    """Return the name of an image's directory in the store. Raise ValueError for an invalid image name."""
     folder = name.replace("/", _SLASH)
-    if name == HOST or len(folder) > _LONGEST or not _NAME.fullmatch(name):
-        raise ValueError(f"{name!r} cannot be the name of an image")
+    if name == HOST or len(folder) > _MAX_LENGTH or not _NAME.fullmatch(name):
+        raise ValueError(f"invalid image name {name!r}")
     return folder
 
 
@@ -40,8 +43,7 @@ def name_of(folder: str) -> str:
 
 
 def untagged(name: str) -> str:
-    """The name without what is so by default: the registry, and the tag `latest`. Names of the same image are
-    the same after this.
+    """Return the name without the default registry and the tag `latest`, so equivalent names compare equal.
 
     >>> untagged("docker.io/library/nginx:latest"), untagged("docker.io/me/web:2"), untagged("localhost/web")
     ('nginx', 'me/web:2', 'localhost/web')

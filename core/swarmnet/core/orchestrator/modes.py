@@ -1,4 +1,4 @@
-"""Modes of services: their names as docker has them, and what jobs are."""
+"""Service modes: their docker names, and the properties of the job modes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MODES: Final = {
 }
 """The modes by their names, e.g. replicated-job."""
 REPLICATED: Final = (types.SERVICE_MODE_REPLICATED, types.SERVICE_MODE_REPLICATED_JOB)
-"""The modes whose tasks have slots. Tasks of other modes have nodes."""
+"""The modes whose tasks have numbered slots. The other modes have one task per node."""
 _JOBS: Final = (types.SERVICE_MODE_REPLICATED_JOB, types.SERVICE_MODE_GLOBAL_JOB)
 
 
@@ -22,18 +22,18 @@ def mode_word(spec: types.ServiceSpec) -> str:
 
 
 def is_job(spec: types.ServiceSpec) -> bool:
-    """Whether the service's tasks are to complete, instead of running for ever."""
+    """Report whether the service is a job, whose tasks run to completion."""
     return spec.mode in _JOBS
 
 
 def job_for_ever() -> InvalidArgument:
     return InvalidArgument(
-        "a job's tasks cannot be restarted on any end: it would never be over", hint="Use on-failure or none."
+        "a job cannot have the restart condition any: it would never complete", hint="Use on-failure or none."
     )
 
 
 def seats(spec: types.ServiceSpec) -> int:
-    """How many tasks a replicated job has at a time; 0 for other services."""
+    """Return how many tasks of a replicated job may run concurrently, or 0 for other modes."""
     if spec.mode != types.SERVICE_MODE_REPLICATED_JOB:
         return 0
     return min(spec.max_concurrent or spec.replicas, spec.replicas)

@@ -1,4 +1,4 @@
-"""What mounts may say besides source and target, and what options of the volume driver local mean."""
+"""Validation of mount options, and interpretation of the options of the `local` volume driver."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 
 LOCAL: Final = ("", "local")
-"""Names of the driver that nodes have by themselves; engines may have more."""
+"""The names of the built-in volume driver. A Docker engine may have other drivers."""
 PROPAGATIONS: Final = ("private", "rprivate", "slave", "rslave", "shared", "rshared")
 FILE_SYSTEMS: Final = ("nfs", "nfs4", "cifs", "smb3", "ceph", "tmpfs")
-"""File systems of the network and of memory. With one on a disk a task could read the files of its node, keys
-included."""
-_OF_STACKS: Final = "com.docker."
-"""Labels that nobody typed: docker's client adds them."""
+"""The file system types allowed for volumes: network and memory only. With a disk file system, a task could
+read its node's files, including keys.
+"""
+_DOCKER_LABEL_PREFIX: Final = "com.docker."
+"""The prefix of labels that docker's client adds automatically."""
 _BINDS: Final = ("", "none", "bind")
 _OPTIONS: Final = ("type", "device", "o")
 
 
 class FileSystem(NamedTuple):
-    """A file system to mount for a task. `kind` is bind for a folder of the node, or one of FILE_SYSTEMS."""
+    """The file system behind a volume. `kind` is "bind" for a host directory, or one of FILE_SYSTEMS."""
 
     kind: str
     device: str
@@ -28,50 +29,57 @@ class FileSystem(NamedTuple):
 
 
 def file_system(mount: types.Mount) -> FileSystem | None:
-    """The file system of the mount's volume; None for a folder that the node makes. InvalidArgument for wrong
-    options."""
-    said = mount.volume_options
-    if not said or mount.volume_driver not in LOCAL:
+    """Return the file system that a volume's `local` driver options describe, or None if it has no such
+    options.
+
+    Raise InvalidArgument for invalid options.
+    """
+    driver_options = mount.volume_options
+    if not driver_options or mount.volume_driver not in LOCAL:
         return None
-    if unknown := sorted(said.keys() - set(_OPTIONS)):
+    if unknown := sorted(driver_options.keys() - set(_OPTIONS)):
         raise InvalidArgument(
-            f"the volume driver local has no option {unknown[0]!r}", hint=f"It has {', '.join(_OPTIONS)}."
+            f"the volume driver local has no option {unknown[0]!r}", hint=f"Use {', '.join(_OPTIONS)}."
         )
-    kind, device = said.get("type", ""), said.get("device", "")
-    options = tuple(filter(None, said.get("o", "").split(",")))
+    kind, device = driver_options.get("type", ""), driver_options.get("device", "")
+    options = tuple(filter(None, driver_options.get("o", "").split(",")))
     if not device:
         raise InvalidArgument(
-            f"the volume at {mount.target} has options and no device", hint="Say volume-opt=device=..., too."
+            f"the volume at {mount.target} has options but no device", hint="Add volume-opt=device=DEVICE."
         )
     if binds := {"bind", "rbind"} & set(options):
-        if kind not in _BINDS:  # an engine would pass the type over, and bind whatever folder the device is
+        if kind not in _BINDS:  # an engine would ignore the type and bind-mount the device path
             raise InvalidArgument(
-                f"a volume of type {kind!r} cannot have o={min(binds)}", hint="Leave one of them out."
+                f"a volume of type {kind!r} cannot have o={min(binds)}", hint="Remove one of the two."
             )
         if not device.startswith("/") or ".." in device.split("/"):
-            raise InvalidArgument(f"device {device!r} is no path of a node", hint="Begin it with /.")
+            raise InvalidArgument(
+                f"invalid bind device {device!r}", hint="Use an absolute path without `..`."
+            )
         return FileSystem("bind", device, tuple(each for each in options if each not in ("bind", "rbind")))
     if kind not in FILE_SYSTEMS:
         raise InvalidArgument(
             f"volumes cannot be of type {kind!r}",
-            hint=f"There are {', '.join(FILE_SYSTEMS)}, and a folder of the node: o=bind. Mount a disk on "
-            "the node itself, and bind a folder of it.",
+            hint=f"Use {', '.join(FILE_SYSTEMS)}, or o=bind for a directory on the node. For a disk, mount "
+            "it on the node and bind one of its directories.",
         )
     return FileSystem(kind, device, options)
 
 
 def typed_labels(mount: types.Mount) -> list[str]:
-    """The names of the labels that somebody wants on the mount's volume."""
-    return sorted(name for name in mount.volume_labels if not name.startswith(_OF_STACKS))
+    """Return the names of the volume's labels that the user set, as opposed to docker's client."""
+    return sorted(name for name in mount.volume_labels if not name.startswith(_DOCKER_LABEL_PREFIX))
 
 
 def check_options(mount: types.Mount) -> None:
-    """InvalidArgument for options that a mount of this type does not have."""
-    about_volumes = mount.volume_driver or mount.volume_options or mount.volume_labels or mount.volume_nocopy
-    if about_volumes and mount.type != types.MOUNT_TYPE_VOLUME:
-        raise InvalidArgument("volume options of a mount that is none", hint="Write type=volume.")
+    """Raise InvalidArgument if a mount's options are invalid or do not apply to its type."""
+    has_volume_options = (
+        mount.volume_driver or mount.volume_options or mount.volume_labels or mount.volume_nocopy
+    )
+    if has_volume_options and mount.type != types.MOUNT_TYPE_VOLUME:
+        raise InvalidArgument("volume options require a volume mount", hint="Use type=volume.")
     if mount.bind_propagation and mount.type != types.MOUNT_TYPE_BIND:
-        raise InvalidArgument("bind-propagation of a mount that is no bind", hint="Write type=bind.")
+        raise InvalidArgument("bind-propagation requires a bind mount", hint="Use type=bind.")
     if mount.bind_propagation and mount.bind_propagation not in PROPAGATIONS:
         raise InvalidArgument(
             f"invalid propagation {mount.bind_propagation!r}", hint=f"Use {', '.join(PROPAGATIONS)}."

@@ -1,7 +1,7 @@
-"""What services may ask of their nodes, and 0.1.0 workers would silently ignore.
+"""Service options that a 0.1.0 worker would silently ignore.
 
-A worker says which of these features it knows (NodeCapabilities.features); the scheduler places no task on a
-node that lacks a feature that the task needs.
+A worker reports the features that it supports in NodeCapabilities.features. The scheduler does not place a
+task on a node that lacks a feature the task needs.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.mounts import LOCAL, typed_labels
 
 
-def _any_mount(asks: Callable[[types.Mount], object]) -> Callable[[types.ServiceSpec], bool]:
-    return lambda spec: any(asks(mount) for mount in spec.mounts)
+def _any_mount(uses: Callable[[types.Mount], object]) -> Callable[[types.ServiceSpec], bool]:
+    return lambda spec: any(uses(mount) for mount in spec.mounts)
 
 
 FEATURES: Final[Mapping[str, Callable[[types.ServiceSpec], bool]]] = {
@@ -28,8 +28,10 @@ FEATURES: Final[Mapping[str, Callable[[types.ServiceSpec], bool]]] = {
     "swap limits": lambda spec: spec.limits.HasField("swap_bytes") or spec.limits.HasField("swappiness"),
     "bind-propagation": _any_mount(lambda mount: mount.bind_propagation not in ("", "rprivate")),
 }
-"""Operators see these names. A name never gets another meaning."""
+"""Each feature's name, with a test for whether a spec needs it. Workers report these names and operators see
+them, so their meanings must not change.
+"""
 
 
 def needed(spec: types.ServiceSpec) -> frozenset[str]:
-    return frozenset(name for name, asks in FEATURES.items() if asks(spec))
+    return frozenset(name for name, uses in FEATURES.items() if uses(spec))

@@ -1,6 +1,6 @@
-"""What a task may ask for of its kernel: capabilities, limits of its processes, settings of its namespaces.
+"""The capabilities, ulimits and sysctls that a task may request.
 
-Names and numbers are those of capabilities(7), getrlimit(2) and sysctl(8); texts those of docker.
+Names and numbers follow capabilities(7), getrlimit(2) and sysctl(8), spelled as in docker.
 """
 
 from __future__ import annotations
@@ -20,32 +20,34 @@ _CAPABILITIES: Final = _words(
     "AUDIT_WRITE AUDIT_CONTROL SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ "
     "PERFMON BPF CHECKPOINT_RESTORE"
 )
-"""The capabilities in the order of their numbers, from 0."""
+"""The capability names, indexed by number."""
 DEFAULT_CAPABILITIES: Final = frozenset(
     _words(
         "CHOWN DAC_OVERRIDE FOWNER FSETID KILL SETGID SETUID SETPCAP NET_BIND_SERVICE NET_RAW SYS_CHROOT "
         "AUDIT_WRITE SETFCAP"
     )
 )
-"""The capabilities that containers have by docker's default, without MKNOD."""
+"""Docker's default capabilities, without MKNOD."""
 MORE_CAPABILITIES: Final = frozenset(
     _words(
         "IPC_LOCK IPC_OWNER SYS_NICE SYS_RESOURCE SYS_PACCT LEASE NET_BROADCAST WAKE_ALARM BLOCK_SUSPEND "
         "MKNOD"
     )
 )
-"""The capabilities that a service may ask for. With any other a task could undo its network or get at its
-host. The devices that it makes with MKNOD cannot be opened."""
+"""The capabilities that a service may add to the defaults. Any other would let a task reconfigure its network
+or reach its host. Device nodes created with MKNOD cannot be opened.
+"""
 MAY_GAIN: Final = "SETUID"
-"""Setuid programs such as sudo, and programs with file capabilities, get their rights only if a service adds
-this capability by name. Otherwise they run with the rights of the user who starts them (no_new_privs)."""
+"""The capability that a service must add explicitly to turn off no_new_privs. Without it, setuid programs
+such as sudo and programs with file capabilities gain no privileges.
+"""
 ALL: Final = "ALL"
 
 _RESOURCES: Final = _words(
     "cpu fsize data stack core rss nproc nofile memlock as locks sigpending msgqueue nice rtprio rttime"
 )
 LIMITS: Final[Mapping[str, int]] = {name: n for n, name in enumerate(_RESOURCES) if name != "as"}
-"""Docker's names of resources, and their numbers in Linux."""
+"""The Linux resource numbers by docker's ulimit names."""
 
 _SYSCTLS: Final = frozenset(
     _words(
@@ -57,24 +59,23 @@ USUAL_SYSCTLS: Final = (
     "net.ipv4.ip_unprivileged_port_start=0",
     "net.ipv4.ping_group_range=0 2147483647",
 )
-"""The settings of every task, as in docker: whatever user it runs as, it can use all of its ports and send
-pings."""
+"""The sysctls of every task. As in docker, they let any user bind low ports and send pings."""
 _SYSCTL_FAMILIES: Final = ("net.", "fs.mqueue.")
 
 
 def capability_name(text: str) -> str:
-    """The name without its prefix, NET_RAW for `cap_net_raw`; empty if there is no such capability."""
+    """Normalize a capability name, such as `cap_net_raw` to NET_RAW. Return "" if it is unknown."""
     name = text.upper().removeprefix("CAP_")
     return name if name in _CAPABILITIES or name == ALL else ""
 
 
 def capabilities_of(added: Iterable[str], dropped: Collection[str]) -> list[int]:
-    """The numbers of the capabilities that a task gets."""
+    """Return the numbers of a task's capabilities: the defaults minus `dropped`, plus `added`."""
     kept = frozenset() if ALL in dropped else DEFAULT_CAPABILITIES - frozenset(dropped)
     return sorted(_CAPABILITIES.index(name) for name in kept | frozenset(added))
 
 
 def is_namespaced(sysctl: str) -> bool:
-    """Whether a task has a setting of that name for itself."""
+    """Report whether a sysctl is namespaced, so that setting it affects only the task."""
     plain = all(part and "/" not in part for part in sysctl.split("."))
     return plain and (sysctl in _SYSCTLS or sysctl.startswith(_SYSCTL_FAMILIES))

@@ -1,4 +1,4 @@
-"""What only tasks that are containers of an engine can have, and none that is a process."""
+"""Service options that container tasks support and process tasks do not."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from swarmnet.core.orchestrator.mounts import LOCAL
 
 
 def obstacles(spec: types.ServiceSpec) -> Iterator[str]:
-    """Why the service's tasks cannot be processes."""
+    """Yield an error message for each option of the service that a process task cannot provide."""
     driver = spec.log_driver
     if spec.tty:
-        yield "tasks that are processes have no terminal: leave --tty out"
+        yield "process tasks have no terminal: remove --tty"
     if spec.open_stdin:
-        yield "tasks that are processes have no input: leave stdin_open out"
+        yield "process tasks have no input: remove stdin_open"
     if driver.name not in FILES:
-        yield f"no log driver {driver.name!r} for tasks that are processes: use json-file"
+        yield f"no log driver {driver.name!r} for process tasks: use json-file"
     elif unknown := sorted(driver.options.keys() - {"max-size", "max-file"}):
-        yield f"no log option {unknown[0]!r} for tasks that are processes: there are max-size and max-file"
+        yield f"no log option {unknown[0]!r} for process tasks: use max-size or max-file"
     for mount in spec.mounts:
         if mount.volume_driver not in LOCAL:
             yield (
-                f"no volume driver {mount.volume_driver!r} for tasks that are processes: use local, or an "
-                "image that the node's engine has"
+                f"no volume driver {mount.volume_driver!r} for process tasks: use local, or an image that "
+                "runs in the node's Docker engine"
             )

@@ -1,4 +1,4 @@
-"""What services refer to, updated with each change, so that nobody has to look at all services."""
+"""An incrementally updated index of the objects that services refer to."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.state import Transaction
 
 What: TypeAlias = Literal["name", "network", "config", "secret", "credentials", "port"]
-"""The kinds of things that a service refers to by their ids; a port by `port_entry`, its own name by
-`name_entry`."""
+"""The kinds of reference. The key of a port is `port_entry`, that of a service's own name is `name_entry`,
+and all others are ids.
+"""
 Reference: TypeAlias = tuple[What, str]
 _NONE: Final[Mapping[str, types.Service]] = {}
 
@@ -20,12 +21,12 @@ def port_entry(port: types.PublishedPort) -> str:
 
 
 def name_entry(name: str) -> str:
-    """The name in lower case. Tasks look names up by DNS, which does not distinguish capital letters."""
+    """Return the index key for a service name: lower case, because DNS names are case-insensitive."""
     return name.lower()
 
 
 def references(service: types.Service) -> set[Reference]:
-    """All that the service refers to: its spec, and the one that a rollback goes back to."""
+    """Return a service's references, including the objects that its previous spec needs for a rollback."""
     refs: set[Reference] = {("name", name_entry(service.spec.name))}
     for spec in (
         (service.spec, service.previous_spec) if service.HasField("previous_spec") else (service.spec,)
@@ -59,12 +60,12 @@ class References:
     def __init__(self) -> None:
         self._services: dict[Reference, dict[str, types.Service]] = {}
 
-    def users(self, what: What, id_: str) -> Mapping[str, types.Service]:
-        """The services that refer to the object, by id, oldest first."""
-        return self._services.get((what, id_), _NONE)
+    def users(self, kind: What, id_: str) -> Mapping[str, types.Service]:
+        """Return the services that refer to an object, by id, oldest first."""
+        return self._services.get((kind, id_), _NONE)
 
     def replace(self, old: types.Service | None, new: types.Service | None) -> None:
-        """Updates the references after a service was created, changed or removed."""
+        """Update the index after a service was created, changed or removed."""
         after = references(new) if new is not None else set()
         if new is not None:
             for reference in after:

@@ -8,7 +8,7 @@ DOCKER_HUB: Final = "docker.io"
 
 
 def registry_of(image: str) -> str:
-    """The host and port of the registry.
+    """Return the host and port of an image's registry.
 
     >>> registry_of("nginx:1"), registry_of("me/web"), registry_of("localhost/a"), registry_of("a.b:5000/a")
     ('docker.io', 'docker.io', 'localhost', 'a.b:5000')
@@ -18,7 +18,7 @@ def registry_of(image: str) -> str:
 
 
 def full_name(image: str) -> str:
-    """The name with its registry, also if the given name leaves it out.
+    """Return the image's name including its registry.
 
     >>> full_name("nginx:1"), full_name("me/web"), full_name("localhost/web")
     ('docker.io/library/nginx:1', 'docker.io/me/web', 'localhost/web')

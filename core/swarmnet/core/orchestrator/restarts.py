@@ -1,4 +1,4 @@
-"""Whether and when a task that ended gets a successor: the service's restart policy, as docker has it."""
+"""Docker's restart policy, which decides whether and when an ended task is replaced."""
 
 from __future__ import annotations
 
@@ -10,37 +10,38 @@ from swarmnet.core.limits import RESTART_DELAY_S
 from swarmnet.core.text.timestamps import seconds
 
 WAITS: Final = "waits for its restart delay"
-"""The message of a successor until it may start."""
-_BADLY: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+"""The status message of a replacement task during its restart delay."""
+_FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
 
 
-def may_restart(task: types.Task, place: Iterable[types.Task], policy: types.RestartPolicy) -> bool:
-    """Whether the task gets a successor. `place`: all tasks of its place. An orphaned task did not fail: it
-    gets a successor whatever the policy says.
+def may_restart(task: types.Task, slot_tasks: Iterable[types.Task], policy: types.RestartPolicy) -> bool:
+    """Report whether the restart policy allows an ended task to be replaced.
 
-    Attempts count if they have the task's spec version and ended within the policy's window before it. An
-    attempt that seems to have ended after it, because a clock was ahead, does not count.
+    `slot_tasks` holds all tasks of its slot. An orphaned task did not fail, and is always replaced. An
+    earlier task counts towards `max_attempts` if it has the same spec version and ended within the policy's
+    window before this one. One that appears to have ended later, because of clock skew, is outside the
+    window.
     """
     if task.state == types.TASK_STATE_ORPHANED:
         return True
     if policy.condition == types.RESTART_CONDITION_NONE:
         return False
-    if policy.condition == types.RESTART_CONDITION_ON_FAILURE and task.state not in _BADLY:
+    if policy.condition == types.RESTART_CONDITION_ON_FAILURE and task.state not in _FAILED_STATES:
         return False
     if not policy.max_attempts:
         return True
     window_s, ended_at = seconds(policy.window), seconds(task.state_at)
     ended = sum(
-        former.state in (*_BADLY, types.TASK_STATE_COMPLETE)
-        and former.spec_version == task.spec_version
-        and (not window_s or 0 <= ended_at - seconds(former.state_at) < window_s)
-        for former in place
+        earlier.state in (*_FAILED_STATES, types.TASK_STATE_COMPLETE)
+        and earlier.spec_version == task.spec_version
+        and (not window_s or 0 <= ended_at - seconds(earlier.state_at) < window_s)
+        for earlier in slot_tasks
     )
     return ended <= policy.max_attempts
 
 
 def delay_s(task: types.Task, policy: types.RestartPolicy) -> float:
-    """How long to wait, from now, until the successor starts."""
+    """Return the delay in seconds before an ended task's replacement may start."""
     if task.state == types.TASK_STATE_ORPHANED:
         return 0.0
     return seconds(policy.delay) if policy.HasField("delay") else RESTART_DELAY_S

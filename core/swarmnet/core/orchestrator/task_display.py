@@ -1,4 +1,4 @@
-"""A task as operators see it: what it is called, how far it is and is to be, and its ports."""
+"""A task's name, states and ports as shown to operators."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from swarmnet.core.orchestrator.modes import is_job
 
 
 def task_name(service: str, slot: int, node_id: str) -> str:
-    """What a task is called everywhere: `web.1`, or `agent.NODE_ID` if it is of a global service."""
+    """Return a task's display name: `web.1`, or `agent.NODE_ID` for a global service."""
     return f"{service}.{slot or node_id}"
 
 
 def state_word(state: types.TaskState.ValueType) -> str:
-    """`Running` for TASK_STATE_RUNNING."""
+    """Return a state's display name, such as `Running` for TASK_STATE_RUNNING."""
     return types.TaskState.Name(state).removeprefix("TASK_STATE_").capitalize()
 
 
 def desired_state(task: types.Task) -> types.TaskState.ValueType:
-    """The desired state as docker shows it: a job's task is to complete."""
+    """Return the desired state as docker shows it, which is COMPLETE instead of RUNNING for a job's task."""
     to_run = task.desired_state == types.TASK_STATE_RUNNING
     return types.TASK_STATE_COMPLETE if to_run and is_job(task.spec) else task.desired_state
 
 
 def published_on_node(task: types.Task) -> list[types.PublishedPort]:
-    """The ports of its node that lead to the task now."""
+    """Return the task's host-mode published ports, or none if the task is not running."""
     if task.state != types.TASK_STATE_RUNNING:
         return []
     return [port for port in task.spec.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]

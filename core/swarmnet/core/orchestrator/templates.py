@@ -1,11 +1,11 @@
-"""Placeholders that a service's texts and files may have, filled in for each task.
+"""Templates in a service's options, secrets and configs, expanded for each task.
 
-    {{.Service.Name}}                       a fact: FACTS has them all
-    {{index .Service.Labels "zone"}}        a label of the service; also {{.Service.Labels.zone}}
-    {{secret "password"}} {{env "PORT"}}    in files alone: FUNCTIONS has them all
-    {{"{{"}}                                a text as it is, here two braces
+      {{.Service.Name}}                       one of FIELDS
+      {{index .Service.Labels "zone"}}        a service label; also {{.Service.Labels.zone}}
+      {{secret "password"}} {{env "PORT"}}    one of FUNCTIONS; only in secrets and configs
+      {{"{{"}}                                a string literal, here two braces
 
-This is the part of Go's templates that docker documents. Everything else is refused by name.
+This is the subset of Go templates that docker documents. Any other placeholder is rejected.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from swarmnet.core.orchestrator.task_display import task_name
 
 OPENING: Final = "{{"
 GOLANG: Final = "golang"
-"""The only driver of secrets and configs that are templates."""
+"""The only supported template driver for secrets and configs."""
 FACTS: Final = (
     ".Service.ID",
     ".Service.Name",
@@ -42,22 +42,21 @@ _LABELS: Final = ".Service.Labels"
 _ACTION: Final = re.compile(r'\{\{((?:"(?:[^"\\\n]|\\.)*+"|`[^`]*+`|[^"`{}])*+)\}\}')
 _WORD: Final = re.compile(r'"(?:[^"\\]|\\.)*+"|`[^`]*+`|[^\s"`]++')
 _ESCAPED: Final = re.compile(r"\\(.)")
-_LETTERS: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
+_ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """What is known of one task. `read` has the functions that files may call, each of which takes one
-    argument."""
+    """The values available to one task's templates. `functions` is set only for secrets and configs."""
 
-    facts: Mapping[str, str]
+    fields: Mapping[str, str]
     labels: Mapping[str, str]
-    read: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
+    functions: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
 
 
 def subject_of(task: types.Task, node: types.Node) -> Subject:
-    """What is known of a task that is on this node."""
-    has, name = node.capabilities, task_name(task.spec.name, task.slot, task.node_id)
+    """Return the template context of a task on a node."""
+    capabilities, name = node.capabilities, task_name(task.spec.name, task.slot, task.node_id)
     values = (
         task.service_id,
         task.spec.name,
@@ -67,14 +66,14 @@ def subject_of(task: types.Task, node: types.Node) -> Subject:
         str(task.slot or task.node_id),
         task.node_id,
         node.hostname,
-        has.os or "linux",
-        has.architecture,
+        capabilities.os or "linux",
+        capabilities.architecture,
     )
     return Subject(dict(zip(FACTS, values, strict=True)), task.spec.labels)
 
 
 def sample_of(spec: types.ServiceSpec) -> Subject:
-    """Some task of the service, on some node."""
+    """Return a template context for a made-up task and node, to validate a service's templates."""
     id_ = "x" * ID_LENGTH
     node = types.Node(
         meta=types.Meta(id=id_), hostname="node", capabilities=types.NodeCapabilities(architecture="x86_64")
@@ -84,15 +83,17 @@ def sample_of(spec: types.ServiceSpec) -> Subject:
     )
 
 
-def fill(text: str, subject: Subject, most: int = MAX_FILLED_BYTES) -> str:
-    """The text with its placeholders filled in. InvalidArgument names the first placeholder that has no
-    meaning, or says that the text gets too long."""
+def fill(text: str, context: Subject, limit: int = MAX_FILLED_BYTES) -> str:
+    """Expand the placeholders in `text`.
+
+    Raise InvalidArgument for an unknown placeholder, or if the result is longer than `limit`.
+    """
     if OPENING not in text:
         return text
     filled = []
-    for piece in pieces(text, subject):
-        most -= len(piece)
-        if most < 0:
+    for piece in pieces(text, context):
+        limit -= len(piece)
+        if limit < 0:
             raise too_long("a template")
         filled.append(piece)
     return "".join(filled)
@@ -101,13 +102,12 @@ def fill(text: str, subject: Subject, most: int = MAX_FILLED_BYTES) -> str:
 def too_long(what: str) -> InvalidArgument:
     return InvalidArgument(
         f"{what} is longer than {MAX_FILLED_BYTES} bytes with its placeholders filled in",
-        hint="Use fewer of them, or shorter values.",
+        hint="Use fewer placeholders or shorter values.",
     )
 
 
-def pieces(text: str, subject: Subject) -> Iterator[str]:
-    """The parts of the filled-in text, one after the other, so that a text that is too long is never made as
-    a whole."""
+def pieces(text: str, context: Subject) -> Iterator[str]:
+    """Yield the expanded text in pieces, so that the caller can stop before building an oversized result."""
     at, strip = 0, False
     while True:
         start = text.find(OPENING, at)
@@ -121,60 +121,64 @@ def pieces(text: str, subject: Subject) -> Iterator[str]:
         action = match[1]
         yield literal.rstrip() if action[:1] == "-" and action[1:2].isspace() else literal
         strip = action[-1:] == "-" and action[-2:-1].isspace()
-        yield _value(_WORD.findall(action.removeprefix("-").removesuffix("-")), subject, match[0])
+        yield _value(_WORD.findall(action.removeprefix("-").removesuffix("-")), context, match[0])
         at = match.end()
 
 
-def _value(words: Sequence[str], subject: Subject, whole: str) -> str:
+def _value(words: Sequence[str], context: Subject, placeholder: str) -> str:
     match words:
-        case [fact] if fact in subject.facts:
-            return subject.facts[fact]
-        case [fact] if fact.startswith(f"{_LABELS}."):
-            return _label(subject, fact.removeprefix(f"{_LABELS}."))
+        case [path] if path in context.fields:
+            return context.fields[path]
+        case [path] if path.startswith(f"{_LABELS}."):
+            return _label(context, path.removeprefix(f"{_LABELS}."))
         case ["index", labels, key] if labels == _LABELS and (name := _literal(key)) is not None:
-            return subject.labels.get(name, "")
-        case [function, argument] if function in subject.read and (name := _literal(argument)) is not None:
-            return subject.read[function](name)
+            return context.labels.get(name, "")
+        case [function, argument] if (
+            function in context.functions and (name := _literal(argument)) is not None
+        ):
+            return context.functions[function](name)
         case [word] if (literal := _literal(word)) is not None:
             return literal
-    raise _unknown(whole, files=bool(subject.read))
+    raise _unknown(placeholder, files=bool(context.functions))
 
 
-def _label(subject: Subject, name: str) -> str:
-    if name not in subject.labels:
+def _label(context: Subject, name: str) -> str:
+    if name not in context.labels:
         raise InvalidArgument(
             f"a template asks for the label {name!r}, which the service does not have",
             hint=f"Add it with --label {name}=VALUE.",
         )
-    return subject.labels[name]
+    return context.labels[name]
 
 
 def _literal(word: str) -> str | None:
     if word[:1] == "`":
         return word[1:-1]
-    if word[:1] != '"' or any(found[1] not in _LETTERS for found in _ESCAPED.finditer(word)):
+    if word[:1] != '"' or any(found[1] not in _ESCAPES for found in _ESCAPED.finditer(word)):
         return None
-    return _ESCAPED.sub(lambda found: _LETTERS[found[1]], word[1:-1])
+    return _ESCAPED.sub(lambda found: _ESCAPES[found[1]], word[1:-1])
 
 
-def _unknown(whole: str, *, files: bool = False) -> InvalidArgument:
+def _unknown(placeholder: str, *, files: bool = False) -> InvalidArgument:
     functions = "".join(f', {{{{{each} "NAME"}}}}' for each in FUNCTIONS) if files else ""
     return InvalidArgument(
-        f"the placeholder {whole} is not known",
-        hint=f'There are {", ".join(FACTS)}{functions}. Two braces as they are: {{{{"{{{{"}}}}.',
+        f"the placeholder {placeholder} is not known",
+        hint=f'Use {", ".join(FACTS)}{functions}. For two literal braces, write {{{{"{{{{"}}}}.',
     )
 
 
-def fill_spec(spec: types.ServiceSpec, subject: Subject) -> None:
-    """Fills in, in place, the hostname and the mounts, whose placeholders were checked, and those
-    placeholders of the environment that have a meaning. The others stay as they are, because release 0.1.0
-    had no templates. There is one limit for all texts together."""
+def fill_spec(spec: types.ServiceSpec, context: Subject) -> None:
+    """Expand the templates in a spec's hostname, mounts and environment, in place and under one size limit.
+
+    The hostname and mounts were validated earlier. A variable with an invalid template is left unchanged,
+    because release 0.1.0 had no templates and accepted any value.
+    """
     left = MAX_FILLED_BYTES
 
     def filled(text: str) -> str:
         nonlocal left
         if OPENING in text:
-            text = fill(text, subject, left)
+            text = fill(text, context, left)
             left -= len(text)
         return text
 
@@ -191,18 +195,18 @@ def fill_spec(spec: types.ServiceSpec, subject: Subject) -> None:
 
 
 def has_templates(spec: types.ServiceSpec) -> bool:
-    """Whether the service has placeholders, its files not counted."""
-    # Most have none anywhere, which their bytes tell in a fifth of the time. A new leader asks for each task.
+    """Report whether the spec has placeholders. Secrets and configs are not examined."""
+    # Searching the serialized spec is five times faster, and a new leader calls this for every task.
     return OPENING.encode() in spec.SerializeToString() and any(OPENING in text for text in _texts(spec))
 
 
 def count_placeholders(spec: types.ServiceSpec) -> int:
-    """The number of the service's placeholders, its files not counted."""
+    """Count the placeholders in the spec. Secrets and configs are not examined."""
     return sum(text.count(OPENING) for text in _texts(spec))
 
 
 def _texts(spec: types.ServiceSpec) -> Iterator[str]:
-    """The texts that `fill_spec` fills in."""
+    """Yield the strings of a spec that may contain templates."""
     yield spec.hostname
     yield from spec.env
     for mount in spec.mounts:
@@ -210,20 +214,23 @@ def _texts(spec: types.ServiceSpec) -> Iterator[str]:
         yield from (*mount.volume_options.values(), *mount.volume_labels.values())
 
 
-def of_files(subject: Subject, spec: types.ServiceSpec, read: Callable[[str, str], bytes]) -> Subject:
-    """The subject for the contents of secrets and configs. `spec` is filled in already. `read` takes the kind
-    of a file (secret or config) and its path in the task, and returns its contents, not filled in."""
+def of_files(context: Subject, spec: types.ServiceSpec, read: Callable[[str, str], bytes]) -> Subject:
+    """Return the context for templated secrets and configs, which adds the functions env, secret and config.
+
+    `spec` must already be expanded. `read(kind, path)` returns the unexpanded data of the secret or config at
+    a path in the task.
+    """
     env = dict(entry.partition("=")[::2] for entry in spec.env)
     functions: Mapping[str, Callable[[str], str]] = {
         "env": lambda name: env.get(name, ""),
-        "secret": lambda name: as_text(read("secret", _below("/run/secrets/", name))),
-        "config": lambda name: as_text(read("config", _below("/", name))),
+        "secret": lambda name: as_text(read("secret", _absolute("/run/secrets/", name))),
+        "config": lambda name: as_text(read("config", _absolute("/", name))),
     }
-    return Subject(subject.facts, subject.labels, functions)
+    return Subject(context.fields, context.labels, functions)
 
 
 def as_text(data: bytes) -> str:
-    """The data as text, which `as_bytes` turns back into the same bytes, whatever they are."""
+    """Decode arbitrary bytes to a string that `as_bytes` converts back without loss."""
     return data.decode(errors="surrogateescape")
 
 
@@ -231,5 +238,5 @@ def as_bytes(text: str) -> bytes:
     return text.encode(errors="surrogateescape")
 
 
-def _below(folder: str, name: str) -> str:
+def _absolute(folder: str, name: str) -> str:
     return name if name.startswith("/") else folder + name

@@ -1,4 +1,4 @@
-"""Placement constraints of services, as docker writes them: node.labels.zone==a, node.hostname!=w1."""
+"""Placement constraints in docker's syntax, such as node.labels.zone==a or node.hostname!=w1."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from swarmnet.manager.cluster.roles import is_on_managers_host
 
 _FORM: Final = re.compile(r"\s*(?P<key>[\w.-]+?)\s*(?P<operator>==|!=)\s*(?P<value>\S(?:.*\S)?)\s*")
 _LABELS: Final = "node.labels."
-_ENGINES: Final = "engine.labels."
+_ENGINE_LABELS: Final = "engine.labels."
 _ROLES: Final = {types.ROLE_MANAGER: "manager", types.ROLE_WORKER: "worker"}
 _PLATFORM: Final = "node.platform."
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
-"""Go's names of architectures, which docker's users write, and the kernel's."""
+"""The kernel's architecture names by their Go names, which docker users write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +29,11 @@ class Constraint:
     value: str
 
     def allows(self, node: types.Node) -> bool:
-        """A label that the node does not have differs from every value. No node is chosen by a name that
-        another worker had first (node_names.py). A worker on a manager's host has both roles."""
+        """Report whether a node satisfies the constraint.
+
+        A missing label differs from every value. `node.hostname==` never matches a node whose name another
+        worker had first (node_names.py). A worker on a manager's host has both roles.
+        """
         if self.key == "node.hostname" and self.equal and node.name_taken:
             return False
         if self.key == "node.role" and is_on_managers_host(node) and self.equal is (self.value == "manager"):
@@ -40,18 +43,18 @@ class Constraint:
     def _actual(self, node: types.Node) -> str | None:
         if self.key.startswith(_LABELS):
             return node.labels.get(self.key.removeprefix(_LABELS))
-        if self.key.startswith(_ENGINES):
-            return node.capabilities.engine_labels.get(self.key.removeprefix(_ENGINES))
+        if self.key.startswith(_ENGINE_LABELS):
+            return node.capabilities.engine_labels.get(self.key.removeprefix(_ENGINE_LABELS))
         if self.key == "node.role":
             return _ROLES.get(node.role)
         if self.key.startswith(_PLATFORM):
-            has = node.capabilities
-            return has.architecture if self.key.endswith("arch") else has.os or "linux"
+            capabilities = node.capabilities
+            return capabilities.architecture if self.key.endswith("arch") else capabilities.os or "linux"
         return node.meta.id if self.key == "node.id" else node.hostname
 
 
 def parse_constraint(text: str) -> Constraint:
-    """InvalidArgument for anything that is not of the form KEY==VALUE or KEY!=VALUE with a known key."""
+    """Parse KEY==VALUE or KEY!=VALUE. Raise InvalidArgument for any other syntax or an unknown key."""
     parts = _FORM.fullmatch(text)
     if parts is None:
         raise InvalidArgument(
@@ -60,9 +63,11 @@ def parse_constraint(text: str) -> Constraint:
         )
     key, value = parts["key"], parts["value"]
     known = key in ("node.id", "node.hostname", "node.role", f"{_PLATFORM}os", f"{_PLATFORM}arch")
-    if not known and not any(key.startswith(each) and len(key) > len(each) for each in (_LABELS, _ENGINES)):
+    if not known and not any(
+        key.startswith(each) and len(key) > len(each) for each in (_LABELS, _ENGINE_LABELS)
+    ):
         raise InvalidArgument(
-            f"invalid constraint {text!r}: nothing is known as {key!r}",
+            f"invalid constraint {text!r}: unknown key {key!r}",
             hint="Use node.id, node.hostname, node.role, node.platform.os, node.platform.arch, "
             "node.labels.NAME or engine.labels.NAME.",
         )
@@ -72,7 +77,7 @@ def parse_constraint(text: str) -> Constraint:
 
 
 def allowed(constraints: Sequence[str], node: types.Node) -> bool:
-    """Whether the node meets all of them; they were checked when they came in."""
+    """Report whether a node satisfies all constraints, which must already be validated."""
     return not constraints or all(each.allows(node) for each in _parsed(tuple(constraints)))
 
 

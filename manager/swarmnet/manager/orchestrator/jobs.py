@@ -1,11 +1,11 @@
-"""Jobs: services whose tasks are to complete, and not to run for ever.
+"""Jobs: services whose tasks run to completion.
 
-A change of the service begins a run of all of it anew: `spec_version` counts them, and tasks of earlier runs
-go. A place is a slot from 1 of a replicated job, or a node of a global one. It is done once a task of the run
-has completed there. A replicated job has seats: so many places have a task at a time (max_concurrent).
+Each change of the service starts a new run, numbered by `spec_version`, and the tasks of earlier runs are
+removed. A slot is done once a task of the current run has completed in it. A replicated job runs tasks in at
+most `max_concurrent` slots at a time.
 
-A task that fails gets successors as the restart policy says, and keeps its seat. One that is given up leaves
-it to the next place; the job then stays unfinished until somebody runs it anew.
+A failed task is replaced according to the restart policy, and its slot still counts as active. Once the
+policy allows no more restarts, the next slot starts, and the job stays incomplete until it is run again.
 """
 
 from __future__ import annotations
@@ -21,36 +21,38 @@ from swarmnet.manager.orchestrator.updates import Place
 
 
 def begin(service: types.Service, now: float) -> None:
-    """Begin a run of the spec that the service has by now."""
+    """Start a new run of the job with its current spec."""
     service.spec_version += 1
     service.run_at.CopyFrom(stamp(now))
 
 
-def due(service: types.Service, places: Sequence[Place]) -> list[Place]:
-    """The places that are to have a task now."""
-    taken, free = [], []
-    for place in places:
-        run = [task for task in place.tasks if task.spec_version == service.spec_version]
+def due(service: types.Service, slots: Sequence[Place]) -> list[Place]:
+    """Return the job's slots that should have a task now, within its concurrency limit."""
+    active, free = [], []
+    for slot in slots:
+        run = [task for task in slot.tasks if task.spec_version == service.spec_version]
         if completed(service, run):
             continue
         wanted = [task for task in run if is_wanted(task)]
         if not wanted:
-            free.append(place)
+            free.append(slot)
         elif any(not is_ended(task) or may_restart(task, run, service.spec.restart) for task in wanted):
-            taken.append(place)
+            active.append(slot)
     if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
-        free = free[: max(0, seats(service.spec) - len(taken))]
-    return taken + free
+        free = free[: max(0, seats(service.spec) - len(active))]
+    return active + free
 
 
-def needless(service: types.Service, places: Iterable[Place]) -> Iterator[types.Task]:
-    """Successors of tasks that completed all the same: they were to stop, and heard of it too late."""
-    for place in places:
-        if completed(service, place.tasks):
-            yield from (task for task in place.tasks if is_wanted(task) and not is_ended(task))
+def needless(service: types.Service, slots: Iterable[Place]) -> Iterator[types.Task]:
+    """Yield replacement tasks in slots that are already done, because a task completed before it could be
+    stopped.
+    """
+    for slot in slots:
+        if completed(service, slot.tasks):
+            yield from (task for task in slot.tasks if is_wanted(task) and not is_ended(task))
 
 
 def completed(service: types.Service, tasks: Iterable[types.Task]) -> int:
-    """How many places are done."""
+    """Count the slots in which a task of the current run has completed."""
     run = (task for task in tasks if task.spec_version == service.spec_version)
     return len({task.slot or task.node_id for task in run if task.state == types.TASK_STATE_COMPLETE})

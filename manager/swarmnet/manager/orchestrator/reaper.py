@@ -1,4 +1,4 @@
-"""The reaper: forgets tasks that are over, and credentials that no service needs any more."""
+"""The reaper, which deletes old tasks and registry credentials that no service uses."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ KINDS = (types.Cluster, types.Task, types.Service)
 
 
 class Reaper:
-    """One queue has services, the other ids of credentials."""
+    """The reaper's control loop, with one queue of service ids and one of credential ids."""
 
     def __init__(self) -> None:
         self._services = WorkQueue(*KINDS, concerned=_changed_services, everything=_all_services)
-        self._credentials = WorkQueue(types.Service, concerned=_left_credentials, everything=_all_data)
+        self._credentials = WorkQueue(types.Service, concerned=_previous_credentials, everything=_all_data)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
         self._services.begin(transaction, now)
         batch = Batch()
         for service_id in islice(self._services, SERVICES_AT_ONCE):
-            over = list(islice(_over_of(transaction, service_id), BATCH))
-            for task in over:
-                _remove(transaction, types.Task(meta=task.meta), batch)  # the rest would only fill the log
-            if not over:
+            reapable = list(islice(_reapable_tasks(transaction, service_id), BATCH))
+            for task in reapable:
+                # only the metadata, to keep the Raft log small
+                _remove(transaction, types.Task(meta=task.meta), batch)
+            if not reapable:
                 self._services.settle(service_id)
             if batch.full:
                 break
@@ -52,7 +53,7 @@ def _changed_services(change: Event, _: Transaction) -> Iterable[str] | None:
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
             return () if _history_limit(old) == _history_limit(new) else None
-        case types.Task(), types.Task() as task:  # to be made leaves nothing over
+        case types.Task(), types.Task() as task:  # an update; creating a task makes nothing reapable
             return (task.service_id,)
         case _, types.Service() as service:
             return (service.meta.id,)
@@ -63,8 +64,8 @@ def _all_services(transaction: Transaction) -> Iterable[str]:
     return transaction.get_index(Placement).services()
 
 
-def _left_credentials(change: Event, _: Transaction) -> Iterable[str]:
-    """Ids of the credentials that the service had before."""
+def _previous_credentials(change: Event, _: Transaction) -> Iterable[str]:
+    """Return the ids of the registry credentials that a service used before this change."""
     old = change.old
     return _credentials_of(old) if isinstance(old, types.Service) else ()
 
@@ -81,15 +82,15 @@ def _history_limit(cluster: types.Cluster) -> int:
     return cluster.task_history if cluster.HasField("task_history") else TASK_HISTORY
 
 
-def _over_of(transaction: Transaction, service_id: str) -> Iterator[types.Task]:
+def _reapable_tasks(transaction: Transaction, service_id: str) -> Iterator[types.Task]:
     service = transaction.peek(types.Service, service_id)
     attempts = service.spec.restart.max_attempts if service is not None else 0
     needed = max(_history_limit(transaction.cluster()), attempts, 1)
-    return _over(transaction.get_index(Placement).tasks_of(service_id).values(), needed)
+    return _reapable(transaction.get_index(Placement).tasks_of(service_id).values(), needed)
 
 
 def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData | None:
-    """The data, if it is of no secret, and of no service as it is or as it was before its last change."""
+    """Return the stored data with this id if no secret and no service's current or previous spec uses it."""
     used = (
         transaction.get_index(References).users("credentials", id_)
         or transaction.peek(types.Secret, id_) is not None
@@ -102,11 +103,9 @@ def _remove(transaction: Transaction, obj: types.Task | store.SecretData, batch:
     batch.add(obj)
 
 
-def _over(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:
-    """The tasks of a service that are to be removed and run nowhere, and the oldest tasks of a place whose
-    history is too long.
-
-    `needed` of each history stay: the last one, and as many as restarts are counted by.
+def _reapable(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:
+    """Yield the tasks of a service that can be deleted: those marked for removal that are not running, and
+    each slot's history beyond its newest `needed` tasks.
     """
     history: dict[tuple[int, str], list[types.Task]] = defaultdict(list)
     for task in tasks:

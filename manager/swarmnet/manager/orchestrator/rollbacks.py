@@ -1,8 +1,8 @@
-"""What a rollback brings back: held against the swarm as it is now, before any task is touched.
+"""Validation of a service's previous spec against the current swarm, before a rollback touches any task.
 
-Secrets, configs and networks that are removed are lost for good. So they are held while an update may still
-be rolled back (`updates.specs_held`). After that, whoever replaced a secret may remove the old one, and a
-rollback that needs it is refused here. Ports are never held: another service may take one that is given up.
+A removed secret, config or network cannot be recovered, so removal is refused while an update may still roll
+back automatically (`updates.specs_held`). After that the object may be removed, and a rollback that needs it
+is refused here. Published ports are never reserved: another service may take a released port.
 """
 
 from __future__ import annotations
@@ -16,16 +16,19 @@ from swarmnet.manager.control.specs.service_spec import check_image
 
 
 def settle_return(transaction: Transaction, service: types.Service, now: float) -> None:
-    """Have the service's previous spec fit the swarm. FailedPrecondition says why it cannot come back."""
+    """Update the object ids and ports in the service's previous spec so that it can be restored.
+
+    Raise FailedPrecondition if the rollback is not possible.
+    """
     spec, name = types.ServiceSpec(), service.spec.name
     spec.CopyFrom(service.previous_spec)
     try:
         if spec.image != service.spec.image:
             check_image(spec.image, transaction.scan(types.Node))
         for secret in spec.secrets:
-            _find(transaction, types.Secret, secret, "secret")
+            _resolve_reference(transaction, types.Secret, secret, "secret")
         for config in spec.configs:
-            _find(transaction, types.Config, config, "config")
+            _resolve_reference(transaction, types.Config, config, "config")
         _check_networks(transaction, spec)
         settle_ports(transaction, service.meta.id, spec, now)
         if spec.HasField("sent"):
@@ -33,20 +36,21 @@ def settle_return(transaction: Transaction, service: types.Service, now: float) 
         service.previous_spec.CopyFrom(spec)
     except SwarmnetError as error:
         raise FailedPrecondition(
-            f"service {name} cannot go back to what it was: {error.message}",
-            hint="Put that right and try again, or say what the service is to be instead: "
-            f"`swarmnet service update {name}` with its options.",
+            f"cannot roll back service {name}: {error.message}",
+            hint=f"Fix that and try again, or set the desired options with `swarmnet service update {name}`.",
         ) from error
 
 
-def _find(
+def _resolve_reference(
     transaction: Transaction,
     kind: type[types.Secret | types.Config],
     reference: types.FileReference,
     what: str,
 ) -> None:
-    """Have the reference name an object that exists. One that was removed and made again has the same name,
-    by which people refer to it, and another id."""
+    """Point a reference at an existing secret or config, or raise FailedPrecondition.
+
+    An object that was removed and recreated has a new id, and is found by its name.
+    """
     named = (each.meta.id for each in transaction.named(kind, reference.name))
     id_ = reference.id if transaction.get(kind, reference.id) is not None else next(named, "")
     if transaction.get(kind, id_) is None:
@@ -56,9 +60,8 @@ def _find(
 
 def _check_networks(transaction: Transaction, spec: types.ServiceSpec) -> None:
     if any(port.mode == types.PUBLISH_MODE_INGRESS for port in spec.endpoint.ports):
-        del spec.networks[
-            -1:
-        ]  # the routing mesh's, which may be another one by now: settle_ports puts it there
+        # Drop the ingress network, which may have been recreated. It is added again with the ports.
+        del spec.networks[-1:]
     for network_id in spec.networks:
         if transaction.get(types.Network, network_id) is None:
             raise FailedPrecondition(f"network {network_id} was removed")

@@ -1,8 +1,8 @@
-"""The scheduler: a node for every pending task, spread over those that can run it, or why none can.
+"""The scheduler, which spreads pending tasks over suitable nodes, or records why no node is suitable.
 
-Tasks of one service and version of its spec are of one kind: where one fits nowhere, none does. That is found
-out once, and kept until something happens to a node (scheduler_stuck.py). What waits comes after what can be
-placed: reasons are written down with what a pass has left.
+Tasks with the same service and spec version form a group: if one fits on no node, none does. That result is
+cached until a node changes (scheduler_stuck.py). Placing tasks has priority; the reasons for unschedulable
+tasks are written with whatever room is left in the batch.
 """
 
 from __future__ import annotations
@@ -39,44 +39,44 @@ from swarmnet.manager.orchestrator.tasks import is_wanted, until_stopped
 
 KINDS = (types.Task, types.Node, types.Network)
 
-_FAILED_OFTEN: Final = 3
-"""A node where a service failed as often as this comes last for it."""
-_LOOKS: Final = 5_000
-"""How often one pass may look at a node: it holds up everything else on the leader."""
+_FAILURE_THRESHOLD: Final = 3
+"""The number of recent failures of a service on a node at which that node is ranked last for the service."""
+_MAX_EVALUATIONS: Final = 5_000
+"""The limit on node evaluations in one pass, which blocks the leader."""
 
 
 class Scheduler:
-    """The queue has services; "" stands for all tasks that are of none."""
+    """The scheduler's control loop. Its queue holds service ids; "" stands for tasks without a service."""
 
     def __init__(self) -> None:
         self._queue = WorkQueue(*KINDS, concerned=self._concerned, everything=_all_waiting)
         self._changed: set[str] = set()
-        """Ids of the nodes that there may be room on now."""
-        self._stuck = Stuck()
-        self._until: dict[str, dict[str, float]] = {}
-        """When the restart of a task is due, by the queue's time, as it was first noted; by service, then
-        task."""
+        """The ids of the nodes that changed or lost a task since the last pass."""
+        self._unschedulable = Stuck()
+        self._restart_at: dict[str, dict[str, float]] = {}
+        """The end of each task's restart delay on the queue's clock, fixed when first seen, by service and
+        task id.
+        """
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Assign what is pending and due; wake when the next restart is due."""
+        """Assign the pending tasks whose restart delay is over, up to one batch. Return when to run again."""
         if self._queue.begin(transaction, now):
-            self._stuck.clear()
-            self._until.clear()
-        self._stuck.changed(self._changed)
+            self._unschedulable.clear()
+            self._restart_at.clear()
+        self._unschedulable.changed(self._changed)
         self._changed.clear()
-        work, untold = _Pass(transaction, now), list[Untold]()
+        work, unexplained = _Pass(transaction, now), list[_Unexplained]()
         for service_id in self._queue:
-            self._look_at(service_id, work, untold)
-            if work.is_over:
+            self._schedule_service(service_id, work, unexplained)
+            if work.is_full:
                 break
-        self._queue.add(*self._stuck.released(work), *self._stuck.explained(work, now))
-        work.tell(untold)
+        self._queue.add(*self._unschedulable.released(work), *self._unschedulable.explained(work, now))
+        work.write_reasons(unexplained)
         work.put_placed()
-        return soonest(self._queue.rest(), self._stuck.rest(now))
+        return soonest(self._queue.rest(), self._unschedulable.rest(now))
 
     def _concerned(self, change: Event, transaction: Transaction) -> Iterable[str]:
-        """The service whose task waits for a node, or for another task's end or start. Nodes that may have
-        room are noted besides."""
+        """Return the services to requeue for a store event, and note nodes that may have gained capacity."""
         match change.old, change.new:
             case types.Task() as old, (types.Task() | None) as new if is_on_node(old):
                 if new is not None and is_on_node(new):
@@ -91,52 +91,56 @@ class Scheduler:
                 self._changed.add(node.meta.id)
         return ()
 
-    def _look_at(self, service_id: str, work: _Pass, untold: list[Untold]) -> None:
-        """Place what can be placed of the service. `untold`: tasks that cannot, and do not say so yet."""
-        noted, until = self._until.pop(service_id, {}), dict[str, float]()
-        kinds: dict[Kind, int] = defaultdict(int)
+    def _schedule_service(self, service_id: str, work: _Pass, unexplained: list[_Unexplained]) -> None:
+        """Schedule a service's pending tasks. Append to `unexplained` those that fit on no node and whose
+        status message does not give the current reason.
+        """
+        recorded, until = self._restart_at.pop(service_id, {}), dict[str, float]()
+        groups: dict[Kind, int] = defaultdict(int)
         settled = True
         for task in work.pending(service_id):
-            if (left_s := self._left_s(task, noted, work.now)) > 0:
+            if (left_s := self._left_s(task, recorded, work.now)) > 0:
                 until[task.meta.id] = self._queue.time_s + left_s
                 continue
-            if work.waits(task):
+            if work.waits_for_predecessor(task):
                 continue
-            kind = kind_of(task)
-            if not (reason := self._stuck.reason(kind)):
-                if work.is_over:
-                    self._until[service_id] = {**noted, **until}
+            group = kind_of(task)
+            if not (reason := self._unschedulable.reason(group)):
+                if work.is_full:
+                    self._restart_at[service_id] = {**recorded, **until}
                     return
-                settled &= bool(reason := work.place(task, kind))
+                settled &= bool(reason := work.place(task, group))
                 if not reason:
                     continue
-                self._stuck.note(kind, task, reason, work.now)
-            if starts_first(task) and (not self._stuck.is_sure(kind) or work.gets_way(task)):
+                self._unschedulable.note(group, task, reason, work.now)
+            if starts_first(task) and (
+                not self._unschedulable.is_sure(group) or work.stop_predecessor_first(task)
+            ):
                 settled = False
                 continue
-            kinds[kind] += 1
+            groups[group] += 1
             if task.message != reason:
-                untold.append((task, reason))
+                unexplained.append((task, reason))
                 settled = False
-        self._stuck.count(service_id, kinds)
+        self._unschedulable.count(service_id, groups)
         if until:
-            self._until[service_id] = until
+            self._restart_at[service_id] = until
         if settled:
             first = min(until.values(), default=None)
             self._queue.settle(service_id, None if first is None else work.now + first - self._queue.time_s)
 
-    def _left_s(self, task: types.Task, noted: Mapping[str, float], now: float) -> float:
-        """The time until the task's restart is due: never longer than it was when the task was made."""
+    def _left_s(self, task: types.Task, recorded: Mapping[str, float], now: float) -> float:
+        """Return the task's remaining restart delay, capped at the original delay in case clocks jump."""
         at = seconds(task.not_before) if task.HasField("not_before") else 0.0
         if at <= now:
             return 0.0
-        if (until := noted.get(task.meta.id)) is not None:
+        if (until := recorded.get(task.meta.id)) is not None:
             return until - self._queue.time_s
         return min(at - now, at - seconds(task.meta.created_at))
 
 
-Untold: TypeAlias = tuple[types.Task, str]
-"""A task, and why it fits nowhere."""
+_Unexplained: TypeAlias = tuple[types.Task, str]
+"""An unschedulable task and the reason to write to its status."""
 
 
 def _all_waiting(transaction: Transaction) -> Iterable[str]:
@@ -144,50 +148,48 @@ def _all_waiting(transaction: Transaction) -> Iterable[str]:
 
 
 _Load: TypeAlias = tuple[bool, tuple[int, ...], int, int, int]
-"""How much speaks against a node; the last number is the node's own."""
+"""A node's rank for a task; lower is better. The last item is the node's index, as a tie-breaker."""
 
 
 class _Candidates:
-    """The nodes that have room for tasks of one kind.
+    """A heap of the nodes that have capacity for one task group, ordered by load.
 
-    While tasks are placed, loads only grow. So what was noted of a node is never more than its load is now,
-    and only those that come first have to be looked at again.
+    Loads only grow during a pass, so a stored load is a lower bound and only the top entry needs refreshing.
     """
 
     def __init__(self, nodes: Iterable[types.Node], load: Callable[[types.Node], _Load]) -> None:
         self._load = load
-        self._noted = [(load(node), node.meta.id, node) for node in nodes]
-        heapify(self._noted)
+        self._heap = [(load(node), node.meta.id, node) for node in nodes]
+        heapify(self._heap)
 
-    def least(self, ask: Ask) -> types.Node | None:
-        """The least loaded node that still has room."""
-        while self._noted:
-            noted, id_, node = self._noted[0]
-            if (now := self._load(node)) != noted:
-                heapreplace(self._noted, (now, id_, node))
-            elif has_room(ask, node):
+    def least_loaded(self, needs: Ask) -> types.Node | None:
+        """Return the least loaded node that still has capacity, or None."""
+        while self._heap:
+            recorded, id_, node = self._heap[0]
+            if (now := self._load(node)) != recorded:
+                heapreplace(self._heap, (now, id_, node))
+            elif has_room(needs, node):
                 return node
             else:
-                heappop(self._noted)
+                heappop(self._heap)
         return None
 
 
 class _Pass:
-    """How full the nodes are, kept up to date while tasks are placed."""
+    """One scheduler pass, with node usage that is updated as tasks are placed."""
 
     def __init__(self, transaction: Transaction, now: float) -> None:
         self.now = now
         self._batch = Batch()
-        self._looks = 0
+        self._evaluations = 0
         self._placed: list[types.Task] = []
         self._transaction = transaction
-        self._asks: dict[Kind, Ask] = {}
+        self._requirements: dict[Kind, Ask] = {}
         self._candidates: dict[Kind, _Candidates] = {}
         self._spreads: dict[str, dict[tuple[str, ...], Spread]] = defaultdict(dict)
-        """How a service is spread over the nodes, by service and by what it prefers."""
+        """The spread counters, by service id and placement preferences."""
         self._fixed: dict[tuple[object, ...], Sifted] = {}
-        """The nodes that pass the filters of FIXED, by Ask.fixed: most services ask the same of a
-        node."""
+        """The results of the FIXED filters, cached by `Requirements.fixed`, which most services share."""
         self._predecessors: dict[str, Predecessors] = {}
 
     @cached_property
@@ -199,44 +201,44 @@ class _Pass:
         return [node for node in self._transaction.scan(types.Node) if node.role == types.ROLE_WORKER]
 
     @property
-    def is_over(self) -> bool:
+    def is_full(self) -> bool:
         return self._batch.full or self.looked_enough
 
     @property
     def looked_enough(self) -> bool:
-        return self._looks >= _LOOKS
+        return self._evaluations >= _MAX_EVALUATIONS
 
     @property
     def count(self) -> int:
         return len(self._workers)
 
     def pending(self, service_id: str) -> Iterator[types.Task]:
-        """Tasks of the service that only need a node."""
+        """Yield the service's tasks that are allocated and need only a node."""
         for task in self._transaction.get_index(Placement).unplaced_of(service_id).values():
             if task.state == types.TASK_STATE_PENDING and is_wanted(task):
                 yield task
 
-    def waits(self, task: types.Task) -> bool:
-        """Whether the task before it in its place has to end first."""
+    def waits_for_predecessor(self, task: types.Task) -> bool:
+        """Report whether the task must still wait for its predecessor in the slot to stop."""
         before = self._transaction.peek(types.Task, task.after) if task.after else None
         return before is not None and is_on_node(before)
 
-    def place(self, task: types.Task, kind: Kind) -> str:
-        """Assign the task, or say why not."""
-        ask = self._ask(task, kind)
-        if (candidates := self._candidates.get(kind)) is None:
-            candidates = self._candidates[kind] = self._find_candidates(ask)
-        if (node := candidates.least(ask)) is None:
+    def place(self, task: types.Task, group: Kind) -> str:
+        """Assign the task to a node and return "", or return the reason why no node is suitable."""
+        needs = self._requirements_of(task, group)
+        if (candidates := self._candidates.get(group)) is None:
+            candidates = self._candidates[group] = self._find_candidates(needs)
+        if (node := candidates.least_loaded(needs)) is None:
             return self.why_nowhere(task)
-        # What the decision rests on: a node or network that changes meanwhile brings it back here.
+        # Read these as preconditions, so that a concurrent change to them makes the decision be retried.
         self._transaction.get(types.Node, node.meta.id)
         for network_id in task.spec.networks:
             self._transaction.get(types.Network, network_id)
         assigned = self._transaction.edit(task)
         assigned.node_id, assigned.state, assigned.message = node.meta.id, types.TASK_STATE_ASSIGNED, ""
         assigned.state_at.CopyFrom(stamp(self.now))
-        if ask.generic:
-            assigned.generic_resources.extend(choose(generic_left(ask, node), ask.generic))
+        if needs.generic:
+            assigned.generic_resources.extend(choose(generic_left(needs, node), needs.generic))
         self._usage.add(assigned)
         for spread in self._spreads[task.service_id].values():
             spread.add(node, 1)
@@ -244,8 +246,11 @@ class _Pass:
         self._batch.add(assigned)
         return ""
 
-    def gets_way(self, task: types.Task) -> bool:
-        """Have a task that fits nowhere wait for the end of the one before, if that makes room for it."""
+    def stop_predecessor_first(self, task: types.Task) -> bool:
+        """Make an unschedulable task wait for its predecessor to stop, if that would free enough capacity.
+
+        Report whether the task was changed.
+        """
         if self._batch.full:
             return False
         if (known := self._predecessors.get(task.service_id)) is None:
@@ -268,22 +273,24 @@ class _Pass:
         return True
 
     def fits(self, task: types.Task, node_id: str) -> bool:
-        """Whether the node can run it now."""
-        self._looks += 1
+        """Report whether the node can run the task now."""
+        self._evaluations += 1
         node = self._transaction.peek(types.Node, node_id)
         return (
-            node is not None and node.role == types.ROLE_WORKER and fits(self._ask(task, kind_of(task)), node)
+            node is not None
+            and node.role == types.ROLE_WORKER
+            and fits(self._requirements_of(task, kind_of(task)), node)
         )
 
     def why_nowhere(self, task: types.Task) -> str:
-        self._looks += self.count
-        ask = self._ask(task, kind_of(task))
-        nodes, reasons = self._sifted(ask)
-        return why_none([*reasons, *sift(BY_LOAD, ask, nodes)[1]])
+        self._evaluations += self.count
+        needs = self._requirements_of(task, kind_of(task))
+        nodes, reasons = self._apply_fixed_filters(needs)
+        return why_none([*reasons, *sift(BY_LOAD, needs, nodes)[1]])
 
-    def tell(self, untold: Iterable[Untold]) -> None:
-        """Have tasks say why they wait, as many as there is room for."""
-        for task, reason in untold:
+    def write_reasons(self, unexplained: Iterable[_Unexplained]) -> None:
+        """Write the reasons to the unschedulable tasks' status messages, until the batch is full."""
+        for task, reason in unexplained:
             if self._batch.full:
                 break
             changed = self._transaction.edit(task)
@@ -291,43 +298,42 @@ class _Pass:
             self._transaction.put(changed)
             self._batch.add(changed)
 
-    def _ask(self, task: types.Task, kind: Kind) -> Ask:
-        if kind not in self._asks:
+    def _requirements_of(self, task: types.Task, group: Kind) -> Ask:
+        if group not in self._requirements:
             networks = (self._transaction.peek(types.Network, each) for each in task.spec.networks)
             encrypted = any(network is not None and network.encrypted for network in networks)
-            self._asks[kind] = Ask.of(task, self._usage, encrypted=encrypted)
-        return self._asks[kind]
+            self._requirements[group] = Ask.of(task, self._usage, encrypted=encrypted)
+        return self._requirements[group]
 
-    def _find_candidates(self, ask: Ask) -> _Candidates:
-        self._looks += self.count
-        task, nodes = ask.task, self._sifted(ask)[0]
-        if ask.needs_room:
-            nodes = [node for node in nodes if has_room(ask, node)]
+    def _find_candidates(self, needs: Ask) -> _Candidates:
+        self._evaluations += self.count
+        task, nodes = needs.task, self._apply_fixed_filters(needs)[0]
+        if needs.needs_room:
+            nodes = [node for node in nodes if has_room(needs, node)]
         preferences, tasks = tuple(task.spec.placement_preferences), self._usage.of_service[task.service_id]
         spread = self._spreads[task.service_id].get(preferences) or Spread(preferences, tasks, self._workers)
         self._spreads[task.service_id][preferences] = spread
         failures = self._usage.failures(task.service_id, task.spec_version)
 
         def load(node: types.Node) -> _Load:
-            """Spread the service as it prefers, then over the nodes, then the nodes' tasks in all."""
+            """Rank by recent failures, placement preferences, tasks of this service, then all tasks."""
             id_ = node.meta.id
-            failing = failures[id_] >= _FAILED_OFTEN
+            failing = failures[id_] >= _FAILURE_THRESHOLD
             return failing, spread.key(node), tasks[id_], self._usage.tasks[id_], node.index
 
         return _Candidates(nodes, load)
 
-    def _sifted(self, ask: Ask) -> Sifted:
-        """The nodes that may run the task, however much they have to do. A global service's task is made for
-        one node."""
-        if node_id := ask.task.node_id:
+    def _apply_fixed_filters(self, needs: Ask) -> Sifted:
+        """Apply the filters that do not depend on load. A global service's task tries only its node."""
+        if node_id := needs.task.node_id:
             node = self._transaction.peek(types.Node, node_id)
-            return sift(FIXED, ask, [node] if node is not None and node.role == types.ROLE_WORKER else [])
-        if ask.fixed not in self._fixed:
-            self._fixed[ask.fixed] = sift(FIXED, ask, self._workers)
-        return self._fixed[ask.fixed]
+            return sift(FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else [])
+        if needs.fixed not in self._fixed:
+            self._fixed[needs.fixed] = sift(FIXED, needs, self._workers)
+        return self._fixed[needs.fixed]
 
     def put_placed(self) -> None:
-        """Sign the endpoints of all tasks that were placed, and put these tasks."""
+        """Sign the endpoints of the tasks placed in this pass, and write the tasks to the transaction."""
         if self._placed:
             sign_endpoints(self._transaction, self._placed)
         for task in self._placed:

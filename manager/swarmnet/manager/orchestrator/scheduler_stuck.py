@@ -1,8 +1,8 @@
-"""Tasks that fit nowhere: why, and when that may be different.
+"""The scheduler's cache of unschedulable tasks and their reasons.
 
-A task that fits nowhere fits somewhere as soon as it fits a node that something happened to: only these are
-looked at again. What the reason says of all nodes may be out of date by then. It is made anew at once where
-that is little work, and from time to time where it is much.
+Such a task can only become schedulable on a node that has changed, so only changed nodes are tested again. A
+change may also outdate the reason, which describes all nodes. The reason is recomputed immediately if that is
+cheap, and otherwise periodically.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.moment import steady
 from swarmnet.manager.loops.loop import AGAIN, BATCH
 
-_FEW_LOOKS: Final = 1_000
-"""All reasons are made anew at once if that takes no more looks at nodes than this."""
+_CHEAP_EVALUATIONS: Final = 1_000
+"""The number of node evaluations up to which outdated reasons are recomputed immediately."""
 _PAUSE_S: Final = 10.0
-"""Otherwise a reason is left for so long, and longer if many tasks have it."""
+"""The minimum interval between recomputations otherwise. It grows with the number of tasks in the group."""
 
 
 class Kind(NamedTuple):
-    """Tasks are of one kind if one fits wherever another one does. A task of no service is a kind by itself;
-    those of a global service are of one kind for each node."""
+    """The key of a group of tasks that fit on exactly the same nodes.
+
+    A task without a service is a group of its own, and a global service has one group per node.
+    """
 
     service_id: str
     task_id: str
@@ -36,7 +38,7 @@ def kind_of(task: types.Task) -> Kind:
 
 
 class Nodes(Protocol):
-    """The nodes as a pass sees them."""
+    """The part of a scheduler pass that evaluates nodes."""
 
     def fits(self, task: types.Task, node_id: str) -> bool: ...
 
@@ -47,12 +49,12 @@ class Nodes(Protocol):
 
     @property
     def looked_enough(self) -> bool:
-        """Whether the pass has held up the leader for long enough."""
+        """True once the pass has used up its budget of node evaluations."""
 
 
 @dataclass(slots=True)
 class _Unplaced:
-    """`task` is one of `count`; `at`: when the reason was made, by the steady clock."""
+    """An unschedulable group: a sample task, the task count, the reason and its time on the steady clock."""
 
     task: types.Task
     count: int
@@ -61,86 +63,86 @@ class _Unplaced:
 
 
 class Stuck:
-    """The tasks that fit nowhere, by kind. What has waited longest is looked at first."""
+    """The task groups that fit on no node. Groups are rechecked in the order in which they were queued."""
 
     def __init__(self) -> None:
         self._unplaced: dict[str, dict[Kind, _Unplaced]] = {}
         self._unchecked: dict[Kind, set[str]] = {}
-        """The nodes that something happened to since the last look, by kind."""
+        """The ids of the nodes that changed since each group was last checked."""
         self._outdated: dict[Kind, None] = {}
 
     def clear(self) -> None:
         for each in (self._unplaced, self._unchecked, self._outdated):
             each.clear()
 
-    def reason(self, kind: Kind) -> str:
-        """Why tasks of this kind fit nowhere; empty if they may fit."""
-        found = self._unplaced.get(kind.service_id, {}).get(kind)
+    def reason(self, group: Kind) -> str:
+        """Return why the group is unschedulable, or "" if it is not known to be."""
+        found = self._unplaced.get(group.service_id, {}).get(group)
         return found.reason if found is not None else ""
 
-    def is_sure(self, kind: Kind) -> bool:
-        """Whether nothing happened to any node since it was found that such tasks fit nowhere."""
-        return kind not in self._unchecked
+    def is_sure(self, group: Kind) -> bool:
+        """Report whether the group has been checked against all node changes so far."""
+        return group not in self._unchecked
 
-    def note(self, kind: Kind, task: types.Task, reason: str, now: float) -> None:
-        self._unplaced.setdefault(kind.service_id, {})[kind] = _Unplaced(task, 1, reason, steady(now))
+    def note(self, group: Kind, task: types.Task, reason: str, now: float) -> None:
+        self._unplaced.setdefault(group.service_id, {})[group] = _Unplaced(task, 1, reason, steady(now))
 
-    def count(self, service_id: str, kinds: dict[Kind, int]) -> None:
-        """Notes how many tasks of each kind still wait. No task of another kind of this service waits."""
+    def count(self, service_id: str, groups: dict[Kind, int]) -> None:
+        """Set the number of waiting tasks in each of a service's groups, and drop its other groups."""
         reasons = self._unplaced.pop(service_id, {})
-        if left := {kind: each for kind, each in reasons.items() if kind in kinds}:
+        if left := {group: each for group, each in reasons.items() if group in groups}:
             self._unplaced[service_id] = left
-        for kind, each in left.items():
-            each.count = kinds[kind]
-        for kind in reasons.keys() - left.keys():
-            self._drop(kind)
+        for group, each in left.items():
+            each.count = groups[group]
+        for group in reasons.keys() - left.keys():
+            self._drop(group)
 
     def changed(self, node_ids: Collection[str]) -> None:
-        """Something happened to these nodes."""
-        for kind in (kind for kinds in self._unplaced.values() for kind in kinds) if node_ids else ():
-            if not kind.node_id or kind.node_id in node_ids:
-                self._unchecked.setdefault(kind, set()).update(node_ids)
+        """Queue the unschedulable groups for a recheck against these changed nodes."""
+        for group in (group for groups in self._unplaced.values() for group in groups) if node_ids else ():
+            if not group.node_id or group.node_id in node_ids:
+                self._unchecked.setdefault(group, set()).update(node_ids)
 
     def released(self, nodes: Nodes) -> Iterator[str]:
-        """Ids of the services of which a task fits one of these by now."""
+        """Recheck groups against changed nodes. Drop those that now fit, and yield their service ids."""
         while self._unchecked and not nodes.looked_enough:
-            kind = next(iter(self._unchecked))
-            node_ids = self._unchecked.pop(kind)
-            task = self._unplaced[kind.service_id][kind].task
+            group = next(iter(self._unchecked))
+            node_ids = self._unchecked.pop(group)
+            task = self._unplaced[group.service_id][group].task
             if any(nodes.fits(task, each) for each in node_ids):
-                self._drop(kind)
-                del self._unplaced[kind.service_id][kind]
-                yield kind.service_id
+                self._drop(group)
+                del self._unplaced[group.service_id][group]
+                yield group.service_id
             else:
-                self._outdated[kind] = None
+                self._outdated[group] = None
 
     def explained(self, nodes: Nodes, now: float) -> Iterator[str]:
-        """Ids of the services that have another reason by now."""
+        """Recompute the outdated reasons that are due, and yield the ids of services whose reason changed."""
         if not self._outdated:
             return
-        few = len(self._outdated) * nodes.count <= _FEW_LOOKS
-        for kind in list(self._outdated):
+        cheap = len(self._outdated) * nodes.count <= _CHEAP_EVALUATIONS
+        for group in list(self._outdated):
             if nodes.looked_enough:
                 return
-            stuck = self._unplaced[kind.service_id][kind]
-            if steady(now) < stuck.at + _pause_s(stuck, few=few):
+            entry = self._unplaced[group.service_id][group]
+            if steady(now) < entry.at + _pause_s(entry, cheap=cheap):
                 continue
-            del self._outdated[kind]
-            stuck.at, before = steady(now), stuck.reason
-            stuck.reason = nodes.why_nowhere(stuck.task)
-            if stuck.reason != before:
-                yield kind.service_id
+            del self._outdated[group]
+            entry.at, before = steady(now), entry.reason
+            entry.reason = nodes.why_nowhere(entry.task)
+            if entry.reason != before:
+                yield group.service_id
 
     def rest(self, now: float) -> float | None:
-        """When to look again, as a plan says it."""
+        """Return when the scheduler should run again for this cache: AGAIN, a time, or None."""
         if self._unchecked:
             return AGAIN
         return now + _PAUSE_S if self._outdated else None
 
-    def _drop(self, kind: Kind) -> None:
-        self._unchecked.pop(kind, None)
-        self._outdated.pop(kind, None)
+    def _drop(self, group: Kind) -> None:
+        self._unchecked.pop(group, None)
+        self._outdated.pop(group, None)
 
 
-def _pause_s(unplaced: _Unplaced, *, few: bool) -> float:
-    return 0.0 if few and unplaced.count <= BATCH else _PAUSE_S * max(1.0, unplaced.count / BATCH)
+def _pause_s(unplaced: _Unplaced, *, cheap: bool) -> float:
+    return 0.0 if cheap and unplaced.count <= BATCH else _PAUSE_S * max(1.0, unplaced.count / BATCH)

@@ -1,4 +1,4 @@
-"""What the nodes have to do already, and how a service is spread over groups of them."""
+"""The scheduler's view of node usage, and of how a service is spread over groups of nodes."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from swarmnet.core.text.timestamps import seconds
 
 _SPREAD: Final = "spread="
 _LABELS: Final = "node.labels."
-_BADLY: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
-_REMEMBERED_S: Final = 300.0
-"""A failure is held against its node for so long, as swarmkit does it: the cause may be mended since."""
+_FAILED_STATES: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+_FAILURE_WINDOW_S: Final = 300.0
+"""How long a task failure counts against its node, as in swarmkit. The cause may have been fixed since."""
 
 T = TypeVar("T")
 
 
-class _Made(dict[str, T]):
-    """Values are made when they are asked for."""
+class _LazyDict(dict[str, T]):
+    """A dictionary that computes a missing value from its key on first access."""
 
     def __init__(self, make: Callable[[str], T]) -> None:
         super().__init__()
@@ -34,9 +34,9 @@ class _Made(dict[str, T]):
 
 
 class Usage:
-    """Tasks and what they reserved, by node id; tasks and those that failed, by service and node.
+    """Task counts and reservations by node, and task and failure counts by service and node.
 
-    Only what is looked at is counted: a pass looks at a few services of many.
+    Values are computed on demand, because a pass examines only a few of many services.
     """
 
     def __init__(self, placement: Placement, now: float) -> None:
@@ -46,37 +46,38 @@ class Usage:
         def of_service(service_id: str) -> Counter[str]:
             return Counter(t.node_id for t in placement.tasks_of(service_id).values() if is_on_node(t))
 
-        self.tasks = _Made(lambda node_id: len(placement.tasks_on(node_id)))
-        self.nano_cpus = _Made(load(lambda each: each.nano_cpus, int))
-        self.memory_bytes = _Made(load(lambda each: each.memory_bytes, int))
-        self.host_ports = _Made(load(lambda each: set(each.host_ports), set[tuple[int, int]]))
-        """Protocols and numbers of those that tasks publish on their node alone."""
-        self.generic = _Made(
+        self.tasks = _LazyDict(lambda node_id: len(placement.tasks_on(node_id)))
+        self.nano_cpus = _LazyDict(load(lambda each: each.nano_cpus, int))
+        self.memory_bytes = _LazyDict(load(lambda each: each.memory_bytes, int))
+        self.host_ports = _LazyDict(load(lambda each: set(each.host_ports), set[tuple[int, int]]))
+        """The (protocol, port) pairs published in host mode on each node."""
+        self.generic = _LazyDict(
             lambda node_id: [
                 each for task in placement.tasks_on(node_id).values() for each in task.generic_resources
             ]
         )
-        """Generic resources that the node's tasks have."""
-        self.of_service = _Made(of_service)
+        """The generic resources assigned to each node's tasks."""
+        self.of_service = _LazyDict(of_service)
         self._placement, self._now = placement, now
         self._failures: dict[tuple[str, int], Counter[str]] = {}
 
     def failures(self, service_id: str, version: int) -> Counter[str]:
-        """How many tasks of that version of the service's spec failed in the last minutes, by node."""
+        """Count the recent failures of one spec version of a service, by node id."""
         if (failures := self._failures.get((service_id, version))) is None:
             tasks = self._placement.tasks_of(service_id).values()
-            failures = Counter(t.node_id for t in tasks if t.spec_version == version and self._just_failed(t))
+            failures = Counter(
+                t.node_id for t in tasks if t.spec_version == version and self._failed_recently(t)
+            )
             self._failures[service_id, version] = failures
         return failures
 
-    def _just_failed(self, task: types.Task) -> bool:
-        """Whether the task failed in the last minutes. What seems to have happened long after now was before
-        a clock was set back."""
-        return task.state in _BADLY and abs(self._now - seconds(task.state_at)) < _REMEMBERED_S
+    def _failed_recently(self, task: types.Task) -> bool:
+        """Report whether the task failed recently. A time far in the future predates a clock correction."""
+        return task.state in _FAILED_STATES and abs(self._now - seconds(task.state_at)) < _FAILURE_WINDOW_S
 
     @contextmanager
     def without(self, task: types.Task) -> Iterator[None]:
-        """Counts as if the task had left its node, until the block ends."""
+        """Leave a task's reservations, ports and replica out of the usage for the duration of the context."""
         node_id, reserved, ports = task.node_id, task.spec.reservations, host_ports(task)
         before = self.generic[node_id]
         self.generic[node_id] = left = list(before)
@@ -96,7 +97,7 @@ class Usage:
             self.of_service[task.service_id][node_id] += 1
 
     def add(self, task: types.Task) -> None:
-        """Called when the task was given a node."""
+        """Add a newly assigned task to the usage."""
         self.tasks[task.node_id] += 1
         self.nano_cpus[task.node_id] += task.spec.reservations.nano_cpus
         self.memory_bytes[task.node_id] += task.spec.reservations.memory_bytes
@@ -107,7 +108,7 @@ class Usage:
 
 
 def parse_preference(text: str) -> str:
-    """The label that `spread=node.labels.NAME` names. InvalidArgument for anything else."""
+    """Return the label NAME from `spread=node.labels.NAME`. Raise InvalidArgument for any other syntax."""
     label = text.removeprefix(_SPREAD + _LABELS)
     if label == text or not label:
         raise InvalidArgument(
@@ -118,9 +119,11 @@ def parse_preference(text: str) -> str:
 
 
 class Spread:
-    """How many tasks of a service are in each group of nodes, by its preferences: in the node's group by
-    the first label, in its group's group by the second, and so on. Nodes without a label are a group,
-    too."""
+    """A service's task counts in the node groups that its placement preferences define.
+
+    Nodes are grouped by the first label, each group is divided by the second label, and so on. Nodes without
+    a label form a group too.
+    """
 
     def __init__(
         self, preferences: Sequence[str], tasks: Mapping[str, int], nodes: Iterable[types.Node]
@@ -136,10 +139,10 @@ class Spread:
             self._in_group[group] += tasks
 
     def key(self, node: types.Node) -> tuple[int, ...]:
-        """How many tasks are in the node's groups: the fewer, the better."""
+        """Return the task counts of the node's groups, outermost first, as a sort key. Lower is better."""
         return tuple([self._in_group[group] for group in self._groups(node)]) if self._labels else ()
 
     def _groups(self, node: types.Node) -> list[tuple[str, ...]]:
-        """The node's group by the first label, by the first two, and so on."""
+        """Return the keys of the node's groups: by the first label, by the first two, and so on."""
         values = tuple([node.labels.get(label, "") for label in self._labels])
         return [values[: n + 1] for n in range(len(values))]

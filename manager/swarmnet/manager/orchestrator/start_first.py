@@ -1,8 +1,8 @@
-"""Tasks that a start-first update would start beside the ones before, and that find no room there.
+"""Deadlock avoidance for start-first updates whose new task does not fit while the old one runs.
 
-The task before may have just what the new one lacks: a port of its node, a reservation, the last place below
-a limit. Neither would ever go on, so the old one has to end first. Of a replicated service one does so at a
-time: the room that it leaves is enough for the others to start first, one after the other.
+The old task may hold exactly what the new one needs: a host port, a reservation, or the last replica allowed
+on a node. The old task must then stop first. A replicated service does this for one slot at a time, because
+the freed capacity lets the remaining slots update start-first in turn.
 """
 
 from __future__ import annotations
@@ -16,30 +16,32 @@ from swarmnet.manager.orchestrator.tasks import is_wanted
 
 
 def starts_first(task: types.Task) -> bool:
-    """Whether the task before may still run when this one is made."""
+    """Report whether the task's update or rollback order is start-first."""
     return types.UPDATE_ORDER_START_FIRST in (task.spec.update.order, task.spec.rollback.order)
 
 
 class Predecessors:
-    """The tasks of one service that are on nodes, by their places."""
+    """The assigned tasks of one service, by slot."""
 
     def __init__(self, tasks: Sequence[types.Task]) -> None:
-        self._in: defaultdict[int | str, list[types.Task]] = defaultdict(list)
+        self._by_slot: defaultdict[int | str, list[types.Task]] = defaultdict(list)
         waited_for = {task.after for task in tasks}
         self._busy = False
-        """Whether one of them is starting, or about to end."""
+        """True if one of the tasks is starting or about to stop."""
         for task in filter(is_on_node, tasks):
-            here = self._in[_place(task)]
-            self._busy |= bool(here) or not _runs(task) or task.meta.id in waited_for
-            here.append(task)
+            in_slot = self._by_slot[_slot_key(task)]
+            self._busy |= bool(in_slot) or not _runs(task) or task.meta.id in waited_for
+            in_slot.append(task)
 
     def giving_way(self, task: types.Task, would_fit: Callable[[types.Task], bool]) -> types.Task | None:
-        """The one that has to end before `task`, which fits nowhere now. `would_fit` tells whether it would
-        in the place of another one."""
+        """Return the task in the same slot that must stop to make room for `task`, or None.
+
+        `would_fit(old)` reports whether `task` would fit on the node of `old` once that has stopped.
+        """
         if task.slot and self._busy:
             return None
-        here = filter(is_wanted, self._in.get(_place(task), ()))
-        before = next(filter(would_fit, here), None)
+        in_slot = filter(is_wanted, self._by_slot.get(_slot_key(task), ()))
+        before = next(filter(would_fit, in_slot), None)
         self._busy |= before is not None
         return before
 
@@ -48,6 +50,6 @@ def _runs(task: types.Task) -> bool:
     return is_wanted(task) and task.state == types.TASK_STATE_RUNNING
 
 
-def _place(task: types.Task) -> int | str:
-    """The slot of a replicated service's task, the node of a global one's."""
+def _slot_key(task: types.Task) -> int | str:
+    """Return the task's slot number, or its node id for a global service."""
     return task.slot or task.node_id

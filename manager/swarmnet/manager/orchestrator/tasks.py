@@ -1,4 +1,4 @@
-"""What a task's two states mean to the control loops."""
+"""Predicates on task and node states, shared by the control loops."""
 
 from __future__ import annotations
 
@@ -6,28 +6,29 @@ from swarmnet.api.v1 import types_pb2 as types
 
 
 def is_attachment(task: types.Task) -> bool:
-    """Whether the task is of no service: somebody runs it on its node (attachments.py)."""
+    """Report whether the task is a network attachment, which has no service (attachments.py)."""
     return not task.service_id
 
 
 def is_ended(task: types.Task) -> bool:
-    """Whether the task runs nowhere, and never will again."""
+    """Report whether the task is in a terminal state."""
     return task.state >= types.TASK_STATE_COMPLETE
 
 
 def is_wanted(task: types.Task) -> bool:
-    """Whether the task is to run; one that ended all the same may get a successor."""
+    """Report whether the task's desired state is RUNNING or earlier, regardless of its actual state."""
     return task.desired_state <= types.TASK_STATE_RUNNING
 
 
 def until_stopped(task_id: str) -> str:
-    """What a task says that waits for another one's end."""
+    """Return the status message of a task that waits for the task `task_id` to stop."""
     return f"waits until task {task_id} has stopped"
 
 
 def is_lost(node: types.Node | None) -> bool:
-    """Whether the node's tasks are given up: it was removed, is silent, missed a rotation, was drained by
-    force, or is a manager by now."""
+    """Report whether a node's tasks must be orphaned: the node was removed, is down, was fenced for missing a
+    rotation, was force-drained, or has become a manager.
+    """
     return (
         node is None
         or node.fenced

@@ -1,12 +1,12 @@
-"""Rolling updates: which places of a service get their new task next, and what to do when new ones fail.
+"""Rolling updates: which slots of a service get a new task next, and what happens when new tasks fail.
 
-    UPDATING ──► COMPLETED              every new task ran, and none failed while it was watched
-        │
-        ├──► PAUSED                     too many failed; the next update of the service goes on
-        └──► ROLLBACK_STARTED ──► ROLLBACK_COMPLETED | ROLLBACK_PAUSED
+      UPDATING ──► COMPLETED              all new tasks ran, and few enough failed while monitored
+          │
+          ├──► PAUSED                     too many failed; the service's next update resumes
+          └──► ROLLBACK_STARTED ──► ROLLBACK_COMPLETED | ROLLBACK_PAUSED
 
-`step` is a function of the service, its tasks and the time. There is no other memory of an update: whoever
-leads next goes on where the last leader was, and nothing is begun twice.
+`step` is a function of the service, its tasks and the time. An update has no other state, so a new leader
+continues where the previous one stopped and repeats nothing.
 """
 
 from __future__ import annotations
@@ -21,23 +21,21 @@ from swarmnet.core.limits import UPDATE_MONITOR_S, UPDATE_PACE_S
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
 
-_BACK: Final = frozenset(
+_ROLLBACK_STATES: Final = frozenset(
     {
         types.UPDATE_STATE_ROLLBACK_STARTED,
         types.UPDATE_STATE_ROLLBACK_PAUSED,
         types.UPDATE_STATE_ROLLBACK_COMPLETED,
     }
 )
-_MOVING: Final = frozenset({types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED})
+_IN_PROGRESS: Final = frozenset({types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED})
 _PAUSED: Final = frozenset({types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED})
-_ENDED_BY_ITSELF: Final = frozenset(
-    {types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED}
-)
+_EXITED: Final = frozenset({types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED})
 
 
 @dataclass(slots=True)
 class Place:
-    """A slot of a replicated service or a node of a global one, with its tasks, oldest first."""
+    """A numbered slot of a replicated service, or a node of a global one, with its tasks, oldest first."""
 
     slot: int = 0
     node_id: str = ""
@@ -46,8 +44,11 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What a service's update does now: `replace` these places' tasks, and be like `service` from now on if
-    there is one. `due`: when to look again though nothing changed."""
+    """The result of one update step.
+
+    `replace` lists the slots whose tasks to replace now. `service` is the changed service to store, if any.
+    `due` is the time of the next step if nothing else changes.
+    """
 
     replace: Sequence[Place] = ()
     service: types.Service | None = None
@@ -55,8 +56,8 @@ class Step:
 
 
 def is_moving(service: types.Service) -> bool:
-    """Whether its tasks are being replaced."""
-    return service.update_status.state in _MOVING
+    """Report whether an update or rollback of the service is in progress and not paused."""
+    return service.update_status.state in _IN_PROGRESS
 
 
 def is_paused(service: types.Service) -> bool:
@@ -64,36 +65,38 @@ def is_paused(service: types.Service) -> bool:
 
 
 def is_unproven(service: types.Service) -> bool:
-    """Whether it has a spec that not all of its tasks ever had, and another one to go back to."""
+    """Report whether the service has an unfinished or paused update, and a previous spec to roll back to."""
     forward = service.update_status.state in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_PAUSED)
     return forward and service.HasField("previous_spec")
 
 
 def specs_held(service: types.Service) -> Sequence[types.ServiceSpec]:
-    """The specs that have to stay possible: what they refer to is not removed. Until an update is over it may
-    be rolled back by itself; after that somebody has to ask for it, and is told what is gone."""
-    over = not (is_moving(service) or is_paused(service))
-    return [service.spec] if over else [service.spec, service.previous_spec]
+    """Return the service's specs whose secrets, configs and networks must not be removed.
+
+    This includes the previous spec until the update has finished, because it may roll back automatically.
+    """
+    finished = not (is_moving(service) or is_paused(service))
+    return [service.spec] if finished else [service.spec, service.previous_spec]
 
 
 def policy_of(service: types.Service) -> types.UpdatePolicy:
-    back = service.update_status.state in _BACK
-    return service.spec.rollback if back else service.spec.update
+    rolling_back = service.update_status.state in _ROLLBACK_STATES
+    return service.spec.rollback if rolling_back else service.spec.update
 
 
 def making(spec: types.ServiceSpec) -> types.ServiceSpec:
-    """The part of a spec that a task is made of: where that is the same, tasks can stay as they are."""
+    """Return the part of a spec that defines its tasks. Tasks need no replacement while it is unchanged."""
     out = types.ServiceSpec()
     out.CopyFrom(spec)
     ports = [port for port in spec.endpoint.ports if port.mode == types.PUBLISH_MODE_HOST]
-    for name in (*_ABOUT_THE_SERVICE, *_ABOUT_NODES):
+    for name in (*_SERVICE_FIELDS, *_PLACEMENT_FIELDS):
         out.ClearField(name)
     if ports:
         out.endpoint.ports.extend(ports)
     return out
 
 
-_ABOUT_THE_SERVICE: Final = (
+_SERVICE_FIELDS: Final = (
     "mode",
     "replicas",
     "max_concurrent",
@@ -107,28 +110,29 @@ _ABOUT_THE_SERVICE: Final = (
     "as_given",
     "sent",
 )
-_ABOUT_NODES: Final = ("constraints", "placement_preferences", "max_replicas_per_node")
+_PLACEMENT_FIELDS: Final = ("constraints", "placement_preferences", "max_replicas_per_node")
 
 
 def needs_update(old: types.ServiceSpec, new: types.ServiceSpec) -> bool:
-    """Whether tasks of the old spec may have to go: they are made otherwise, or their nodes may not do.
+    """Report whether a spec change starts an update: the task template, placement or restart policy differs.
 
-    With another restart policy they stay, and get the new version: their former failures are no attempts.
+    A new restart policy keeps the tasks but gives them the new spec version, which resets their restart
+    attempts.
     """
     return making(old) != making(new) or any(
-        getattr(old, name) != getattr(new, name) for name in ("restart", *_ABOUT_NODES)
+        getattr(old, name) != getattr(new, name) for name in ("restart", *_PLACEMENT_FIELDS)
     )
 
 
 def begin(service: types.Service, now: float) -> None:
-    """Have the tasks replaced by those of the spec that the service has by now."""
+    """Start a rolling update to the service's current spec."""
     service.spec_version += 1
     status = types.UpdateStatus(state=types.UPDATE_STATE_UPDATING, started_at=stamp(now))
     service.update_status.CopyFrom(status)
 
 
 def roll_back(service: types.Service, now: float, message: str) -> None:
-    """Have the tasks replaced by those of the spec before; the service has one."""
+    """Restore the service's previous spec, which must exist, and start a rollback to it."""
     service.spec.CopyFrom(service.previous_spec)
     service.ClearField("previous_spec")
     begin(service, now)
@@ -138,58 +142,60 @@ def roll_back(service: types.Service, now: float, message: str) -> None:
 
 def step(
     service: types.Service,
-    places: Sequence[Place],
+    slots: Sequence[Place],
     now: float,
-    obstacle: Callable[[types.Service], str] = lambda service: "",
+    prepare_rollback: Callable[[types.Service], str] = lambda service: "",
 ) -> Step:
-    """The next step of an update that is moving. `obstacle` has the service's previous spec fit the swarm as
-    it is, or says why that cannot come back."""
+    """Return the next step of an update or rollback that is in progress.
+
+    `prepare_rollback` adapts the service's previous spec to the current swarm, and returns an error message
+    if it cannot.
+    """
     policy = policy_of(service)
-    looked = [_look(place, service.spec_version) for place in places]
-    early = [
-        task for each in places for task in each.tasks if failed_early(task, service) and is_wanted(task)
-    ]
+    states = [_slot_progress(slot, service.spec_version) for slot in slots]
+    early = [task for each in slots for task in each.tasks if failed_early(task, service) and is_wanted(task)]
     failures = service.update_status.failures + len(early)
-    if failures > policy.max_failure_ratio * len(places):
-        changed = _after_failures(service, policy, _name(early), now, obstacle)
+    if failures > policy.max_failure_ratio * len(slots):
+        changed = _after_failures(service, policy, _describe_failed(early), now, prepare_rollback)
         if changed is not None:
             return Step(service=changed)
-    waiting = [place for place, seen in zip(places, looked, strict=True) if seen.outdated]
+    waiting = [slot for slot, progress in zip(slots, states, strict=True) if progress.outdated]
     if waiting:
-        return _replace(waiting, looked, policy, now)
-    if any(seen.settled_at is None for seen in looked if not seen.kept):
+        return _replace(waiting, states, policy, now)
+    if any(progress.settled_at is None for progress in states if not progress.kept):
         return Step()
-    end = max((seen.settled_at or 0 for seen in looked), default=0) + monitor_s(policy)
+    end = max((progress.settled_at or 0 for progress in states), default=0) + monitor_s(policy)
     return Step(due=end) if now < end else Step(service=_completed(service, now))
 
 
-def catch_up(service: types.Service, places: Sequence[Place], now: float) -> Step:
-    """The next step for places that an update has passed by, and that are back after it: those of nodes that
-    were paused. They are replaced at the update's pace, and change nothing about how the update ended."""
-    looked = [_look(place, service.spec_version) for place in places]
-    return _replace(list(filter(partial(is_behind, service), places)), looked, policy_of(service), now)
+def catch_up(service: types.Service, slots: Sequence[Place], now: float) -> Step:
+    """Return the next step for slots that a finished update skipped because their nodes were paused.
+
+    They are replaced at the update's pace, without affecting the update's status.
+    """
+    states = [_slot_progress(slot, service.spec_version) for slot in slots]
+    return _replace(list(filter(partial(is_behind, service), slots)), states, policy_of(service), now)
 
 
-def is_behind(service: types.Service, place: Place) -> bool:
-    """Whether the place has tasks that are to run, and all of them are of an earlier spec."""
-    versions = {task.spec_version for task in place.tasks if is_wanted(task)}
+def is_behind(service: types.Service, slot: Place) -> bool:
+    """Report whether the slot has tasks that should run, and all of them have an older spec version."""
+    versions = {task.spec_version for task in slot.tasks if is_wanted(task)}
     return bool(versions) and service.spec_version not in versions
 
 
 def _replace(
-    waiting: Sequence[Place], looked: Iterable[_Seen], policy: types.UpdatePolicy, now: float
+    waiting: Sequence[Place], states: Iterable[_Progress], policy: types.UpdatePolicy, now: float
 ) -> Step:
-    """Replaces waiting places, as many as there is room for beside those that are busy."""
+    """Choose the waiting slots to replace now, within the parallelism that busy slots leave free."""
     delay_s = max(seconds(policy.delay), min(monitor_s(policy), UPDATE_PACE_S))
-    busy = [seen for seen in looked if seen.is_busy(now, delay_s)]
-    later = [seen.settled_at + delay_s for seen in busy if seen.settled_at is not None]
+    busy = [progress for progress in states if progress.is_busy(now, delay_s)]
+    later = [progress.settled_at + delay_s for progress in busy if progress.settled_at is not None]
     room = len(waiting) if not policy.parallelism else max(0, policy.parallelism - len(busy))
     return Step(replace=sorted(waiting, key=_runs)[:room], due=min(later, default=None))
 
 
 def failed_early(task: types.Task, service: types.Service) -> bool:
-    """Whether the task was made by the service's update, and did not last as long as new tasks are
-    watched."""
+    """Report whether the current update created the task and it failed within the monitor period."""
     if task.spec_version != service.spec_version or task.kept or not is_ended(task):
         return False
     failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
@@ -204,8 +210,12 @@ def monitor_s(policy: types.UpdatePolicy) -> float:
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
-    """`settled_at`: when a task of the newest spec first ran or failed there; `kept`: it was there before."""
+class _Progress:
+    """The update progress of one slot.
+
+    `settled_at` is when a task of the current spec first ran or failed in the slot. `kept` is true if the
+    slot's task was updated in place.
+    """
 
     outdated: bool
     settled_at: float | None
@@ -217,31 +227,34 @@ class _Seen:
         return self.settled_at is None or now < self.settled_at + delay_s
 
 
-def _look(place: Place, version: int) -> _Seen:
-    newest = [task for task in place.tasks if task.spec_version == version]
-    return _Seen(
+def _slot_progress(slot: Place, version: int) -> _Progress:
+    newest = [task for task in slot.tasks if task.spec_version == version]
+    return _Progress(
         outdated=not any(map(is_wanted, newest)),
-        settled_at=min(_settled(task for task in newest if not task.kept), default=None),
+        settled_at=min(_settle_times(task for task in newest if not task.kept), default=None),
         kept=all(task.kept for task in newest),
     )
 
 
-def _settled(tasks: Iterable[types.Task]) -> Iterator[float]:
-    """When each task first ran or failed. One that was lost with its node, or has to leave it, does not
-    count: its successor is waited for."""
+def _settle_times(tasks: Iterable[types.Task]) -> Iterator[float]:
+    """Yield the time at which each task first ran or failed.
+
+    Tasks that were orphaned or are being moved off their node are skipped, so the update waits for their
+    replacements.
+    """
     for task in tasks:
-        if task.state in _ENDED_BY_ITSELF:
+        if task.state in _EXITED:
             yield seconds(task.started_at if task.HasField("started_at") else task.state_at)
         elif is_wanted(task) and not is_ended(task) and task.HasField("started_at"):
             yield seconds(task.started_at)
 
 
-def _runs(place: Place) -> bool:
-    """Whether a task runs there. Places where nothing runs come first: there is nothing to lose."""
-    return any(task.state == types.TASK_STATE_RUNNING and is_wanted(task) for task in place.tasks)
+def _runs(slot: Place) -> bool:
+    """Report whether the slot has a running task. Slots without one are updated first."""
+    return any(task.state == types.TASK_STATE_RUNNING and is_wanted(task) for task in slot.tasks)
 
 
-def _name(failed: Sequence[types.Task]) -> str:
+def _describe_failed(failed: Sequence[types.Task]) -> str:
     return f"task {failed[-1].meta.id}" if failed else "new tasks"
 
 
@@ -250,27 +263,27 @@ def _after_failures(
     policy: types.UpdatePolicy,
     what: str,
     now: float,
-    obstacle: Callable[[types.Service], str],
+    prepare_rollback: Callable[[types.Service], str],
 ) -> types.Service | None:
-    """The service as it goes on; None: the update goes on as if nothing had happened."""
+    """Apply the policy's failure action. Return the paused or rolled back service, or None to continue."""
     if policy.failure_action == types.FAILURE_ACTION_CONTINUE:
         return None
     changed = types.Service()
     changed.CopyFrom(service)
     status = changed.update_status
-    back = status.state in _BACK
+    rolling_back = status.state in _ROLLBACK_STATES
     why = f"due to failure or early termination of {what}"
     if (
         policy.failure_action == types.FAILURE_ACTION_ROLLBACK
-        and not back
+        and not rolling_back
         and service.HasField("previous_spec")
     ):
-        if not (lost := obstacle(changed)):
+        if not (error := prepare_rollback(changed)):
             roll_back(changed, now, f"update rolled back {why}")
             return changed
-        why += f", and not rolled back: {lost}"
-    status.state = types.UPDATE_STATE_ROLLBACK_PAUSED if back else types.UPDATE_STATE_PAUSED
-    status.message = f"{'rollback' if back else 'update'} paused {why}"
+        why += f", and not rolled back: {error}"
+    status.state = types.UPDATE_STATE_ROLLBACK_PAUSED if rolling_back else types.UPDATE_STATE_PAUSED
+    status.message = f"{'rollback' if rolling_back else 'update'} paused {why}"
     return changed
 
 
@@ -278,8 +291,8 @@ def _completed(service: types.Service, now: float) -> types.Service:
     changed = types.Service()
     changed.CopyFrom(service)
     status = changed.update_status
-    back = status.state in _BACK
-    status.state = types.UPDATE_STATE_ROLLBACK_COMPLETED if back else types.UPDATE_STATE_COMPLETED
-    status.message = f"{'rollback' if back else 'update'} completed"
+    rolling_back = status.state in _ROLLBACK_STATES
+    status.state = types.UPDATE_STATE_ROLLBACK_COMPLETED if rolling_back else types.UPDATE_STATE_COMPLETED
+    status.message = f"{'rollback' if rolling_back else 'update'} completed"
     status.completed_at.CopyFrom(stamp(now))
     return changed

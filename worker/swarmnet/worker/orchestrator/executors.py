@@ -1,5 +1,8 @@
-"""A node's executors as one: processes for `host` and the images of the worker's own store, containers for
-all other images where there is an engine."""
+"""One interface to a node's executors.
+
+The image `host` and the images in the worker's store run as processes. All other images run as containers, if
+the node has a Docker engine.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +35,16 @@ from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
 
-_LOOK_S: Final = 5.0
-"""How often to look for images that were put into the store, or taken from it."""
+_SCAN_S: Final = 5.0
+"""The interval at which the image store is scanned for changes."""
 _SWEEP_S: Final = 60.0
-"""How often to remove what was unpacked of those that are gone."""
+"""The interval at which the files of removed images are deleted."""
 _TIMEOUT_S: Final = 2.0
-"""A worker starts without the images of a store that does not answer by then."""
+"""How long a starting worker waits for the first scan of the image store."""
 
 
 class Runner(Protocol):
-    """What runs tasks, in whatever way."""
+    """The interface common to the process executor and the Docker executor."""
 
     @property
     def ready(self) -> bool: ...
@@ -70,7 +73,7 @@ class Containers(Runner, Protocol):
 
 
 class NetworkPlugin(Protocol):
-    """Tells an engine's own containers that they cannot join a swarm network."""
+    """The Docker network driver that lists swarm networks and refuses standalone containers on them."""
 
     def show(self, names: frozenset[str]) -> None: ...
     async def run(self) -> None: ...
@@ -78,8 +81,11 @@ class NetworkPlugin(Protocol):
 
 
 class Executors:
-    """`containers` and `network_plugin` are None on a node without an engine; `changed` is called when there
-    are other images."""
+    """A node's executors, with each task routed to one of them by its image.
+
+    `containers` and `network_plugin` are None on a node without a Docker engine. `changed` is called when the
+    set of images changes.
+    """
 
     def __init__(
         self,
@@ -94,26 +100,26 @@ class Executors:
         self._changed = changed
         self._threads = Threads()
         self._jobs = Jobs()
-        self.image_service = ImageService(store, self._look)
+        self.image_service = ImageService(store, self._scan_store)
         self._all: tuple[Runner, ...] = (processes,) if containers is None else (processes, containers)
         self.images: tuple[str, ...] = (HOST,)
-        """The images that run as processes."""
+        """The names of the images that run as processes."""
 
     @property
     def names(self) -> list[str]:
-        """What managers may count on."""
+        """The names of the available executors, as reported to the managers."""
         with_engine = self._containers is not None and self._containers.ready
         return ["process", "docker"] if with_engine else ["process"]
 
     def statuses(self) -> Mapping[str, TaskStatus]:
-        """The status of every task that was started here and not forgotten, by task id."""
+        """Return the status of every task that has not been forgotten, by task id."""
         return dict(chain.from_iterable(each.statuses().items() for each in self._all))
 
     def is_alive(self, task_id: str) -> bool:
         return any(each.is_alive(task_id) for each in self._all)
 
     async def adopt(self) -> None:
-        """Find the tasks of an earlier worker."""
+        """Take over the tasks of a previous worker process, and start watching the image store."""
         first = asyncio.Event()
         self._jobs.start(self._watch_store(first))
         with suppress(TimeoutError):
@@ -123,102 +129,107 @@ class Executors:
             await each.adopt()
         self._jobs.start(self._sweep_store())
 
-    async def _watch_store(self, looked: asyncio.Event) -> None:
-        """Looks for other images in the store. Never returns."""
-        trouble = ""
+    async def _watch_store(self, scanned: asyncio.Event) -> None:
+        """Scan the image store periodically until cancelled, setting `scanned` after each attempt."""
+        last_error = ""
         while True:
-            said = ""
+            error_text = ""
             try:
-                await self._look()
+                await self._scan_store()
             except OSError as error:
-                said = str(error)
-            if said and said != trouble:
-                log.warning("image store not read", error=said)
-            trouble = said
-            looked.set()
-            await asyncio.sleep(_LOOK_S)
+                error_text = str(error)
+            if error_text and error_text != last_error:
+                log.warning("failed to read image store", error=error_text)
+            last_error = error_text
+            scanned.set()
+            await asyncio.sleep(_SCAN_S)
 
-    async def _look(self) -> None:
-        """What is in the store now. OSError."""
+    async def _scan_store(self) -> None:
+        """Refresh `images` from the store. Raise OSError if the store is unreadable."""
         images = await self._threads.run(self._store.names)
         if images != self.images:
             self.images = images
             self._changed()
 
     async def _sweep_store(self) -> None:
-        """Removes images that nobody needs. Never returns."""
+        """Delete the files of removed images periodically, until cancelled."""
         while True:
             try:
                 await self.image_service.sweep()
             except OSError as error:
-                log.warning("images that nobody needs stay on the disk", error=str(error))
+                log.warning("failed to delete unused images", error=str(error))
             await asyncio.sleep(_SWEEP_S)
 
     def start(self, spec: TaskSpec) -> None:
-        """Start a task that this node does not know yet."""
+        """Start a task on the executor for its image. Each task may be started only once."""
         if self._containers is None or spec.image in self.images:
             self._processes.start(spec)
         else:
             self._containers.start(spec)
 
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer:
-        """What tasks wrote, also after their end."""
+        """Return the requested log lines of running and ended tasks."""
         contained = self._containers.statuses() if self._containers is not None else {}
         by_process = [each for each in question.tasks if each.task_id not in contained]
-        asked = dispatcher.LogQuestion(tasks=by_process, since=question.since)
-        answer = await self._threads.run(read_logs, asked, self._processes.log_folder)
+        request = dispatcher.LogQuestion(tasks=by_process, since=question.since)
+        answer = await self._threads.run(read_logs, request, self._processes.log_folder)
         if self._containers is not None:
-            theirs = [each for each in question.tasks if each.task_id in contained]
-            asked = dispatcher.LogQuestion(tasks=theirs, since=question.since)
+            by_container = [each for each in question.tasks if each.task_id in contained]
+            request = dispatcher.LogQuestion(tasks=by_container, since=question.since)
             try:
-                answer.MergeFrom(await self._containers.read_logs(asked))
+                answer.MergeFrom(await self._containers.read_logs(request))
             except FailedPrecondition:
                 if not answer.lines:
                     raise
-                answer.MergeFrom(dispatcher.LogAnswer(next=theirs, more=True))
+                answer.MergeFrom(dispatcher.LogAnswer(next=by_container, more=True))
         return answer
 
-    async def read_container(self, asked: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
-        """What a container wrote; None of a task that is none."""
-        if self._containers is None or asked.task_id not in self._containers.statuses():
+    async def read_container(self, request: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
+        """Return a container task's log lines from a position on, or None if the task is not a container."""
+        if self._containers is None or request.task_id not in self._containers.statuses():
             return None
         try:
-            return await self._containers.read_logs(dispatcher.LogQuestion(tasks=[asked]))
-        except FailedPrecondition:  # its engine is away: it is asked again
-            return dispatcher.LogAnswer(next=[asked])
+            return await self._containers.read_logs(dispatcher.LogQuestion(tasks=[request]))
+        except FailedPrecondition:  # the engine is unreachable: the caller retries at the same position
+            return dispatcher.LogAnswer(next=[request])
 
     async def until_left(self, task_id: str) -> None:
-        """Returns when nobody is in that place any more; at once where there is no engine."""
+        """Wait until the standalone container that uses an attachment is gone. Without an engine, return
+        immediately.
+        """
         if self._containers is not None:
             await self._containers.until_left(task_id)
 
     async def execute(self, question: dispatcher.ExecutionQuestion) -> dispatcher.Execution:
-        """Run a command inside of a task. FailedPrecondition if that does not run here."""
+        """Run a command in a task to completion. Raise FailedPrecondition if the task is not running here."""
         return await self._runner_alive(question.task_id).execute(question.task_id, question.command)
 
     async def begin_exec(self, spec: ExecSpec) -> Program:
-        """Runs a command in a task for somebody who talks with it. FailedPrecondition as for `execute`."""
+        """Start an interactive command in a task. Raise FailedPrecondition unless the task runs here."""
         return await self._runner_alive(spec.ref).begin_exec(spec.ref, spec)
 
     def _runner_alive(self, task_id: str) -> Runner:
         runner = next((each for each in self._all if each.is_alive(task_id)), None)
         if runner is None:
-            raise FailedPrecondition("the task does not run here")
+            raise FailedPrecondition("the task is not running on this node")
         return runner
 
     async def read_usage(self, question: UsageQuestion) -> NodeUsage:
-        """What tasks that run here use of this host."""
-        asked = {
+        """Return the resource usage of those requested tasks that are running here."""
+        request = {
             task_id: runner.first_process(task_id)
             for runner in self._all
             for task_id in question.task_ids
             if runner.is_alive(task_id)
         }
-        first = dict(zip(asked, await asyncio.gather(*asked.values()), strict=True))
+        first = dict(zip(request, await asyncio.gather(*request.values()), strict=True))
         return NodeUsage(tasks=await self._threads.run(read_usage, first))
 
     async def manage_volumes(self, question: VolumesQuestion) -> NodeVolumes:
-        """Remove one if that is asked for, and say which there are. NotFound, InUse, FailedPrecondition."""
+        """Remove the volume that the request names, if any, then list the node's volumes.
+
+        Raise NotFound, InUse or FailedPrecondition if the removal fails.
+        """
         if (name := question.remove) and not any([await each.remove_volume(name) for each in self._all]):
             raise NotFound(f"no such volume: {name}")
         return NodeVolumes(volumes=[volume for each in self._all for volume in await each.volumes()])
@@ -227,27 +238,27 @@ class Executors:
         self._runner(task_id).stop(task_id)
 
     def forget(self, task_id: str) -> None:
-        """Stop it, and remove all there is of it."""
+        """Stop the task, then remove its files and its status."""
         self._runner(task_id).forget(task_id)
 
     def show_networks(self, names: frozenset[str]) -> None:
-        """Shows the engine those networks of the swarm that this node has."""
+        """Set the swarm networks that the Docker engine lists, if there is an engine."""
         if self._network_plugin is not None:
             self._network_plugin.show(names)
 
     async def run_network_plugin(self) -> None:
-        """Never returns where there is an engine."""
+        """Run the Docker network driver until cancelled. Without an engine, return immediately."""
         if self._network_plugin is not None:
             await self._network_plugin.run()
 
     async def forget_all(self) -> None:
-        """Stop everything, and wait until it is gone."""
+        """Stop and remove all tasks, and remove the swarm networks from the Docker engine."""
         await asyncio.gather(*(each.forget_all() for each in self._all))
         if self._network_plugin is not None:
             await self._network_plugin.withdraw()
 
     async def close(self) -> None:
-        """Let go of the tasks; they run on."""
+        """Stop supervising the tasks and leave them running."""
         await self._jobs.cancel()
         await self.image_service.close()
         for each in self._all:
@@ -258,11 +269,14 @@ class Executors:
 
 
 def owner_of(state_dir: Path) -> Path:
-    """The first path of this worker's state, wherever it is now: the engine knows its containers by it."""
-    noted = state_dir / "engine-owner"
-    if not noted.exists():
-        replace_file(noted, os.fsencode(state_dir))
-    return Path(os.fsdecode(noted.read_bytes()))
+    """Return the path that identifies this worker in container labels: its original state directory.
+
+    The path is saved on first use, so it stays the same if the directory is moved.
+    """
+    saved = state_dir / "engine-owner"
+    if not saved.exists():
+        replace_file(saved, os.fsencode(state_dir))
+    return Path(os.fsdecode(saved.read_bytes()))
 
 
 def make_store(config: Config) -> ImageStore:
@@ -270,13 +284,13 @@ def make_store(config: Config) -> ImageStore:
 
 
 def make_executors(config: Config, changed: Callable[[], None]) -> Executors:
-    """FailedPrecondition without the client of an engine that is asked for."""
+    """Create the process executor, and the Docker executor if `config` names an engine."""
     store = make_store(config)
     hidden = (config.state_dir, config.run_dir, config.image_store)
     processes = Executor(config.state_dir, store, hidden, changed, config.resolv_conf)
     if not config.docker_host:
         return Executors(processes, store, changed)
-    from swarmnet.worker.orchestrator.docker.client import Engine  # costs a worker 20 MiB
+    from swarmnet.worker.orchestrator.docker.client import Engine  # imported late: it costs 20 MiB
     from swarmnet.worker.orchestrator.docker.containers import EngineContainers
     from swarmnet.worker.orchestrator.docker.files import Files
     from swarmnet.worker.orchestrator.docker.networks import Networks

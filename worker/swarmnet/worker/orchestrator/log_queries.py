@@ -1,4 +1,4 @@
-"""What tasks of this node wrote, for who follows their logs."""
+"""Log queries for the process tasks of this node."""
 
 from __future__ import annotations
 
@@ -12,34 +12,35 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.shim import tasklog
 
-_MOST_BYTES: Final = 1024 * 1024
-"""The limit of one answer, for all tasks together."""
+_MAX_BYTES: Final = 1024 * 1024
+"""The size limit of one reply, for all tasks together."""
 _RECORD_BYTES: Final = 24
-"""What a line takes besides what was written."""
-_LEAST_BYTES: Final = 16 * 1024
-"""The share of each task, while there is room."""
+"""The size charged for each line in addition to its data."""
+_MIN_SHARE_BYTES: Final = 16 * 1024
+"""The minimum share of a reply for each task, until the reply is full."""
 
 
 def read_logs(
     question: dispatcher.LogQuestion, folder_of: Callable[[str], Path | None]
 ) -> dispatcher.LogAnswer:
-    """What follows the position in the log of each task. Blocks for files."""
+    """Return each task's log lines after its requested position, and the next positions. This blocks."""
     answer = dispatcher.LogAnswer()
     since_ns = question.since.ToNanoseconds()
-    left = _MOST_BYTES
-    for number, asked in enumerate(question.tasks):
-        folder = folder_of(asked.task_id)
-        position = asked.position
+    left = _MAX_BYTES
+    for number, requested in enumerate(question.tasks):
+        folder = folder_of(requested.task_id)
+        position = requested.position
         if folder is not None and left > 0:
-            if not position and asked.tail >= 0:
-                position = tasklog.tail(str(folder), asked.tail)
-            share = max(left // (len(question.tasks) - number), _LEAST_BYTES)  # who writes most leaves some
+            if not position and requested.tail >= 0:
+                position = tasklog.tail(str(folder), requested.tail)
+            # a busy task leaves room for the rest
+            share = max(left // (len(question.tasks) - number), _MIN_SHARE_BYTES)
             lines, end = tasklog.read(str(folder), position, share)
-            answer.lines.extend(_line(asked.task_id, line) for line in lines if line.at_ns >= since_ns)
+            answer.lines.extend(_line(requested.task_id, line) for line in lines if line.at_ns >= since_ns)
             answer.more |= end > position
             left -= sum(len(line.data) + _RECORD_BYTES for line in lines)
             position = end
-        answer.next.add(task_id=asked.task_id, position=position, tail=-1 if position else asked.tail)
+        answer.next.add(task_id=requested.task_id, position=position, tail=-1 if position else requested.tail)
     return answer
 
 

@@ -1,4 +1,4 @@
-"""A task that waits for long says what it waits for: it neither runs nor fails, which explains nothing."""
+"""Status messages that explain a slow step in a task's start or stop."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ LONG_S: Final = 10.0
 
 
 @contextmanager
-def named(what: str, say: Callable[[str], None]) -> Iterator[None]:
-    """Wraps a wait: `say` is told what is waited for once that is long, and "" when it is over."""
-    said = False
+def named(what: str, report: Callable[[str], None]) -> Iterator[None]:
+    """Call `report(what)` if the enclosed block takes longer than LONG_S, then `report("")` at its end."""
+    reported = False
 
-    def name() -> None:
-        nonlocal said
-        said = True
-        say(what)
+    def on_timeout() -> None:
+        nonlocal reported
+        reported = True
+        report(what)
 
-    timer = asyncio.get_running_loop().call_later(LONG_S, name)
+    timer = asyncio.get_running_loop().call_later(LONG_S, on_timeout)
     try:
         yield
     finally:
         timer.cancel()
-        if said:
-            say("")
+        if reported:
+            report("")

@@ -1,4 +1,4 @@
-"""What several tasks need: made once, by one of them, while the others wait."""
+"""Deduplication of concurrent work, such as pulling an image that several tasks need."""
 
 from __future__ import annotations
 
@@ -17,30 +17,31 @@ class _Work:
 
 
 class Shared(Generic[K]):
-    """The work that is under way, by what is made."""
+    """A set of jobs in progress, with at most one per key."""
 
     def __init__(self) -> None:
-        self._under_way: dict[K, _Work] = {}
+        self._in_progress: dict[K, _Work] = {}
 
-    async def make(self, what: K, how: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Wait for it, and begin unless somebody has. A failure is everybody's; the next one tries again.
+    async def make(self, key: K, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Wait for the job for `key`, calling `start` to create it if none is in progress.
 
-        It is given up when nobody waits any more.
+        A failure is raised in all waiters, and the next call tries again. The job is cancelled when its last
+        waiter leaves.
         """
-        work = self._under_way.get(what)
+        work = self._in_progress.get(key)
         if work is None:
-            work = self._under_way[what] = _Work(asyncio.create_task(how()))
-            work.job.add_done_callback(lambda _: self._forget(what, work))
+            work = self._in_progress[key] = _Work(asyncio.create_task(start()))
+            work.job.add_done_callback(lambda _: self._forget(key, work))
         work.waiting += 1
         try:
             await asyncio.shield(work.job)
         finally:
             work.waiting -= 1
             if not work.waiting:
-                self._forget(what, work)
+                self._forget(key, work)
                 work.job.cancel()
 
-    def _forget(self, what: K, work: _Work) -> None:
-        """Who comes from now on begins anew."""
-        if self._under_way.get(what) is work:
-            del self._under_way[what]
+    def _forget(self, key: K, work: _Work) -> None:
+        """Unregister a job, so that later calls start a new one."""
+        if self._in_progress.get(key) is work:
+            del self._in_progress[key]

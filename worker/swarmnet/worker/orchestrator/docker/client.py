@@ -1,4 +1,4 @@
-"""The client of a Docker engine, for a worker that outlives it."""
+"""The worker's Docker engine client, which tolerates restarts and upgrades of the engine."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from aiohttp import ClientError, ClientResponse, ClientTimeout
 _BAD_REQUEST: Final = 400
 NOT_FOUND: Final = 404
 NO_ENGINE: Final = 900
-"""aiodocker's own: the engine did not answer at all."""
+"""The status that aiodocker uses when it cannot connect to the engine."""
 
 
 class Engine(Docker):
-    """`Docker` asks an engine once for its API's version. This one asks anew when the engine was away, or
-    refuses that version: it may be another release by then.
+    """An aiodocker client that renegotiates the API version and has no connection limit.
 
-    And it has as many connections as it needs. Each task that runs is waited for by one, and a hundred of
-    them would keep the worker from its engine.
+    The version is negotiated again after the engine was unreachable or rejects it, since the engine may have
+    been upgraded. Each running task holds one connection, so the default limit of 100 would block all
+    requests.
     """
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
-        self.connector._limit = 0  # noqa: SLF001 - only a connector of our own could be told
+        self.connector._limit = 0  # noqa: SLF001 - aiodocker has no option for this
 
     async def _do_query(self, path: Any, method: str, **options: Any) -> ClientResponse:
         try:
@@ -38,12 +38,14 @@ class Engine(Docker):
         return await super()._do_query(path, method, **options)
 
     async def stream(self, path: str, parameters: dict[str, Any]) -> ClientResponse:
-        """An answer that is read as it comes, and closed by whoever asked. DockerError."""
+        """Send a GET request without a timeout and return the streaming response, which the caller must
+        close.
+        """
         return await self._do_query(path, "GET", params=parameters, timeout=ClientTimeout())
 
 
 async def delete(container: DockerContainer) -> bool:
-    """False if the engine does not answer."""
+    """Force-remove a container and its anonymous volumes. Report whether the container is gone."""
     try:
         await container.delete(force=True, v=True)
     except DockerError as error:
@@ -54,5 +56,5 @@ async def delete(container: DockerContainer) -> bool:
 
 
 def untyped(part: object) -> Any:
-    """Parts of aiodocker that have no types."""
+    """Return `part` as Any, for the parts of aiodocker without type annotations."""
     return part

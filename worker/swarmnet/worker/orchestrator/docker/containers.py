@@ -1,10 +1,10 @@
-"""Tasks as containers of a Docker engine, which a worker starts, finds again, and stops.
+"""The Docker executor, which runs tasks as containers of a Docker engine.
 
-    engine ── holder (does nothing; its network namespace is the one that the data path prepared)
-           └─ the task's container (joined to the holder, so connected and protected before it begins)
+      engine ── holder (idle; sits in the network namespace that the data path prepared)
+             └─ the task's container (joins the holder, so it is connected and protected before it starts)
 
-What there is of a task is in the engine, under our labels: a worker that is started anew finds it there.
-Tasks run on without their worker; without their engine, if that keeps containers alive (`live-restore`).
+All state of a task is in the engine, under swarmnet's labels, where a restarted worker finds it. Tasks
+survive the worker's exit, and the engine's too if it has `live-restore` enabled.
 """
 
 from __future__ import annotations
@@ -46,49 +46,52 @@ from swarmnet.worker.threads import Threads
 log = structlog.get_logger()
 
 TASK_LABEL: Final = "swarmnet.task"
-"""The task's id, on both of its containers."""
+"""The label with the task's id, set on both of its containers."""
 _WORKER_LABEL: Final = "swarmnet.worker"
-"""The state directory of the worker whose task it is."""
+"""The label that identifies the owning worker by its state directory."""
 _OWN_LABELS: Final = (TASK_LABEL, _WORKER_LABEL)
-_LOGS_S: Final = 5.0
-"""What logs say until then is told: the managers do not wait for ever."""
+_LOG_TIMEOUT_S: Final = 5.0
+"""The time limit for reading logs. The reply holds the lines read so far, before the managers time out."""
 _LOG_BYTES: Final = 512 << 10
-"""The limit of one answer, for all tasks together."""
-_ANSWER_S: Final = 5.0
-"""A worker does not wait longer for its engine before it goes on with all else."""
+"""The size limit of one log reply, for all tasks together."""
+_TIMEOUT_S: Final = 5.0
+"""How long the worker waits for the engine to respond before it continues without it."""
 _ENGINE_POLL_S: Final = 1.0
-"""How often to ask whether an engine that went away is back."""
+"""The polling interval while the engine is unreachable."""
 _HEALTH_POLL_S: Final = 0.5
 _RUNNING: Final = types.TASK_STATE_RUNNING
-_WAITS: Final = "waiting for the container engine"
+_WAITING: Final = "waiting for the container engine"
 _STOPPING: Final = "waiting for the container engine to stop it"
-_LOST: Final = "its container was removed by somebody else"
-_REFUSALS: Final = 60
-"""So often in a row an engine that is there may refuse to tell a task's state, one poll after the other."""
+_LOST: Final = "the task's container was removed outside swarmnet"
+_MAX_STATE_ERRORS: Final = 60
+"""How many consecutive errors a reachable engine may return for a task's state before the task fails."""
 
 
 @dataclass(slots=True)
 class Run:
-    """One task of this host. Its containers are known by name before they are made."""
+    """The executor's state for one task. The containers are referred to by name, even before they exist."""
 
     status: TaskStatus
     container: DockerContainer
     holder: DockerContainer
     spec: TaskSpec | None = None
-    """Kept until the task has begun: it holds secrets, which nobody here needs then."""
+    """The spec, dropped when the task launches so that its secrets do not stay in memory."""
     image: asyncio.Task[None] | None = None
-    """Getting it, which can take long, and is given up when the task is not wanted any more."""
-    begun: asyncio.Event = field(default_factory=asyncio.Event)
-    """It runs, or has ended without."""
+    """The asyncio task that pulls the image. It can take long, and is cancelled if the task is stopped."""
+    started: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once the container has started, or the task has ended without starting."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     unhealthy: str = ""
-    """Why it is being given up."""
+    """The health check failure for which the task is being stopped."""
     stopping: bool = False
     forget: bool = False
 
 
 class EngineContainers:
-    """`owner` is this worker's state directory; `changed` is called after each change of `statuses`."""
+    """The executor of container tasks. It calls `changed` whenever `statuses` changes.
+
+    `owner` is the state directory that identifies this worker in container labels.
+    """
 
     def __init__(self, engine: Engine, owner: Path, files: Files, changed: Callable[[], None]) -> None:
         self._engine = engine
@@ -99,12 +102,12 @@ class EngineContainers:
         self._jobs = Jobs()
         self._adopted = asyncio.Event()
         self._logs = Logs(engine)
-        self._maker = Maker(engine, files)
+        self._factory = Maker(engine, files)
         self._volumes = EngineVolumes(engine, f"{_WORKER_LABEL}={owner}", _OWN_LABELS)
         self._threads = Threads()
 
     def statuses(self) -> Mapping[str, TaskStatus]:
-        """The status of every task that was started here and not forgotten, by task id."""
+        """Return the status of every task that has not been forgotten, by task id."""
         return {task_id: run.status for task_id, run in self._runs.items()}
 
     def is_alive(self, task_id: str) -> bool:
@@ -113,33 +116,35 @@ class EngineContainers:
 
     @property
     def ready(self) -> bool:
-        """Whether the engine has answered, so that it is known what runs in it."""
+        """True once the engine has responded and the existing containers have been adopted."""
         return self._adopted.is_set()
 
     async def adopt(self) -> None:
-        """Find the tasks of an earlier worker: now, or as soon as the engine answers."""
-        asked = asyncio.Event()
-        self._jobs.start(self._adopt_at_last(asked))
+        """Take over the containers of a previous worker process. If the engine is unreachable, return and
+        keep trying in the background.
+        """
+        attempted = asyncio.Event()
+        self._jobs.start(self._adopt_with_retries(attempted))
         try:
-            async with asyncio.timeout(_ANSWER_S):
-                await asked.wait()
+            async with asyncio.timeout(_TIMEOUT_S):
+                await attempted.wait()
         except TimeoutError:
-            log.warning("containers wait for their engine", error=f"no answer within {_ANSWER_S:g} s")
+            log.warning("container engine unreachable", error=f"no answer within {_TIMEOUT_S:g} s")
 
-    async def _adopt_at_last(self, asked: asyncio.Event) -> None:
+    async def _adopt_with_retries(self, attempted: asyncio.Event) -> None:
         while not self.ready:
             try:
                 await self._adopt()
             except (DockerError, ClientError) as error:
-                if not asked.is_set():
-                    log.warning("containers wait for their engine", error=str(error))
-                asked.set()
+                if not attempted.is_set():
+                    log.warning("container engine unreachable", error=str(error))
+                attempted.set()
                 await asyncio.sleep(_ENGINE_POLL_S)
-        asked.set()
+        attempted.set()
         self._changed()
 
     async def _adopt(self) -> None:
-        """What never ran is taken away, to be started anew."""
+        """Supervise this worker's started containers, and remove those of tasks that never started."""
         containers = await self._engine.containers.list(
             all=True, filters=json.dumps({"label": [f"{_WORKER_LABEL}={self._owner}"]})
         )
@@ -148,8 +153,8 @@ class EngineContainers:
             task_id = container["Labels"].get(TASK_LABEL, "")
             if HOLDER_LABEL not in container["Labels"] and container["State"] != "created":
                 ran.add(task_id)
-                run = self._runs.get(task_id) or self._run(task_id, container["Names"][0].lstrip("/"))
-                run.begun.set()
+                run = self._runs.get(task_id) or self._add_run(task_id, container["Names"][0].lstrip("/"))
+                run.started.set()
                 self._supervise(run, self._follow)
         for container in containers:
             if container["Labels"].get(TASK_LABEL) not in ran:
@@ -157,21 +162,21 @@ class EngineContainers:
         self._adopted.set()
 
     def start(self, spec: TaskSpec) -> None:
-        """Start a task that this worker does not know yet."""
+        """Start a task. Each task may be started only once."""
         assert spec.task_id not in self._runs, "a task is started once"
-        run = self._run(spec.task_id, f"{spec.name}.{spec.task_id}")
+        run = self._add_run(spec.task_id, f"{spec.name}.{spec.task_id}")
         run.spec = spec
         self._supervise(run, self._launch)
 
     def stop(self, task_id: str) -> None:
-        """Ask a task to end: SIGTERM, and SIGKILL when its grace period is over. Asking again is harmless."""
+        """Send the task its stop signal, and SIGKILL after its grace period. Repeated calls do nothing."""
         run = self._runs[task_id]
         if not run.stopping and not run.ended.is_set():
             run.stopping = True
-            self._jobs.start(self._end(run))
+            self._jobs.start(self._terminate(run))
 
     def forget(self, task_id: str) -> None:
-        """Stop it, and remove all there is of it."""
+        """Stop the task, then remove its containers, its files and its status."""
         run = self._runs[task_id]
         if not run.forget:
             run.forget = True
@@ -179,33 +184,36 @@ class EngineContainers:
             self._jobs.start(self._discard(run))
 
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer:
-        """What these tasks wrote. FailedPrecondition if there is nothing but an engine that does not tell."""
-        until = asyncio.get_running_loop().time() + _LOGS_S
+        """Return the requested log lines. Raise FailedPrecondition if there are errors and no lines."""
+        until = asyncio.get_running_loop().time() + _LOG_TIMEOUT_S
         limits = Limits(max(_LOG_BYTES // max(len(question.tasks), 1), 1024), until)
         since_ns = question.since.ToNanoseconds()
         logs = await asyncio.gather(*(self._read_log(each, since_ns, limits) for each in question.tasks))
         answer = dispatcher.LogAnswer()
         for each, _ in logs:
             answer.MergeFrom(each)
-        trouble = next(filter(None, (why for _, why in logs)), "")
-        if trouble and not answer.lines:
-            raise FailedPrecondition(trouble)
+        error_text = next(filter(None, (reason for _, reason in logs)), "")
+        if error_text and not answer.lines:
+            raise FailedPrecondition(error_text)
         return answer
 
     async def _read_log(
-        self, asked: dispatcher.LogPosition, since_ns: int, limits: Limits
+        self, position: dispatcher.LogPosition, since_ns: int, limits: Limits
     ) -> tuple[dispatcher.LogAnswer, str]:
-        """The lines, and why there are none: then they are asked for again."""
+        """Return one task's log lines and an error message. After an error, the position is unchanged."""
         try:
-            run = self._runs[asked.task_id]
+            run = self._runs[position.task_id]
             ended = run.ended.is_set()
-            return await self._logs.read(run.container.id, asked, since_ns, ended=ended, limits=limits), ""
+            return await self._logs.read(run.container.id, position, since_ns, ended=ended, limits=limits), ""
         except Exception as error:
-            return dispatcher.LogAnswer(next=[asked]), explained(error)
+            return dispatcher.LogAnswer(next=[position]), explained(error)
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
-        """Run a command inside of the task. FailedPrecondition if the engine refuses; DeadlineExceeded if the
-        command takes too long: it then runs on, as the engine cannot end it."""
+        """Run a command in the task's container to completion, and return its exit status and output.
+
+        Raise FailedPrecondition if the engine refuses. Raise DeadlineExceeded if the command takes too long;
+        it then keeps running, because the engine cannot kill it.
+        """
         try:
             async with asyncio.timeout(EXECUTION_TIMEOUT_S):
                 with refusals():
@@ -214,21 +222,24 @@ class EngineContainers:
             raise too_long() from None
 
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> ExecContainer:
-        """FailedPrecondition if the engine refuses; DeadlineExceeded if it does not answer."""
+        """Start an interactive command in the task's container.
+
+        Raise FailedPrecondition if the engine refuses, and DeadlineExceeded if it does not respond.
+        """
         try:
             async with asyncio.timeout(EXECUTION_TIMEOUT_S):
                 with refusals():
                     return await exec_container.start(self._runs[task_id].container, spec)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"the container engine did not start it within {EXECUTION_TIMEOUT_S:g} s",
-                hint="Look at the engine on the task's node.",
+                f"the container engine did not start the command within {EXECUTION_TIMEOUT_S:g} s",
+                hint="Check the container engine on the task's node.",
             ) from None
 
     async def first_process(self, task_id: str) -> int:
-        """The first process's pid as this host numbers it; 0 if there is none, or the engine is away."""
+        """Return the host pid of the container's init, or 0 if there is none or the engine is unreachable."""
         with suppress(DockerError, ClientError, TimeoutError):
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 return int((await self._runs[task_id].container.show())["State"]["Pid"])
         return 0
 
@@ -242,10 +253,10 @@ class EngineContainers:
         return await self._volumes.remove(name)
 
     async def forget_all(self) -> None:
-        """Stop everything, and wait until it is gone; containers of an engine that is away stay."""
-        if not await self._answers():
+        """Stop and remove all tasks, and wait until they are gone. Only warn if the engine is unreachable."""
+        if not await self._is_reachable():
             log.warning(
-                "containers were not removed: their engine does not answer",
+                "cannot remove containers: the container engine is unreachable",
                 remedy=f"docker rm --force $(docker ps -aq --filter label={_WORKER_LABEL}={self._owner})",
             )
             await self._jobs.cancel()
@@ -256,63 +267,65 @@ class EngineContainers:
         await self._threads.run(self._files.remove_all)
 
     async def close(self) -> None:
-        """Let go of the tasks; they run on."""
+        """Stop supervising the tasks and leave them running."""
         await self._jobs.cancel()
         self._logs.close()
         await self._engine.close()
 
-    async def _answers(self) -> bool:
+    async def _is_reachable(self) -> bool:
         with suppress(DockerError, ClientError, TimeoutError):
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 await self._engine.version()
                 return True
         return False
 
-    def _run(self, task_id: str, name: str) -> Run:
+    def _add_run(self, task_id: str, name: str) -> Run:
         status = TaskStatus(task_id=task_id, state=types.TASK_STATE_PREPARING)
         container, net = (self._engine.containers.container(each) for each in (name, f"{name}.net"))
         run = self._runs[task_id] = Run(status, container, net)
         return run
 
-    def _supervise(self, run: Run, life: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
-        """A part of a task's life. What goes wrong in a way that nobody expected ends it, and is told."""
+    def _supervise(self, run: Run, lifecycle: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
+        """Run `lifecycle` in the background. On an unexpected error, remove the task's containers and report
+        it as failed.
+        """
 
         async def supervised() -> None:
             try:
-                await life(run)
+                await lifecycle(run)
             except Exception as error:
-                log.exception("task given up", task=run.status.task_id)
-                await self._remove_at_last(run)
-                self._finish(run, types.TASK_STATE_FAILED, f"swarmnet-worker gave it up: {error!r}")
+                log.exception("task supervision failed", task=run.status.task_id)
+                await self._remove_with_retries(run)
+                self._finish(run, types.TASK_STATE_FAILED, f"internal error in swarmnet-worker: {error!r}")
 
         self._jobs.start(supervised())
 
     async def _launch(self, run: Run) -> None:
-        assert run.spec is not None, "it is to begin"
+        assert run.spec is not None, "the task has not been launched yet"
         spec, run.spec = run.spec, None
         if not self.ready:
-            self._set(run, types.TASK_STATE_PREPARING, _WAITS)
+            self._set_status(run, types.TASK_STATE_PREPARING, _WAITING)
             await self._adopted.wait()
-            if run.begun.is_set():
-                return  # an earlier worker started it
+            if run.started.is_set():
+                return  # a previous worker process started it
         while not run.stopping:
-            run.image = asyncio.create_task(self._maker.provide(spec))
-            with self._naming(run, f"getting image {spec.image}"):
+            run.image = asyncio.create_task(self._factory.provide(spec))
+            with self._report_if_slow(run, f"getting image {spec.image}"):
                 await asyncio.gather(run.image, return_exceptions=True)
             if run.image.cancelled():
                 break
             try:
                 run.image.result()
                 labels = {TASK_LABEL: spec.task_id, _WORKER_LABEL: self._owner}
-                with self._naming(run, "waiting for the container engine to start it"):
-                    await self._maker.make(spec, run.container, run.holder, labels)
+                with self._report_if_slow(run, "waiting for the container engine to start it"):
+                    await self._factory.make(spec, run.container, run.holder, labels)
             except (DockerError, ClientError, SwarmnetError, OSError) as error:
-                if await self._answers():
+                if await self._is_reachable():
                     await self._remove(run)
                     self._finish(run, types.TASK_STATE_REJECTED, explained(error))
                     return
-                self._set(run, types.TASK_STATE_PREPARING, _WAITS)
-                while not await self._answers():  # noqa: ASYNC110
+                self._set_status(run, types.TASK_STATE_PREPARING, _WAITING)
+                while not await self._is_reachable():  # noqa: ASYNC110
                     await asyncio.sleep(_ENGINE_POLL_S)
                 await self._remove(run)
             else:
@@ -322,19 +335,21 @@ class EngineContainers:
         self._finish(run, types.TASK_STATE_SHUTDOWN, "stopped before it started")
 
     async def _follow(self, run: Run) -> None:
-        run.begun.set()
+        run.started.set()
         self._supervise(run, self._follow_container)
-        self._jobs.start(self._check_early(run))  # a task does without it
+        self._jobs.start(self._check_early(run))  # optional, so its errors do not fail the task
         await self._watch(run)
 
     async def _follow_container(self, run: Run) -> None:
-        """A task runs once it is healthy, if its engine checks that; an unhealthy one is stopped."""
+        """Report the task as running once it is healthy or has no health check. Stop it if it turns
+        unhealthy.
+        """
         while not run.ended.is_set():
             with suppress(DockerError, ClientError):
                 state = (await run.container.show())["State"]
                 health = state.get("Health", {}).get("Status", "none")
                 if health in ("none", "healthy") and state["Running"]:
-                    self._runs_now(run)
+                    self._mark_running(run)
                 if health == "none":
                     return
                 if health == "unhealthy" and not run.stopping:
@@ -346,29 +361,31 @@ class EngineContainers:
             await asyncio.sleep(_HEALTH_POLL_S)
 
     async def _check_early(self, run: Run) -> None:
-        """The engine looks only after the first interval, and a task that is up is to be known soon."""
-        with suppress(DockerError, ClientError, TimeoutError):  # then the engine's own checks decide alone
+        """Run the health check directly until it passes, because the engine waits a full interval first."""
+        with suppress(DockerError, ClientError, TimeoutError):  # fall back to the engine's own checks
             health = (await run.container.show())["Config"].get("Healthcheck") or {}
             kind, *words = health.get("Test") or ["NONE"]
             command = ["/bin/sh", "-c", *words] if kind == "CMD-SHELL" else words
-            with self._naming(run, "not healthy yet"):
+            with self._report_if_slow(run, "not healthy yet"):
                 while kind != "NONE" and run.status.state != _RUNNING and not run.ended.is_set():
                     async with asyncio.timeout(EXECUTION_TIMEOUT_S):
                         result = await execution.run(run.container, command)
                     if result.exit_code == 0:
-                        self._runs_now(run)
+                        self._mark_running(run)
                     else:
                         await asyncio.sleep(_HEALTH_POLL_S)
 
-    def _runs_now(self, run: Run) -> None:
-        """Unless it has ended while the engine was asked."""
+    def _mark_running(self, run: Run) -> None:
+        """Set the task's state to RUNNING, unless it has ended in the meantime."""
         if run.status.state != _RUNNING and not run.ended.is_set():
-            self._set(run, _RUNNING)
+            self._set_status(run, _RUNNING)
 
     async def _watch(self, run: Run) -> None:
-        """Returns when the task has ended, whatever happens to its engine meanwhile. One of which the engine
-        can tell nothing is lost."""
-        refused = 0
+        """Wait until the container exits, across engine restarts, and report the result.
+
+        The task fails if the container disappears or the engine keeps returning errors for it.
+        """
+        errors = 0
         while True:
             try:
                 await run.container.wait()
@@ -377,14 +394,14 @@ class EngineContainers:
                 if error.status == NOT_FOUND:
                     self._finish(run, types.TASK_STATE_FAILED, _LOST)
                     return
-                refused = refused + 1 if await self._answers() else 0
-                if refused == _REFUSALS:
+                errors = errors + 1 if await self._is_reachable() else 0
+                if errors == _MAX_STATE_ERRORS:
                     await self._remove(run)
-                    why = f"its state cannot be read: {explained(error)}"
-                    self._finish(run, types.TASK_STATE_FAILED, why)
+                    reason = f"its state cannot be read: {explained(error)}"
+                    self._finish(run, types.TASK_STATE_FAILED, reason)
                     return
                 await asyncio.sleep(_ENGINE_POLL_S)
-            except (ClientError, ValueError):  # the engine went away while it answered
+            except (ClientError, ValueError):  # the engine disconnected in the middle of a response
                 await asyncio.sleep(_ENGINE_POLL_S)
             else:
                 if not state["Running"]:
@@ -398,58 +415,62 @@ class EngineContainers:
         elif run.unhealthy:
             self._finish(run, types.TASK_STATE_FAILED, run.unhealthy, code)
         elif state.get("OOMKilled"):
-            self._finish(run, types.TASK_STATE_FAILED, "it used more memory than it may", code)
+            self._finish(run, types.TASK_STATE_FAILED, "killed: the task exceeded its memory limit", code)
         elif code:
             self._finish(run, types.TASK_STATE_FAILED, f"the command ended with {code}", code)
         else:
             self._finish(run, types.TASK_STATE_COMPLETE, "")
 
-    async def _end(self, run: Run) -> None:
-        """The engine keeps to the grace period, also when this worker dies meanwhile."""
+    async def _terminate(self, run: Run) -> None:
+        """Have the engine stop the container. It enforces the grace period even if the worker dies."""
         if run.image is not None:
             run.image.cancel()
-        await run.begun.wait()
-        with self._naming(run, _STOPPING):
+        await run.started.wait()
+        with self._report_if_slow(run, _STOPPING):
             while not run.ended.is_set():
                 try:
                     await run.container.stop()
                     await run.ended.wait()
-                except (DockerError, ClientError):  # the engine is away; `_watch` knows when the task is
+                # the engine is unreachable; `_watch` detects the task's end
+                except (DockerError, ClientError):
                     await asyncio.sleep(_ENGINE_POLL_S)
 
     async def _discard(self, run: Run) -> None:
         await run.ended.wait()
-        await self._remove_at_last(run)
+        await self._remove_with_retries(run)
         await self._threads.run(self._files.remove, run.status.task_id)
         del self._runs[run.status.task_id]
         self._changed()
 
-    async def _remove_at_last(self, run: Run) -> None:
-        while not await self._remove(run):  # noqa: ASYNC110 - the engine is away
+    async def _remove_with_retries(self, run: Run) -> None:
+        while not await self._remove(run):  # noqa: ASYNC110 - the engine is unreachable
             await asyncio.sleep(_ENGINE_POLL_S)
 
     async def _remove(self, run: Run) -> bool:
-        """The task's container first. False if the engine does not answer."""
+        """Remove the task's container and then its holder. Report whether both are gone."""
         return await delete(run.container) and await delete(run.holder)
 
     def _finish(self, run: Run, state: types.TaskState.ValueType, message: str, code: int = 0) -> None:
         if not run.ended.is_set():
-            run.begun.set()
+            run.started.set()
             run.ended.set()
-            self._set(run, state, message, code)
+            self._set_status(run, state, message, code)
 
-    def _naming(self, run: Run, what: str) -> AbstractContextManager[None]:
-        """Wraps a part of the task's life in which its engine has something to do."""
+    def _report_if_slow(self, run: Run, what: str) -> AbstractContextManager[None]:
+        """Return a context manager that shows `what` in the task's status if the enclosed step is slow."""
 
-        def say(text: str) -> None:
+        def set_message(text: str) -> None:
             if not run.ended.is_set():
-                self._set(run, run.status.state, text)
+                self._set_status(run, run.status.state, text)
 
-        return long_waits.named(what, say)
+        return long_waits.named(what, set_message)
 
-    def _set(self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0) -> None:
+    def _set_status(
+        self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0
+    ) -> None:
         task_id = run.status.task_id
-        if run.status.message == _STOPPING and not run.ended.is_set():  # also if it gets healthy meanwhile
+        # keep the message if the task turns healthy meanwhile
+        if run.status.message == _STOPPING and not run.ended.is_set():
             message = _STOPPING
         run.status = TaskStatus(task_id=task_id, state=state, message=message, exit_code=code)
         log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)

@@ -1,4 +1,4 @@
-"""How a task's containers come to be: its image, its holder in the prepared network, and itself."""
+"""Creation of a container task: its images, its holder container and its own container."""
 
 from __future__ import annotations
 
@@ -25,12 +25,14 @@ from swarmnet.worker.threads import Threads
 HOLDER_LABEL: Final = "swarmnet.holder"
 _MOVE_POLL_S: Final = 0.01
 _MOVE_S: Final = 5.0
-"""A worker in a container of its own never sees the holder's process; that has moved long before."""
-_MAPPED: Final = {
+"""How long to wait for the holder to enter the task's network namespace. A worker that itself runs in a
+container cannot see the holder's process, and always waits this long.
+"""
+_USER_NAMESPACE_OPTIONS: Final = {
     "name=userns": "maps the users of containers (userns-remap)",
     "name=rootless": "runs without root's rights (rootless)",
 }
-"""How an engine says that its containers are in user namespaces of their own."""
+"""The engine's security options that put containers in user namespaces, with a description of each."""
 
 
 class Maker:
@@ -40,16 +42,18 @@ class Maker:
         self._threads = Threads()
 
     async def provide(self, spec: TaskSpec) -> None:
-        """An image that the engine does not have is pulled, once for all who wait; our own is loaded."""
+        """Pull the task's image and load the holder image if the engine lacks them. Concurrent tasks share
+        one pull.
+        """
         for name, auth in ((holder.IMAGE, ""), (spec.image, spec.asked.registry_auth)):
             try:
                 await self._engine.images.inspect(name)
             except DockerError as error:
                 if error.status != NOT_FOUND:
                     raise
-                await self._images.make((name, auth), partial(self._get, name, spec))
+                await self._images.make((name, auth), partial(self._fetch_image, name, spec))
 
-    async def _get(self, name: str, spec: TaskSpec) -> None:
+    async def _fetch_image(self, name: str, spec: TaskSpec) -> None:
         if name == holder.IMAGE:
             await self._engine.images.import_image(holder.archive())
         else:
@@ -58,35 +62,42 @@ class Maker:
     async def make(
         self, spec: TaskSpec, container: DockerContainer, net: DockerContainer, labels: Mapping[str, str]
     ) -> None:
-        """Both, started. DockerError; FailedPrecondition if the engine's containers cannot be connected."""
+        """Create and start the holder `net` and the task's container.
+
+        Raise DockerError, or FailedPrecondition if the engine's containers cannot join the network namespace.
+        """
         create = self._engine.containers.create
-        if spec.image == holder.IMAGE:  # a place, for a container that somebody else starts
+        if spec.image == holder.IMAGE:  # an attachment: the user starts the container that joins this holder
             await create(requests.for_holder(spec, labels), name=container.id)
             await container.start()
-            await self._until_moved(container, spec.namespace)
+            await self._wait_for_holder(container, spec.namespace)
             return
         await create(requests.for_holder(spec, {**labels, HOLDER_LABEL: "1"}), name=net.id)
         await net.start()
         files = await self._threads.run(self._files.provide, spec)
-        await self._until_moved(net, spec.namespace)
+        await self._wait_for_holder(net, spec.namespace)
         hidden = await self._threads.run(private.directories, ())
         await create(requests.for_task(spec, labels, net.id, files, hidden), name=container.id)
         await container.start()
 
-    async def _until_moved(self, net: DockerContainer, namespace: Path) -> None:
-        """Whoever joins the holder before it has moved is in a network with nobody else."""
+    async def _wait_for_holder(self, net: DockerContainer, namespace: Path) -> None:
+        """Wait until the holder has entered `namespace`; a container that joined earlier would have no
+        network.
+
+        Raise FailedPrecondition if the holder exits.
+        """
         end = asyncio.get_running_loop().time() + _MOVE_S
         while (state := (await net.show())["State"])["Running"]:
             if _is_in(state["Pid"], namespace) or asyncio.get_running_loop().time() > end:
                 return
             await asyncio.sleep(_MOVE_POLL_S)
-        raise FailedPrecondition(await self._why_not())
+        raise FailedPrecondition(await self._explain_failure())
 
-    async def _why_not(self) -> str:
+    async def _explain_failure(self) -> str:
         options: list[str] = []
         with suppress(DockerError):
             options = (await self._engine.system.info())["SecurityOptions"] or []
-        for option, what in _MAPPED.items():
+        for option, what in _USER_NAMESPACE_OPTIONS.items():
             if option in options:
                 return (
                     f"the container engine {what}: its containers cannot join the swarm's networks. "
@@ -96,6 +107,6 @@ class Maker:
 
 
 def _is_in(pid: int, namespace: Path) -> bool:
-    with suppress(OSError):  # it has just ended
+    with suppress(OSError):  # the process has exited
         return os.path.samestat(os.stat(f"/proc/{pid}/ns/net"), os.stat(namespace))
     return False

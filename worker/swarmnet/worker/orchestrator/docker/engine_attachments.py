@@ -1,7 +1,7 @@
-"""Places on swarm networks for containers that the swarm did not start.
+"""Attachments of standalone containers, which the swarm did not start, to swarm networks.
 
-A place is a task whose container only holds the network namespace that the data path prepared. A container of
-the host's engine joins it, so it is connected and protected before it begins.
+An attachment runs only a holder container, in the network namespace that the data path prepared. The
+standalone container joins the holder, so it is connected and protected before it starts.
 """
 
 from __future__ import annotations
@@ -15,28 +15,31 @@ from aiodocker import Docker, DockerError
 from aiohttp import ClientError
 
 LABEL: Final = "swarmnet.place"
-"""The label of the container that takes a place; its value is the place's task."""
-_COMES_S: Final = 20.0
-_LOOK_S: Final = 1.0
+"""The label on a standalone container that holds the task id of its attachment."""
+_APPEAR_TIMEOUT_S: Final = 20.0
+_POLL_S: Final = 1.0
 _WAIT_S: Final = 10.0
-"""An engine never answers who began to wait while it was removing the container."""
+"""The timeout of one wait request. The engine never answers a request made while it removes the container."""
 
 
 async def until_left(engine: Docker, task_id: str) -> None:
-    """Returns when the container that took the place is removed, or when none came in time. One that only
-    stopped may be started again, and keeps its place; while the engine is away nobody knows."""
+    """Wait until the container that uses an attachment is removed, or until none has appeared in time.
+
+    A stopped container keeps its attachment, because it can be restarted. The timeout starts again while the
+    engine is unreachable.
+    """
     clock = asyncio.get_running_loop().time
-    last, came = clock() + _COMES_S, False
-    asked = json.dumps({"label": [f"{LABEL}={task_id}"]})
+    deadline, appeared = clock() + _APPEAR_TIMEOUT_S, False
+    filters = json.dumps({"label": [f"{LABEL}={task_id}"]})
     while True:
         try:
-            if containers := await engine.containers.list(all=True, filters=asked):
-                came = True
+            if containers := await engine.containers.list(all=True, filters=filters):
+                appeared = True
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_WAIT_S):
                         await containers[0].wait(condition="removed")
-            elif came or clock() > last:
+            elif appeared or clock() > deadline:
                 return
-        except (DockerError, ClientError, ValueError):  # the engine went away, also while it answered
-            last = clock() + _COMES_S
-        await asyncio.sleep(_LOOK_S)
+        except (DockerError, ClientError, ValueError):  # the engine is unreachable or disconnected
+            deadline = clock() + _APPEAR_TIMEOUT_S
+        await asyncio.sleep(_POLL_S)

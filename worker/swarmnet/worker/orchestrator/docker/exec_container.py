@@ -1,4 +1,4 @@
-"""A command inside of a container that somebody talks with: the engine has its input, output and terminal."""
+"""The worker's side of `exec` in a container task, through the Docker engine."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from aiohttp import ClientError
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
 
 _STDERR: Final = 2
-"""The engine's number for that stream."""
+"""The stream number of stderr in the engine's multiplexed output."""
 _RESIZE_TRIES: Final = 10
 _RESIZE_PAUSE_S: Final = 0.02
-"""An engine has no terminal yet for a moment after the start."""
+"""The pause between resize attempts. The engine has no terminal for a moment after the start."""
 
 
 class ExecContainer:
-    """`stream`: aiodocker's; None of what runs detached."""
+    """An interactive command in a container. `stream` is None if the command is detached."""
 
     def __init__(self, started: Exec, stream: Any, spec: ExecSpec) -> None:
         self._exec, self._stream, self._spec = started, stream, spec
 
-    async def run(self, say: Callable[[ExecOutput], Awaitable[None]]) -> int:
-        """Returns the exit status, once the program has ended and `say` got all its output. DockerError."""
+    async def run(self, emit: Callable[[ExecOutput], Awaitable[None]]) -> int:
+        """Pass the command's output to `emit` until the command exits, then return its exit status."""
         if self._stream is None:
             return 0
         if self._spec.tty and self._spec.HasField("size"):
@@ -38,11 +38,11 @@ class ExecContainer:
         while (message := await self._stream.read_out()) is not None:
             error = message.stream == _STDERR
             data = bytes(message.data)
-            await say(ExecOutput(err=data) if error else ExecOutput(out=data))
+            await emit(ExecOutput(err=data) if error else ExecOutput(out=data))
         return int((await self._exec.inspect())["ExitCode"] or 0)
 
     async def take(self, message: ExecInput) -> None:
-        """Returns when the engine has room for more."""
+        """Handle one client message: input, end of input, resize or signal. Block while stdin is full."""
         kind = message.WhichOneof("message")
         if kind == "size" and self._spec.tty:
             await self._resize(message.size)
@@ -53,10 +53,12 @@ class ExecContainer:
                 if kind == "data":
                     await self._stream.write_in(message.data)
                 elif kind == "end" and not self._spec.tty:
-                    self._stream._resp.connection.transport.write_eof()  # noqa: SLF001 - it can only close both ways
+                    self._stream._resp.connection.transport.write_eof()  # noqa: SLF001 - aiodocker has no half-close
 
     def leave(self) -> bool:
-        """The engine does with the program what it does when its own client goes."""
+        """Handle the client's disconnect. Return False, so the stream is closed as if a docker client had
+        left.
+        """
         return False
 
     async def close(self) -> None:
@@ -73,7 +75,7 @@ class ExecContainer:
                 return
 
     async def _signal(self, number: int) -> None:
-        """The engine has no call for it: this host does it, if it is the engine's."""
+        """Signal the command with kill(2) if it runs on this host. The engine's API cannot signal an exec."""
         with suppress(DockerError, ClientError, OSError):
             inspected = await self._exec.inspect()
             if inspected["Running"] and _is_in(inspected["ContainerID"], inspected["Pid"]):
@@ -85,7 +87,7 @@ def _is_in(container_id: str, pid: int) -> bool:
 
 
 async def start(container: DockerContainer, spec: ExecSpec) -> ExecContainer:
-    """DockerError, ClientError."""
+    """Start an interactive command in a container. Raise DockerError or ClientError on failure."""
     execution = await container.exec(
         list(spec.command),
         stdin=spec.stdin,
@@ -98,5 +100,5 @@ async def start(container: DockerContainer, spec: ExecSpec) -> ExecContainer:
         await execution.start(detach=True)
         return ExecContainer(execution, None, spec)
     stream = execution.start()
-    await stream._init()  # noqa: SLF001 - else it starts with the first reading
+    await stream._init()  # noqa: SLF001 - otherwise the command starts only at the first read
     return ExecContainer(execution, stream, spec)

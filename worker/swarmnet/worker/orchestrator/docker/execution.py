@@ -15,15 +15,15 @@ _STDERR: Final = 2
 
 
 async def run(container: DockerContainer, command: Sequence[str]) -> dispatcher.Execution:
-    """Runs the command until it has ended. DockerError."""
+    """Run a command in a container to completion, and return its exit status and size-limited output."""
     started = await container.exec(list(command))
-    kept, truncated = {False: bytearray(), True: bytearray()}, False
+    outputs, truncated = {False: bytearray(), True: bytearray()}, False
     async with started.start() as stream:
         while (message := await stream.read_out()) is not None:
-            written = kept[message.stream == _STDERR]
+            written = outputs[message.stream == _STDERR]
             truncated |= len(written) + len(message.data) > EXECUTION_BYTES
             written += message.data[: EXECUTION_BYTES - len(written)]
     code = (await started.inspect())["ExitCode"]
     return dispatcher.Execution(
-        out=bytes(kept[False]), err=bytes(kept[True]), exit_code=code, truncated=truncated
+        out=bytes(outputs[False]), err=bytes(outputs[True]), exit_code=code, truncated=truncated
     )

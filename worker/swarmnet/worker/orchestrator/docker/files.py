@@ -1,4 +1,4 @@
-"""Secrets and configs for containers: in memory, on a tmpfs of the worker's own, and mounted from there."""
+"""Secrets and configs of container tasks, kept on a tmpfs of the worker and bind-mounted from there."""
 
 from __future__ import annotations
 
@@ -17,15 +17,17 @@ _MODE: Final = 0o444
 
 
 class Files:
-    """Below `folder`, one folder for each task. Methods block: use a thread."""
+    """The tmpfs at `folder`, with one directory of secrets and configs per task. All methods block."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._mounting = Lock()
 
     def provide(self, spec: TaskSpec) -> list[tuple[Path, str]]:
-        """Writes the task's secrets and configs: where each file is, and where the task is to find it.
-        OSError without memory for them."""
+        """Write the task's secrets and configs. Return each file's host path and its target in the container.
+
+        Raise OSError if memory runs out.
+        """
         files = (*spec.asked.secrets, *spec.asked.configs)
         if not files:
             return []
@@ -35,7 +37,7 @@ class Files:
         provided = []
         for number, file in enumerate(files):
             if file.id not in spec.blobs:
-                raise Internal(f"the managers did not send what {file.name} holds")
+                raise Internal(f"the managers did not send the data of {file.name}")
             path = folder / str(number)
             path.write_bytes(spec.blobs[file.id])
             os.chown(path, int(file.uid or 0), int(file.gid or 0))
@@ -44,16 +46,16 @@ class Files:
         return provided
 
     def remove(self, task_id: str) -> None:
-        """Removes the task's files, if there are any."""
+        """Remove the task's files, if there are any."""
         shutil.rmtree(self._folder / task_id, ignore_errors=True)
 
     def remove_all(self) -> None:
-        """The tmpfs, too."""
+        """Unmount the tmpfs, which removes the files of all tasks."""
         if os.path.ismount(self._folder):
             check(libc.umount2(os.fsencode(self._folder), MNT_DETACH), f"umount {self._folder}")
 
     def _mount(self) -> None:
-        """Mounts the tmpfs once: a second one would hide the files of the first."""
+        """Mount the tmpfs unless it is mounted. A second mount would hide the existing files."""
         with self._mounting:
             if not os.path.ismount(self._folder):
                 self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)

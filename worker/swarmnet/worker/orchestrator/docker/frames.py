@@ -1,8 +1,9 @@
-"""What an engine sends of a log: frames, each a line or, if that is long, a part of one.
+"""The parser of a Docker engine's log stream, in which each frame holds a line or part of a long line.
 
-    stream (1 stdout, 2 stderr)   0 0 0   size, 4 bytes   2026-01-31T12:00:00.123456789Z text\n
+      stream (1 stdout, 2 stderr)   0 0 0   size, 4 bytes   2026-01-31T12:00:00.123456789Z text\n
 
-A part of a line that goes on has no end of line. https://docs.docker.com/reference/api/engine/#tag/Container/operation/ContainerAttach
+A frame without a final newline continues in the next one. See
+https://docs.docker.com/reference/api/engine/#tag/Container/operation/ContainerAttach
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ _STDERR: Final = 2
 
 
 def read_lines(task_id: str, raw: bytes, *, ended: bool) -> tuple[list[types.LogLine], bytes]:
-    """The lines, and what is left: a begun frame, or parts of a line whose end is not there yet.
+    """Parse log frames. Return the lines and the remaining bytes: a partial frame or an unfinished line.
 
-    A line that is all there is comes in its parts; so does the last one of a log that has `ended`.
+    The parts of an unfinished line are returned as lines if there is no complete line, or if the log has
+    `ended`.
     """
     lines: list[types.LogLine] = []
     if raw[:1].isdigit():
-        return _of_terminal(task_id, raw, ended=ended)
+        return _read_terminal_lines(task_id, raw, ended=ended)
     at, whole = 0, (0, 0)
     while len(raw) - at >= _HEADER.size:
         stream, size = _HEADER.unpack_from(raw, at)
@@ -42,8 +44,8 @@ def read_lines(task_id: str, raw: bytes, *, ended: bool) -> tuple[list[types.Log
     return lines[:count], raw[at:]
 
 
-def _of_terminal(task_id: str, raw: bytes, *, ended: bool) -> tuple[list[types.LogLine], bytes]:
-    """What a container wrote to one comes without frames: each line begins with its time."""
+def _read_terminal_lines(task_id: str, raw: bytes, *, ended: bool) -> tuple[list[types.LogLine], bytes]:
+    """Parse the log of a container with a terminal, which has timestamped lines and no frames."""
     *whole, rest = raw.split(b"\n")
     if ended and rest:
         whole, rest = [*whole, rest], b""

@@ -1,12 +1,11 @@
-"""The image of a container that does nothing but be in a network namespace that this worker prepared.
+"""The image of the holder, an idle container that sits in a network namespace prepared by the worker.
 
-An engine joins a container to the namespace of another container, never to one that somebody else made. So
-each task gets a holder first: a container whose only program moves itself into the namespace, mounted at
-/netns, and then waits for ever. The task's container joins the holder, and its first instruction runs in a
-network that is connected and protected already.
+A Docker engine can join a container to another container's namespace, but not to an arbitrary one. Each task
+therefore first gets a holder, whose only program enters the namespace mounted at /netns and sleeps forever.
+The task's container joins the holder, so its network is connected and protected from its first instruction.
 
-The program is a few machine instructions, written out here: an image must come without a registry, and
-Python cannot run in an empty root.
+The program is written in machine code here, because the image must be available without a registry and Python
+cannot run in an empty root.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from swarmnet.core.errors import FailedPrecondition
 IMAGE: Final = "swarmnet-holder:1"
 PROGRAM: Final = "/hold"
 NAMESPACE: Final = "/netns"
-"""The path at which the program expects the namespace; the text stands behind the code."""
+"""The path at which the holder opens the namespace. The string is appended to the machine code."""
 
 _X86_64: Final = bytes.fromhex(
     "b802000000"  # mov  eax, 2           open(
@@ -68,18 +67,18 @@ _AARCH64: Final = struct.pack(
     0xD4000001,  # svc  0
 )
 _MACHINES: Final = {"x86_64": (62, _X86_64), "aarch64": (183, _AARCH64)}
-"""Their numbers in ELF's header (elf.h, EM_*)."""
+"""The ELF machine number (EM_* in elf.h) and the code for each architecture."""
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 _BASE: Final = 0x400000
 _HEADERS_BYTES: Final = 64 + 56
 
 
 def program(machine: str) -> bytes:
-    """An ELF executable of one segment. FailedPrecondition for a machine that has none."""
+    """Return the holder's ELF executable. Raise FailedPrecondition for an unsupported architecture."""
     if machine not in _MACHINES:
         raise FailedPrecondition(
             f"containers cannot be connected on {machine} machines",
-            hint=f"Supported are {', '.join(_MACHINES)}. Use images of the worker's own store here.",
+            hint=f"Container tasks need {' or '.join(_MACHINES)}. Use `swarmnet image load` on this node.",
         )
     number, code = _MACHINES[machine]
     body = code + NAMESPACE.encode() + b"\0"
@@ -91,7 +90,7 @@ def program(machine: str) -> bytes:
 
 
 def archive() -> bytes:
-    """The image as `docker save` writes one, for an engine to load."""
+    """Return the holder image as an archive in the format of `docker save`."""
     machine = platform.machine()
     layer = _tar({PROGRAM.lstrip("/"): program(machine)})
     config = {

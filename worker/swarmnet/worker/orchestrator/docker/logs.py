@@ -1,9 +1,9 @@
-"""What containers wrote, as their engine keeps it. A position is the next line's time, in ns since 1970.
+"""Container logs, read from the Docker engine. A position is the next line's time in Unix nanoseconds.
 
-An engine finds a position by reading the log from its beginning, and knows no limit for an answer. So its
-answer is read as far as it is wanted, and stays open for a while, for whoever goes on:
+The engine finds a position by scanning the log from its start, and cannot limit the size of a response. The
+worker therefore reads only as much as it needs, and keeps the response open briefly for the next request:
 
-    history: what there is ──► live: what is written from then on ──► over: the container has ended
+      history (existing lines) ──► live (following new lines) ──► finished (the container has exited)
 """
 
 from __future__ import annotations
@@ -20,140 +20,149 @@ from swarmnet.worker.orchestrator.docker.frames import read_lines
 from swarmnet.worker.threads import Threads
 
 _IDLE_S: Final = 10.0
-"""How long an answer stays open for the next question."""
+"""How long a response stays open for the next request."""
 _QUIET_S: Final = 0.05
-"""After this time a log that is followed has nothing new."""
-_HISTORIES: Final = 8
-"""That are open at a time: each has some 400 KiB in its socket's buffers."""
+"""How long to wait for new lines in a followed log."""
+_MAX_HISTORIES: Final = 8
+"""The limit on open history responses. Each holds about 400 KiB in socket buffers."""
 _LAST_LINES: Final = 10_000
-"""More are not written between a history's end and the next question. An engine finds them at once."""
-_LONGEST_REST_BYTES: Final = 1 << 20
+"""The `tail` of a live request, which spares the engine a full scan. It is assumed to exceed the number of
+lines written between the end of the history and that request.
+"""
+_MAX_REST_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of one answer: some bytes, and what is there by a time of the event loop's clock."""
+    """The limits of one log read: a size in bytes and a deadline on the event loop's clock."""
 
-    most: int
+    max_bytes: int
     until: float
 
 
-class _Place(NamedTuple):
-    """The position of a reader. `tail`: how many of the last lines from there on it wants, or -1."""
+class _Cursor(NamedTuple):
+    """A reader's position in a task's log. `tail` selects only that many last lines; -1 selects all."""
 
     task_id: str
     from_ns: int
     tail: int
 
 
-def _place(asked: dispatcher.LogPosition, since_ns: int) -> _Place:
-    return _Place(asked.task_id, max(asked.position, since_ns), -1 if asked.position else asked.tail)
+def _cursor(requested: dispatcher.LogPosition, since_ns: int) -> _Cursor:
+    return _Cursor(
+        requested.task_id, max(requested.position, since_ns), -1 if requested.position else requested.tail
+    )
 
 
 class Logs:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._threads = Threads()
-        self._histories = asyncio.Semaphore(_HISTORIES)
-        self._open: dict[_Place, dict[_Log, asyncio.TimerHandle]] = {}
-        """Open answers, for who goes on. Several readers may be at the same place, each with its own."""
+        self._histories = asyncio.Semaphore(_MAX_HISTORIES)
+        self._open: dict[_Cursor, dict[_Log, asyncio.TimerHandle]] = {}
+        """The open log streams and their idle timers, by position. Each reader has its own stream."""
 
     async def read(
-        self, container: str, asked: dispatcher.LogPosition, since_ns: int, *, ended: bool, limits: Limits
+        self, container: str, requested: dispatcher.LogPosition, since_ns: int, *, ended: bool, limits: Limits
     ) -> dispatcher.LogAnswer:
-        """What follows the position, in order. DockerError, ClientError."""
-        place = _place(asked, since_ns)
-        log = self._take(place) or _Log(self._engine, container, self._histories)
+        """Return a container's log lines from a position on, and the next position.
+
+        Raise DockerError or ClientError if the request fails.
+        """
+        cursor = _cursor(requested, since_ns)
+        log = self._take(cursor) or _Log(self._engine, container, self._histories)
         try:
-            raw, more = await log.read(place, ended=ended, limits=limits)
-            lines, rest = await self._threads.run(read_lines, asked.task_id, raw, ended=log.at_end)
+            raw, more = await log.read(cursor, ended=ended, limits=limits)
+            lines, rest = await self._threads.run(read_lines, requested.task_id, raw, ended=log.at_end)
             log.rest = b"" if log.at_end else rest
         except BaseException:
             log.close()
             raise
-        position = max([asked.position, *(line.at.ToNanoseconds() + 1 for line in lines)])
+        position = max([requested.position, *(line.at.ToNanoseconds() + 1 for line in lines)])
         following = dispatcher.LogPosition(
-            task_id=asked.task_id, position=position, tail=-1 if position else asked.tail
+            task_id=requested.task_id, position=position, tail=-1 if position else requested.tail
         )
-        self._keep(_place(following, since_ns), log)
+        self._keep(_cursor(following, since_ns), log)
         return dispatcher.LogAnswer(lines=lines, next=[following], more=more)
 
     def close(self) -> None:
-        for place, logs in list(self._open.items()):
+        for cursor, logs in list(self._open.items()):
             for log in list(logs):
-                self._drop(place, log)
+                self._drop(cursor, log)
 
-    def _take(self, place: _Place) -> _Log | None:
-        if not (logs := self._open.get(place)):
+    def _take(self, cursor: _Cursor) -> _Log | None:
+        if not (logs := self._open.get(cursor)):
             return None
         log, idle = logs.popitem()
         idle.cancel()
         if not logs:
-            del self._open[place]
+            del self._open[cursor]
         return log
 
-    def _keep(self, place: _Place, log: _Log) -> None:
-        idle = asyncio.get_running_loop().call_later(_IDLE_S, self._drop, place, log)
-        self._open.setdefault(place, {})[log] = idle
+    def _keep(self, cursor: _Cursor, log: _Log) -> None:
+        idle = asyncio.get_running_loop().call_later(_IDLE_S, self._drop, cursor, log)
+        self._open.setdefault(cursor, {})[log] = idle
 
-    def _drop(self, place: _Place, log: _Log) -> None:
-        logs = self._open[place]
+    def _drop(self, cursor: _Cursor, log: _Log) -> None:
+        logs = self._open[cursor]
         logs.pop(log).cancel()
         if not logs:
-            del self._open[place]
+            del self._open[cursor]
         log.close()
 
 
 class _Log:
-    """The log of one container, as far as somebody has read it."""
+    """One reader's stream of a container's log."""
 
     def __init__(self, engine: Engine, container: str, histories: asyncio.Semaphore) -> None:
         self._engine, self._container, self._histories = engine, container, histories
-        self._answer: ClientResponse | None = None
-        self._live = self._over = False
+        self._response: ClientResponse | None = None
+        self._live = self._finished = False
         self.rest = b""
-        """What was read and not told yet."""
+        """Bytes that were read from the engine but not yet returned as lines."""
 
     @property
     def at_end(self) -> bool:
-        """Whether the engine has no more to say now."""
-        return self._answer is None
+        """True if no response is open, so that the engine has no more data for now."""
+        return self._response is None
 
-    async def read(self, place: _Place, *, ended: bool, limits: Limits) -> tuple[bytes, bool]:
-        """What is new, and whether to go on at once."""
+    async def read(self, cursor: _Cursor, *, ended: bool, limits: Limits) -> tuple[bytes, bool]:
+        """Return the unread log data, and whether the caller should read again immediately."""
         parts, size = [self.rest], 0
-        while not self._over and size < limits.most:
-            if self._answer is None and not await self._ask(place, limits.until):
+        while not self._finished and size < limits.max_bytes:
+            if self._response is None and not await self._request(cursor, limits.until):
                 return b"", True
-            data = await self._next(limits.most - size, limits.until, wait=ended or not self._live)
+            data = await self._next(limits.max_bytes - size, limits.until, wait=ended or not self._live)
             if data is None:
                 return b"".join(parts), ended or not self._live
             if not data:
                 self.close()
-                self._over, self._live = ended, True
+                self._finished, self._live = ended, True
                 return b"".join(parts), False
             parts.append(data)
             size += len(data)
-        if len(self.rest) > _LONGEST_REST_BYTES:
-            raise ClientError("the engine sent something that is no log")
-        return b"".join(parts), not self._over
+        if len(self.rest) > _MAX_REST_BYTES:
+            raise ClientError("the container engine sent malformed log data")
+        return b"".join(parts), not self._finished
 
-    async def _ask(self, place: _Place, until: float) -> bool:
-        """False if there is no answer by then, or there are too many histories open."""
+    async def _request(self, cursor: _Cursor, until: float) -> bool:
+        """Request the log from the engine. Return False if the response has not begun by `until`."""
         parameters = {
             "stdout": 1,
             "stderr": 1,
             "timestamps": 1,
-            "since": f"{place.from_ns // 10**9}.{place.from_ns % 10**9:09}",
+            "since": f"{cursor.from_ns // 10**9}.{cursor.from_ns % 10**9:09}",
             "follow": int(self._live),
-            "tail": _LAST_LINES if self._live else place.tail if place.tail >= 0 else "all",
+            "tail": _LAST_LINES if self._live else cursor.tail if cursor.tail >= 0 else "all",
         }
         try:
             async with asyncio.timeout_at(until):
                 if not self._live:
                     await self._histories.acquire()
                 try:
-                    self._answer = await self._engine.stream(f"containers/{self._container}/logs", parameters)
+                    self._response = await self._engine.stream(
+                        f"containers/{self._container}/logs", parameters
+                    )
                 except BaseException:
                     self._release()
                     raise
@@ -161,21 +170,21 @@ class _Log:
             return False
         return True
 
-    async def _next(self, most: int, until: float, *, wait: bool) -> bytes | None:
-        """None if nothing has come by then; nothing at the end."""
-        assert self._answer is not None
+    async def _next(self, max_bytes: int, until: float, *, wait: bool) -> bytes | None:
+        """Read the next chunk of the response. Return None on timeout and b"" at its end."""
+        assert self._response is not None
         now = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout_at(until if wait else min(until, now + _QUIET_S)):
-                return await self._answer.content.read(most)
+                return await self._response.content.read(max_bytes)
         except TimeoutError:
             return None
 
     def close(self) -> None:
-        """Closes the connection: whatever else the engine has to say, nobody reads."""
-        if self._answer is not None:
-            self._answer.close()
-            self._answer = None
+        """Close the response, discarding unread data."""
+        if self._response is not None:
+            self._response.close()
+            self._response = None
             self._release()
 
     def _release(self) -> None:

@@ -1,8 +1,8 @@
-"""Swarm networks as an engine sees them: there by name, and closed to containers that nobody made a task.
+"""Placeholders for swarm networks in the Docker engine: listed by name, but closed to standalone containers.
 
-    docker run --network my-network ...  ──► engine ──► our network driver ──► refused, with the way to do it
+      docker run --network my-network ...  ──► engine ──► swarmnet's network driver ──► error with a hint
 
-An engine asks network drivers by HTTP, at a unix socket named like the driver
+The engine calls a network driver over HTTP on a Unix socket named after the driver
 (https://github.com/moby/moby/blob/master/libnetwork/docs/remote.md).
 """
 
@@ -25,19 +25,20 @@ log = structlog.get_logger()
 
 PLUGINS: Final = Path("/run/docker/plugins")
 _RETRY_S: Final = 5.0
-_NAMING_S: Final = 2.0
-"""An answer waits no longer for a network's name: the engine may wait for it with the network locked."""
-_ANSWERS: Final[Mapping[str, Mapping[str, Any]]] = {
+_NAME_TIMEOUT_S: Final = 2.0
+"""How long a driver call waits to learn a network's name. The engine may hold the network's lock meanwhile.
+"""
+_RESPONSES: Final[Mapping[str, Mapping[str, Any]]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local"},
     "NetworkDriver.CreateNetwork": {},
     "NetworkDriver.DeleteNetwork": {},
 }
-"""Everything else is asked for a container, and refused."""
+"""The responses to supported driver calls. All other calls concern a container and are refused."""
 
 
 class Networks:
-    """Keeps the engine's swarm networks those of this node, for as long as `run` does."""
+    """The network driver plugin. While `run` is active, the engine lists this node's swarm networks."""
 
     def __init__(self, engine: Docker, driver: str = DRIVER) -> None:
         self._engine = engine
@@ -45,46 +46,49 @@ class Networks:
         self._wanted: frozenset[str] = frozenset()
         self._names: dict[str, str] = {}
         """The networks' names by the engine's ids."""
-        self._naming = asyncio.Lock()
+        self._names_lock = asyncio.Lock()
         self._wake = asyncio.Event()
 
     def show(self, names: frozenset[str]) -> None:
-        """The swarm networks that this node has tasks on."""
+        """Set the names of the swarm networks that the engine should list."""
         if names != self._wanted:
             self._wanted = names
             self._wake.set()
 
     async def run(self) -> None:
-        """Never returns. A node does without it, where there is no place for the socket: a container that
-        somebody starts on such a network is refused then, too, and only not told the way to do it."""
+        """Serve the driver and keep the engine's networks up to date, until cancelled.
+
+        If the socket cannot be created, this logs and retries. Standalone containers are still refused then,
+        only without the hint.
+        """
         while True:
             try:
                 async with self._serving():
                     while True:
                         await self._wake.wait()
                         self._wake.clear()
-                        await self._follow()
+                        await self._try_reconcile()
             except OSError as error:
-                log.warning("networks not shown to the container engine", error=str(error))
+                log.warning("failed to list networks in the container engine", error=str(error))
             await asyncio.sleep(_RETRY_S)
 
     async def withdraw(self) -> None:
-        """Show no networks any more, once `run` has ended."""
+        """Remove all swarm networks from the engine. Call this after `run` has ended."""
         self._wanted = frozenset()
         try:
             async with self._serving():
-                await self._follow()
+                await self._try_reconcile()
         except OSError as error:
-            log.warning("networks not taken from the container engine", error=str(error))
+            log.warning("failed to remove networks from the container engine", error=str(error))
 
     @asynccontextmanager
     async def _serving(self) -> AsyncIterator[None]:
-        """Answer the engine meanwhile. Without that, too, no container gets into a network of this driver."""
+        """Serve the driver's socket for the duration of the context."""
         PLUGINS.mkdir(mode=0o755, parents=True, exist_ok=True)
         socket = PLUGINS / f"{self._driver}.sock"
-        socket.unlink(missing_ok=True)  # of an earlier worker
+        socket.unlink(missing_ok=True)  # left by a previous worker process
         application = web.Application()
-        application.router.add_post("/{call}", self._answer)
+        application.router.add_post("/{call}", self._handle_call)
         server = web.AppRunner(application, access_log=None)
         await server.setup()
         try:
@@ -94,17 +98,17 @@ class Networks:
             await server.cleanup()
             socket.unlink(missing_ok=True)
 
-    async def _follow(self) -> None:
+    async def _try_reconcile(self) -> None:
         try:
-            async with self._naming:
+            async with self._names_lock:
                 await self._reconcile()
         except (DockerError, ClientError) as error:
-            log.warning("networks not shown to the container engine", error=str(error))
+            log.warning("failed to list networks in the container engine", error=str(error))
             asyncio.get_running_loop().call_later(_RETRY_S, self._wake.set)
 
     async def _reconcile(self) -> None:
-        ours = await self._engine.networks.list(filters={"driver": [self._driver]})
-        self._names = {each["Id"]: each["Name"] for each in ours}
+        existing = await self._engine.networks.list(filters={"driver": [self._driver]})
+        self._names = {each["Id"]: each["Name"] for each in existing}
         for id_, name in list(self._names.items()):
             if name not in self._wanted:
                 await (await self._engine.networks.get(id_)).delete()
@@ -115,23 +119,23 @@ class Networks:
             )
             self._names[network.id] = name
 
-    async def _answer(self, request: web.Request) -> web.Response:
+    async def _handle_call(self, request: web.Request) -> web.Response:
         call = request.match_info["call"]
-        asked = json.loads(await request.read() or b"{}")
-        if call not in _ANSWERS:  # perhaps about a network that the engine has only just made for us
+        body = json.loads(await request.read() or b"{}")
+        if call not in _RESPONSES:  # wait in case the network is still being created and its name is unknown
             with suppress(TimeoutError):
-                async with asyncio.timeout(_NAMING_S), self._naming:
+                async with asyncio.timeout(_NAME_TIMEOUT_S), self._names_lock:
                     pass
-        name = self._names.get(asked.get("NetworkID", ""), "?")
+        name = self._names.get(body.get("NetworkID", ""), "?")
         if call == "NetworkDriver.DeleteNetwork" and name in self._wanted:  # by `docker network prune`
             asyncio.get_running_loop().call_later(_RETRY_S, self._wake.set)
-        return web.json_response(_ANSWERS.get(call, {"Err": refusal(name)}))
+        return web.json_response(_RESPONSES.get(call, {"Err": refusal(name)}))
 
 
 def refusal(network: str) -> str:
-    """The answer to whoever starts a container on a swarm network by hand."""
+    """Return the error message for a standalone container that tries to join a swarm network."""
     return (
         f"swarm-scoped network ({network}) is not compatible with `docker create` or `docker run`. "
-        "This network can only be used by a docker service. Make it one: "
+        "This network can only be used by a docker service. Create one: "
         f"swarmnet service create --name NAME --network {network} IMAGE [COMMAND]"
     )

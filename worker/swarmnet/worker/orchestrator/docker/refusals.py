@@ -14,7 +14,7 @@ from swarmnet.worker.orchestrator.docker.client import NO_ENGINE
 
 @contextmanager
 def refusals() -> Iterator[None]:
-    """What the engine refuses, and that it is away, as FailedPrecondition."""
+    """Convert engine errors and connection errors to FailedPrecondition."""
     try:
         yield
     except (DockerError, ClientError) as error:
@@ -22,7 +22,7 @@ def refusals() -> Iterator[None]:
 
 
 def explained(error: Exception) -> str:
-    """Why a task was not started, as an operator should read it."""
+    """Return a message for operators that describes an error of the engine or the worker."""
     if isinstance(error, SwarmnetError):
         return error.message
     if isinstance(error, DockerError) and error.status != NO_ENGINE:

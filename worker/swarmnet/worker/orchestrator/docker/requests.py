@@ -1,5 +1,4 @@
-"""What a service asks for, in the words of the Docker Engine API (https://docs.docker.com/reference/api/engine/):
-the body of ContainerCreate, for a task and for its holder."""
+"""Docker Engine API requests for a task and its holder (https://docs.docker.com/reference/api/engine/)."""
 
 from __future__ import annotations
 
@@ -22,25 +21,28 @@ from swarmnet.worker.orchestrator.docker import holder
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
-_NONE: Final = {"Name": "no"}
-"""Restarting is the managers' work."""
+_NO_RESTART: Final = {"Name": "no"}
+"""The restart policy of all containers. Only the managers restart tasks."""
 
 
 def for_pull(spec: TaskSpec) -> dict[str, Any]:
-    """Arguments of aiodocker's `pull`, with the credentials that the service has for the image's registry."""
-    if (kept := spec.blobs.get(spec.asked.registry_auth)) is None:
+    """Return the arguments for aiodocker's `pull`, including the service's registry credentials."""
+    if (credentials := spec.blobs.get(spec.asked.registry_auth)) is None:
         return {"from_image": spec.image}
-    auth = types.RegistryAuth.FromString(kept)
+    auth = types.RegistryAuth.FromString(credentials)
     token, by_name = auth.identity_token, {"username": auth.username, "password": auth.password}
     return {"from_image": full_name(spec.image), "auth": {"identitytoken": token} if token else by_name}
 
 
-_BACK: Final = ("shared", "rshared")
-"""What is mounted in the container comes to be on its host."""
+_SHARED_PROPAGATIONS: Final = ("shared", "rshared")
+"""The propagation modes in which mounts made in the container also appear on the host."""
 
 
 def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
-    """It may move itself into a namespace, and nothing else. Its task has its /etc/resolv.conf, too."""
+    """Return the ContainerCreate body for a task's holder.
+
+    The holder has only the capability to enter a namespace. The task's container shares its /etc/resolv.conf.
+    """
     return {
         "Image": holder.IMAGE,
         "Hostname": spec.hostname,
@@ -55,7 +57,7 @@ def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
             "CapAdd": ["SYS_ADMIN"],
             "Binds": [f"{spec.namespace}:{holder.NAMESPACE}:ro"],
             "ReadonlyRootfs": True,
-            "RestartPolicy": _NONE,
+            "RestartPolicy": _NO_RESTART,
         },
     }
 
@@ -67,10 +69,11 @@ def for_task(
     files: Iterable[tuple[Path, str]],
     hidden: Sequence[Path],
 ) -> dict[str, Any]:
-    """`files` are paths of this host, and where the task is to find them; `hidden` are those that it must not
-    see: FailedPrecondition for a mount of these.
+    """Return the ContainerCreate body for a task's container.
 
-    The engine's default capabilities leave out NET_ADMIN, so a task cannot undo its network.
+    `files` holds (host path, target) pairs of secrets and configs. Raise FailedPrecondition if a mount would
+    expose a directory in `hidden`. The engine's default capabilities exclude NET_ADMIN, so a task cannot
+    reconfigure its network.
     """
     asked = spec.asked
     bound = [_bind(str(source), target, read_only=True) for source, target in files]
@@ -104,13 +107,13 @@ def for_task(
             "Ulimits": [{"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in asked.ulimits],
             "Sysctls": dict(each.split("=", 1) for each in asked.sysctls),
             "Init": asked.init or None,
-            "RestartPolicy": _NONE,
+            "RestartPolicy": _NO_RESTART,
         },
     }
 
 
 def _swap(limits: types.Resources) -> dict[str, int]:
-    """An engine counts memory and swap together."""
+    """Return the swap settings. The engine's MemorySwap is the sum of memory and swap."""
     options = {}
     if limits.HasField("swap_bytes"):
         options["MemorySwap"] = limits.memory_bytes + limits.swap_bytes if limits.swap_bytes >= 0 else -1
@@ -120,17 +123,20 @@ def _swap(limits: types.Resources) -> dict[str, int]:
 
 
 def _mount(mount: types.Mount, labels: Mapping[str, str], hidden: Sequence[Path]) -> Iterator[dict[str, Any]]:
-    """A new volume with a name gets the labels of its first task. What is hidden in a folder is covered."""
+    """Yield the engine's mounts for one service mount, covering any private directories inside a bind mount.
+
+    A new named volume gets the `labels` of its first task.
+    """
     if mount.type == types.MOUNT_TYPE_TMPFS:
         yield _tmpfs(mount.target, mount.tmpfs_size_bytes, mount.tmpfs_mode or 0o1777, mount.read_only)
     elif mount.type == types.MOUNT_TYPE_BIND:
         source = Path(mount.source).resolve()
         covered = private.shown(source, mount.source, hidden)
-        if covered and mount.bind_propagation in _BACK:
+        if covered and mount.bind_propagation in _SHARED_PROPAGATIONS:
             raise FailedPrecondition(
-                f"{mount.source} has swarmnet's own directories: what covers them in a container would cover "
-                f"them on the node, too, by bind-propagation={mount.bind_propagation}",
-                hint="Use a folder in it, or rslave.",
+                f"cannot mount {mount.source} with bind-propagation={mount.bind_propagation}: it contains "
+                "swarmnet's own directories, and hiding them in the container would hide them on the node",
+                hint="Mount a subdirectory, or use rslave.",
             )
         bound = _bind(mount.source, mount.target, read_only=mount.read_only)
         if mount.bind_propagation:
@@ -153,14 +159,14 @@ def _mount(mount: types.Mount, labels: Mapping[str, str], hidden: Sequence[Path]
 
 
 def _check_volume(mount: types.Mount, hidden: Sequence[Path]) -> None:
-    """FailedPrecondition for a folder with swarmnet's own: in a volume it cannot be covered."""
+    """Raise FailedPrecondition if a bind volume contains private directories, which a volume cannot cover."""
     volume = file_system(mount)
     if volume is None or volume.kind != "bind":
         return
     if private.shown(Path(volume.device).resolve(), volume.device, hidden):
         raise FailedPrecondition(
-            f"{volume.device} has swarmnet's own directories, and cannot be a volume",
-            hint="Use a folder in it, or --mount type=bind.",
+            f"cannot use {volume.device} as a volume: it contains swarmnet's own directories",
+            hint="Use a subdirectory, or --mount type=bind.",
         )
 
 
@@ -174,7 +180,11 @@ def _bind(source: str, target: str, *, read_only: bool) -> dict[str, Any]:
 
 
 def _health(health: types.HealthCheck) -> dict[str, Any] | None:
-    """Times in nanoseconds. What is empty is the image's, or else the engine's default, which is ours."""
+    """Return the engine's health check settings, or None if the service has none.
+
+    Unset values fall back to the image's, and then to the engine's defaults, which equal those of process
+    tasks.
+    """
     if not health.ListFields():
         return None
     return {

@@ -1,4 +1,4 @@
-"""Named volumes that a worker's tasks made in its engine."""
+"""Named volumes that a worker's tasks created in the Docker engine."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.worker.orchestrator.docker.client import Engine, untyped
 from swarmnet.worker.orchestrator.docker.refusals import refusals
 
-_ANSWER_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 
 
 class EngineVolumes:
-    """Those that have the label `owner`. `hidden` are the names of labels that no service asked for."""
+    """The engine's volumes that match the label filter `owner`. Labels in `hidden` are not listed."""
 
     def __init__(self, engine: Engine, owner: str, hidden: Collection[str]) -> None:
         self._engine, self._owner, self._hidden = engine, owner, hidden
 
     async def all(self) -> list[Volume]:
-        """None if the engine is away."""
+        """Return the volumes, or an empty list if the engine is unreachable."""
         return [
             Volume(
                 name=volume["Name"],
@@ -34,20 +34,20 @@ class EngineVolumes:
                 driver=volume["Driver"],
                 labels={key: value for key, value in volume["Labels"].items() if key not in self._hidden},
             )
-            for volume in await self._found()
+            for volume in await self._list()
         ]
 
     async def remove(self, name: str) -> bool:
-        """False if there is none. FailedPrecondition if the engine refuses."""
-        if not any(each["Name"] == name for each in await self._found()):
+        """Remove a volume and report whether it existed. Raise FailedPrecondition if the engine refuses."""
+        if not any(each["Name"] == name for each in await self._list()):
             return False
         with refusals():
             await untyped(DockerVolume)(self._engine, name).delete(force="false")
         return True
 
-    async def _found(self) -> list[dict[str, Any]]:
+    async def _list(self) -> list[dict[str, Any]]:
         filters = {"label": [self._owner]}
         with suppress(DockerError, ClientError, TimeoutError):
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 return (await untyped(self._engine.volumes).list(filters=filters))["Volumes"] or []
         return []

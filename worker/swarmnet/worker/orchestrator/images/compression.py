@@ -1,4 +1,4 @@
-"""Archives with gzip or zstd around them, read as they come."""
+"""Streaming decompression of gzip and zstd archives."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from typing import IO, BinaryIO, Final, cast
 
 _GZIP: Final = b"\x1f\x8b"
 _ZSTD: Final = b"\x28\xb5\x2f\xfd"
-"""What they begin with (RFC 1952, RFC 8878)."""
+"""The magic numbers of gzip and zstd (RFC 1952, RFC 8878)."""
 
 
 def kind_of(beginning: bytes) -> str:
-    """`gzip`, `zstd`, or empty."""
+    """Return "gzip" or "zstd" for a stream's first bytes, or an empty string if it is not compressed."""
     return "gzip" if beginning.startswith(_GZIP) else "zstd" if beginning.startswith(_ZSTD) else ""
 
 
 def decompressed(stream: BinaryIO, kind: str) -> IO[bytes]:
-    """ValueError for zstd on a host without its program."""
+    """Wrap a stream to decompress it. Raise ValueError for zstd if the `zstd` program is missing."""
     if kind == "gzip":
         return cast("IO[bytes]", gzip.GzipFile(fileobj=stream))
     return cast("IO[bytes]", io.BufferedReader(_Zstd(stream), 1 << 20)) if kind == "zstd" else stream
 
 
 class _Zstd(io.RawIOBase):
-    """Python has none before 3.14: the host's program does it, which by itself keeps to 128 MiB of memory."""
+    """A stream decompressed by the `zstd` program, since Python has no zstd module before 3.14.
+
+    The program limits its own memory use to 128 MiB.
+    """
 
     def __init__(self, stream: BinaryIO) -> None:
         try:
@@ -36,23 +39,21 @@ class _Zstd(io.RawIOBase):
                 ["zstd", "-dcq"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
             )
         except FileNotFoundError:
-            raise ValueError(
-                "it is compressed with zstd, which this host does not have: install it"
-            ) from None
+            raise ValueError("the image is compressed with zstd: install zstd on this host") from None
         threading.Thread(target=self._feed, args=(stream,), daemon=True).start()
 
     def _feed(self, stream: BinaryIO) -> None:
-        assert self._process.stdin is not None, "it was asked for"
-        with suppress(OSError), self._process.stdin as into:  # whoever reads hears of a program that ended
+        assert self._process.stdin is not None, "stdin is a pipe"
+        with suppress(OSError), self._process.stdin as into:  # `readinto` reports a failure of zstd
             shutil.copyfileobj(stream, into)
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        assert self._process.stdout is not None, "it was asked for"
+        assert self._process.stdout is not None, "stdout is a pipe"
         data = self._process.stdout.read(len(buffer))
         if not data and self._process.wait():
-            raise ValueError("what is compressed with zstd is damaged or not whole")
+            raise ValueError("the zstd data is corrupt or truncated")
         buffer[: len(data)] = data
         return len(data)

@@ -1,4 +1,4 @@
-"""What operators ask of this worker's image store: what is there, to remove one, to load more."""
+"""The handler of operators' requests to list, remove and load images in a worker's store."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from swarmnet.worker.threads import Threads
 
 
 class ImageService:
-    """`changed` is called when there are other images, and waited for: who asked for them may use them at
-    once."""
+    """The image request handler of one worker.
+
+    After the set of images changes, `changed` is awaited before the reply, so the client can use them
+    immediately.
+    """
 
     def __init__(self, store: ImageStore, changed: Callable[[], Awaitable[None]]) -> None:
         self._store, self._changed = store, changed
@@ -22,32 +25,35 @@ class ImageService:
         self._loads = Loads(store.folder, store.put, self._threads, changed)
 
     async def manage(self, question: ImagesQuestion) -> NodeImages:
-        """NotFound, InUse, FailedPrecondition; what goes wrong with a load is in the answer."""
+        """Handle a request to list, remove or load images.
+
+        A removal raises NotFound, InUse or FailedPrecondition. The error of a load is returned in the reply.
+        """
         if question.HasField("portion"):
             return NodeImages(load=await self._loads.take(question.portion))
         try:
             return await self._manage(question)
         except OSError as error:
-            raise FailedPrecondition(f"the image store does not work: {error}") from error
+            raise FailedPrecondition(f"cannot access the image store: {error}") from error
 
     async def _manage(self, question: ImagesQuestion) -> NodeImages:
         if question.remove:
             await self._threads.run(self._store.remove, question.remove)
             await self._changed()
             await self.sweep()
-        return NodeImages(images=map(_told, await self._threads.run(self._store.stored)))
+        return NodeImages(images=map(_to_proto, await self._threads.run(self._store.stored)))
 
     async def sweep(self) -> None:
-        """Remove what neither an image nor a task needs."""
+        """Delete the files of abandoned loads and of removed images that no task uses."""
         await self._threads.run(remove_left_over, self._store.folder)
         await self._store.sweep()
 
     async def close(self) -> None:
-        """What is being loaded is given up."""
+        """Abort all loads in progress."""
         await self._loads.close()
 
 
-def _told(image: Stored) -> Image:
+def _to_proto(image: Stored) -> Image:
     return Image(
         name=image.name, id=image.id, size_bytes=image.size_bytes, loaded_at=stamp(image.loaded_at_s)
     )

@@ -1,13 +1,12 @@
-"""The images that this worker can run: one folder each below its image store, the folder's name the image's.
+"""The worker's image store, which has one directory per image, named after the image.
 
-    NAME/rootfs/          a root filesystem as plain files, and perhaps a config.json as in an OCI image
-    NAME/oci-layout ...   an OCI image layout, unpacked below the state directory when it is first used
+      NAME/rootfs/          a root file system as plain files, with an optional OCI NAME/config.json
+      NAME/oci-layout ...   an OCI image layout, unpacked into the state directory on first use
 
-One that is put there is seen within seconds. A name that begins with a dot is no image: what takes long to
-copy can have one until it is whole. core/orchestrator/image_names.py says how a folder stands for a name
-with a slash.
+A new directory is noticed within seconds. Names that begin with a dot are ignored, so a slow copy can use one
+until it is complete. core/orchestrator/image_names.py defines how a slash in a name is escaped.
 
-`host` is always there: the programs of the host.
+The image `host`, the host's own root file system, is always available.
 """
 
 from __future__ import annotations
@@ -33,29 +32,29 @@ from swarmnet.worker.threads import Threads
 
 HOST: Final = "host"
 _REMOVED: Final = ".removed-"
-"""How a folder is called whose files are still to be removed."""
-_MOST_USERS: Final = 16 << 20
-"""The limit of what an image says of its users, in letters."""
+"""The name prefix of a directory that awaits deletion."""
+_MAX_PASSWD_CHARS: Final = 16 << 20
+"""The size limit of an image's passwd or group file, in characters."""
 DEFAULT_PATH: Final = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """`more`: groups that it is in besides its own."""
+    """The identity that a task runs as. `groups` holds the supplementary groups."""
 
     uid: int = 0
     gid: int = 0
-    more: tuple[int, ...] = ()
+    groups: tuple[int, ...] = ()
     home: str = "/"
 
 
 NOBODY: Final = User(65534, 65534)
-"""Who runs the host's programs, unless the service names somebody: files' modes keep the rest from it."""
+"""The default user of the image `host`, so that file permissions protect the host's files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """An image as it is in the store. `id`: its configuration's digest; empty for plain files."""
+    """An entry of the image store. `id` is the digest of its configuration, or empty for plain files."""
 
     name: str
     id: str
@@ -65,7 +64,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """`root` is / for the host; `command` follows `entrypoint` unless a service names another."""
+    """An image that is ready to run: its root file system (/ for `host`) and its default settings."""
 
     root: Path
     entrypoint: tuple[str, ...] = ()
@@ -78,40 +77,42 @@ class Image:
 
 
 class ImageStore:
-    """Reads `store`; keeps what it unpacks in `unpacked`."""
+    """The images in the directory `store`. OCI layouts are unpacked into the directory `unpacked`."""
 
     def __init__(self, store: Path, unpacked: Path) -> None:
         self.folder = store
         self._threads = Threads()
         self._unpacked = UnpackedImages(unpacked, self._threads)
         self._users: dict[str, Path] = {}
-        """The images that tasks run on, by the tasks' ids: a folder of the store, or the files of an earlier
-        worker's task."""
+        """The image that each task uses, by task id: a store directory, or the root of an adopted task."""
 
     def names(self) -> tuple[str, ...]:
-        """What managers may place here. Blocks."""
+        """Return the names of all images that can run here. This blocks."""
         return (HOST, *sorted(self._folders()))
 
     def _folders(self) -> dict[str, Path]:
-        """The images' folders, by every name of each image."""
+        """Return the images' directories by name, including the short form of each name."""
         if not self.folder.is_dir():
             return {}
-        there = {each.name: each for each in self.folder.iterdir() if not each.name.startswith(".")}
-        images = {name: path for name, path in there.items() if _is_image(path)}
+        available = {each.name: each for each in self.folder.iterdir() if not each.name.startswith(".")}
+        images = {name: path for name, path in available.items() if _is_image(path)}
         folders = {image_names.untagged(image_names.name_of(name)): path for name, path in images.items()}
         folders.update((image_names.name_of(name), path) for name, path in images.items())
         folders.pop(HOST, None)
         return folders
 
     async def prepare(self, name: str, task_id: str) -> Image:
-        """The image, ready to run and kept until `release`. NotFound; FailedPrecondition: it is damaged."""
+        """Unpack an image if needed and return it, reserved for the task until `release`.
+
+        Raise NotFound if the image is missing, and FailedPrecondition if it is corrupt.
+        """
         if name == HOST:
             return Image(Path("/"), user=NOBODY)
-        there = await self._threads.run(self._folders)
-        if (folder := there.get(name) or there.get(image_names.untagged(name))) is None:
+        available = await self._threads.run(self._folders)
+        if (folder := available.get(name) or available.get(image_names.untagged(name))) is None:
             raise NotFound(
                 f"no such image on this node: {name}. {_remedy(name)}",
-                hint=f"This node has: {', '.join((HOST, *sorted(there)))}.",
+                hint=f"This node has: {', '.join((HOST, *sorted(available)))}.",
             )
         self._users[task_id] = folder
         try:
@@ -122,47 +123,52 @@ class ImageStore:
             return await self._threads.run(_image, root, contents.config.get("config") or {})
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise FailedPrecondition(
-                f"image {name} cannot be used: {error}", hint="Load it anew: `swarmnet image load`."
+                f"image {name} cannot be used: {error}", hint="Load it again with `swarmnet image load`."
             ) from error
 
     def stored(self) -> list[Stored]:
-        """What there is but the host's own files. Blocks."""
+        """List the images in the store, without `host`. This blocks."""
         found = []
         for folder in sorted(set(self._folders().values())):
-            with suppress(FileNotFoundError):  # somebody removes it, or puts another one there
+            with suppress(FileNotFoundError):  # removed or replaced concurrently
                 found.append(_stored(folder))
         return found
 
     def put(self, layout: Path, name: str) -> None:
-        """An image that is whole, in place of one of that name. InUse: tasks run on that one's very files."""
+        """Move a complete OCI layout into the store, replacing any image of the same name.
+
+        Raise InUse if the old image consists of plain files that tasks are running on.
+        """
         target, plain = self.folder / image_names.folder_of(name), image_names.untagged(name)
-        former = {folder for known, folder in self._folders().items() if image_names.untagged(known) == plain}
-        former |= {target} if target.exists() else set()
-        if any(_is_plain(each) and self._is_used(each) for each in former):
+        replaced = {
+            folder for known, folder in self._folders().items() if image_names.untagged(known) == plain
+        }
+        replaced |= {target} if target.exists() else set()
+        if any(_is_plain(each) and self._is_used(each) for each in replaced):
             raise _in_use(name)
-        for each in former:
-            self._take_away(each)
+        for each in replaced:
+            self._mark_removed(each)
         layout.rename(target)
         sync_folder(self.folder)
 
     def remove(self, name: str) -> None:
-        """Nobody finds it any more; `sweep` removes what it had. Blocks. NotFound, InUse."""
-        there = self._folders()
-        if (folder := there.get(name) or there.get(image_names.untagged(name))) is None:
+        """Rename an image for `sweep` to delete. Raise NotFound or InUse. This blocks."""
+        available = self._folders()
+        if (folder := available.get(name) or available.get(image_names.untagged(name))) is None:
             raise NotFound(f"no such image: {name}")
         if self._is_used(folder):
             raise _in_use(name)
-        taken = self._take_away(folder)
-        if self._is_used(folder):  # a task has come meanwhile
-            taken.rename(folder)
+        renamed = self._mark_removed(folder)
+        if self._is_used(folder):  # a task started using it in the meantime
+            renamed.rename(folder)
             raise _in_use(name)
 
-    def _take_away(self, folder: Path) -> Path:
+    def _mark_removed(self, folder: Path) -> Path:
         return folder.rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
 
     def _is_used(self, folder: Path) -> bool:
-        """Whether a task has it: of this worker, or of an earlier one, of which only the files are known."""
-        used = set(self._users.copy().values())  # which the event loop may change
+        """Report whether a task uses the image. For an adopted task, only its root path is known."""
+        used = set(self._users.copy().values())  # copied, because the event loop may change it
         if folder in used or folder / "rootfs" in used:
             return True
         with suppress(OSError, ValueError, KeyError, TypeError):
@@ -170,18 +176,17 @@ class ImageStore:
         return False
 
     def hold(self, task_id: str, root: Path) -> None:
-        """A task of an earlier worker runs on these files."""
+        """Reserve the image at `root` for an adopted task."""
         self._users[task_id] = root
         self._unpacked.hold(task_id, root)
 
     def release(self, task_id: str) -> None:
-        """The task has ended."""
+        """Release the image of a task that has ended."""
         self._users.pop(task_id, None)
         self._unpacked.release(task_id)
 
     async def sweep(self) -> None:
-        """Remove images that were taken away, and what was unpacked of those that are gone and that no task
-        runs on."""
+        """Delete removed images, and the unpacked copies that belong to no stored image and no task."""
         await self._threads.run(self._sweep_removed)
         await self._unpacked.sweep(self._keys)
 
@@ -193,25 +198,25 @@ class ImageStore:
         keys = set()
         for folder in set(self._folders().values()):
             if not _is_plain(folder):
-                with suppress(OSError, ValueError, KeyError, TypeError):  # it is refused when it is used
+                with suppress(OSError, ValueError, KeyError, TypeError):  # `prepare` reports a corrupt image
                     keys.add(oci.read(folder).key)
         return keys
 
 
 def _remedy(name: str) -> str:
-    """How to get it here, for whoever sees nothing but the task's error."""
+    """Return advice on loading a missing image. It goes in the message, because task errors have no hint."""
     return (
-        f"`docker save {name} | swarmnet image load` puts it here, with --all on every node; a worker with "
-        "--docker-host pulls it"
+        f"Run `docker save {name} | swarmnet image load` (with --all for every node), or start the worker "
+        "with --docker-host to pull it"
     )
 
 
 def _in_use(name: str) -> InUse:
-    return InUse(f"image {name} is in use", hint="Remove its services first, or have their tasks elsewhere.")
+    return InUse(f"image {name} is in use", hint="Remove its services first, or drain this node.")
 
 
 def _stored(folder: Path) -> Stored:
-    """What the store has there; of a damaged image, what can be told."""
+    """Describe the image in a store directory. The id of a corrupt image is empty."""
     name, at = image_names.name_of(folder.name), folder.stat().st_mtime
     if _is_plain(folder):
         sizes = (each.lstat().st_size for each in (folder / "rootfs").rglob("*") if not each.is_dir())
@@ -226,13 +231,16 @@ def _stored(folder: Path) -> Stored:
 def arguments_of(
     name: str, image: Image, entrypoint: Sequence[str], command: Sequence[str]
 ) -> tuple[str, ...]:
-    """What a task of the image of that name runs. An entrypoint of its service's is not given the image's
-    command. InvalidArgument if there is nothing to run."""
+    """Combine the service's entrypoint and command with the image's into the task's argument list.
+
+    An entrypoint set by the service discards the image's command. Raise InvalidArgument if the result is
+    empty.
+    """
     own = () if entrypoint else image.command
     arguments = (*(entrypoint or image.entrypoint), *(command or own))
     if not arguments:
         raise InvalidArgument(
-            f"image {name} has no command of its own", hint="Name one: IMAGE COMMAND [ARG...]."
+            f"image {name} has no command of its own", hint="Specify one: IMAGE COMMAND [ARG...]."
         )
     return arguments
 
@@ -243,12 +251,12 @@ def user_of(image: Image, text: str) -> User:
 
 
 def user_in(root: Path, text: str) -> User:
-    """What `user[:group]` is in a task's files. InvalidArgument if they have no such name."""
+    """Resolve `user[:group]` in a root file system. Raise InvalidArgument if a name is unknown."""
     try:
         return _user(root, text)
     except ValueError as error:
         raise InvalidArgument(
-            f"cannot run as {text}: {error}", hint="Use a number, or a name that it has."
+            f"cannot run as {text}: {error}", hint="Use a numeric id, or a name that the image defines."
         ) from None
 
 
@@ -272,7 +280,9 @@ def _read_config(path: Path) -> Mapping[str, Any]:
 
 
 def _image(root: Path, config: Mapping[str, Any]) -> Image:
-    """https://github.com/opencontainers/image-spec/blob/main/config.md"""
+    """Build an Image from an OCI image configuration
+    (https://github.com/opencontainers/image-spec/blob/main/config.md).
+    """
     variables = tuple(config.get("Env") or ())
     if not any(each.startswith("PATH=") for each in variables):
         variables = (DEFAULT_PATH, *variables)
@@ -289,7 +299,9 @@ def _image(root: Path, config: Mapping[str, Any]) -> Image:
 
 
 def _health(check: Mapping[str, Any]) -> types.HealthCheck:
-    """https://github.com/moby/docker-image-spec has it, OCI's does not: times in nanoseconds."""
+    """Convert an image's Healthcheck, whose times are in nanoseconds. The field is a Docker extension of OCI
+    (https://github.com/moby/docker-image-spec).
+    """
     times = {"interval": "Interval", "timeout": "Timeout", "start_period": "StartPeriod",
              "start_interval": "StartInterval"}  # fmt: skip
     health = types.HealthCheck(test=check.get("Test") or (), retries=check.get("Retries") or 0)
@@ -302,20 +314,20 @@ def _health(check: Mapping[str, Any]) -> types.HealthCheck:
 
 
 def groups_of(image: Image, names: Iterable[str]) -> list[int]:
-    """InvalidArgument if it has no such group."""
+    """Resolve group names or numbers in the image. Raise InvalidArgument if a name is unknown."""
     try:
         path = oci.inside(image.root, "etc/group")
         return [_number(_find(path, each), each) for each in names]
     except ValueError as error:
         raise InvalidArgument(
-            f"cannot run in more groups: {error}", hint="Use a number, or a name that it has."
+            f"cannot add groups: {error}", hint="Use a numeric id, or a name that the image defines."
         ) from None
 
 
 def _user(root: Path, text: str) -> User:
-    """`user[:group]` by number or by name in the image's own files. ValueError if it has no such name.
+    """Resolve `user[:group]` with the image's passwd and group files. Raise ValueError for an unknown name.
 
-    Without a group, it has its own one and those that it is listed in.
+    Without an explicit group, the user gets its primary and supplementary groups.
     """
     name, _, group = text.partition(":")
     users, groups = oci.inside(root, "etc/passwd"), oci.inside(root, "etc/group")
@@ -329,20 +341,22 @@ def _user(root: Path, text: str) -> User:
 
 
 def _entries(path: Path) -> list[list[str]]:
-    """The entries of passwd or group: name, password, number, and a user's group or a group's users.
-    ValueError for more than anybody needs: it is in this worker's memory."""
+    """Parse a passwd or group file into rows of name, password, id, and primary group or members.
+
+    Raise ValueError for an oversized file, which would use up the worker's memory.
+    """
     if not path.is_file():
         return []
     with path.open(errors="replace", newline="\n") as file:
-        text = file.read(_MOST_USERS + 1)
-    if len(text) > _MOST_USERS:
-        raise ValueError(f"its {path.name} is larger than {_MOST_USERS >> 20} MiB")
+        text = file.read(_MAX_PASSWD_CHARS + 1)
+    if len(text) > _MAX_PASSWD_CHARS:
+        raise ValueError(f"the image's {path.name} file is larger than {_MAX_PASSWD_CHARS >> 20} MiB")
     entries = ([*line.split(":"), "", ""] for line in text.split("\n"))
     return [each for each in entries if len(each) > 4 and each[2].isdecimal()]
 
 
 def _find(path: Path, name: str) -> list[str] | None:
-    """The entry with that name or number."""
+    """Return the passwd or group entry with the given name or id, or None."""
     return next((each for each in _entries(path) if name in (each[0], each[2])), None)
 
 
@@ -351,4 +365,4 @@ def _number(entry: list[str] | None, name: str) -> int:
         return int(entry[2])
     if name.isdecimal():
         return int(name)
-    raise ValueError(f"it has no user or group {name!r}")
+    raise ValueError(f"the image has no user or group {name!r}")

@@ -1,11 +1,12 @@
-"""Makes OCI layouts of an archive that comes in by stdin, in a process of its own, as unpacking.py does.
+"""The subprocess that converts an image archive on stdin to OCI layouts.
 
-    python -I -S -c "... importing.run()" ATTEMPT NAME ORIGIN
+      python -I -S -c "... importing.run()" ATTEMPT NAME ORIGIN
 
-It takes what `docker save` and `skopeo copy ... oci-archive:` write, and a tar of an `oci:` folder; gzip or
-zstd may be around it. Nothing in it names a file here: each goes to the blob that its content is named after.
-Below ATTEMPT, a new folder, there is one layout for each image then; stdout says which folder has which name.
-Ends with 1, and the reason on stderr, if the archive has no image for this host.
+It accepts the output of `docker save` and `skopeo copy ... oci-archive:`, and a tar of an `oci:` directory,
+optionally compressed with gzip or zstd. Paths in the archive are never used as local paths: each file is
+stored as a blob named after its digest. The result is one layout per image in the new directory ATTEMPT, and
+a JSON object on stdout that maps image names to subdirectories. If the archive has no image for this host,
+the process exits with 1 and writes the reason to stderr.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from swarmnet.worker.orchestrator.images import compression, oci
 from swarmnet.worker.orchestrator.images.layers import Room
 from swarmnet.worker.orchestrator.images.unpacking import confine
 
-_PIECE_BYTES: Final = 1 << 20
-_MOST_FILES: Final = 10_000
-"""The limit of an archive: a layer has three at most."""
-_MOST_LINKS: Final = 40
-_MOST_AFTER_BYTES: Final = 64 << 20
-"""The limit for what follows the archive's end, where tar leaves some zeros."""
+_CHUNK_BYTES: Final = 1 << 20
+_MAX_FILES: Final = 10_000
+"""The limit on entries in an archive. A layer needs at most three."""
+_MAX_LINKS: Final = 40
+_MAX_TRAILING_BYTES: Final = 64 << 20
+"""The limit on data after the end of the archive, where tar pads with zeros."""
 _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _LAYER: Final = "application/vnd.oci.image.layer.v1.tar"
 _FULL_NAME: Final = "io.containerd.image.name"
@@ -42,25 +43,25 @@ _TAG: Final = "org.opencontainers.image.ref.name"
 
 
 class Archive:
-    """What came in: blobs below `layout`, and which name in the archive had which content."""
+    """A received archive: its files as blobs under `layout`, and the digest of each path in the archive."""
 
     def __init__(self, layout: Path) -> None:
         self.layout = layout
         self._blobs = layout / "blobs/sha256"
         self._blobs.mkdir(parents=True)
-        self._room = Room(layout, what="it")
+        self._quota = Room(layout, what="the archive")
         self._digests: dict[str, str] = {}
         self._links: dict[str, str] = {}
 
     def read(self, stream: IO[bytes]) -> None:
-        """tarfile.TarError, ValueError, OSError."""
+        """Store every file of a tar stream as a blob. Raise tarfile.TarError, ValueError or OSError."""
         with tarfile.open(fileobj=stream, mode="r|") as archive:
             for count, entry in enumerate(archive):
-                if count == _MOST_FILES:
-                    raise ValueError(f"it has more than {_MOST_FILES} files: an image's archive has few")
+                if count == _MAX_FILES:
+                    raise ValueError(f"not an image archive: it has more than {_MAX_FILES} files")
                 name = posixpath.normpath(entry.name).lstrip("/")
                 if entry.isfile():
-                    self._room.take(entry.size)
+                    self._quota.take(entry.size)
                     self._digests[name] = self.add(cast("IO[bytes]", archive.extractfile(entry)))
                 elif entry.issym():
                     self._links[name] = posixpath.normpath(
@@ -69,31 +70,31 @@ class Archive:
                 elif entry.islnk():
                     self._links[name] = posixpath.normpath(entry.linkname).lstrip("/")
         after = 0
-        while piece := stream.read(_PIECE_BYTES):
-            if (after := after + len(piece)) > _MOST_AFTER_BYTES:
-                raise ValueError("something else follows the archive")
+        while chunk := stream.read(_CHUNK_BYTES):
+            if (after := after + len(chunk)) > _MAX_TRAILING_BYTES:
+                raise ValueError("unexpected data after the end of the archive")
 
     def add(self, content: IO[bytes]) -> str:
-        """A blob, by its digest."""
+        """Store `content` as a blob and return its digest."""
         digest = hashlib.sha256()
         fresh = self.layout / "new"
         with fresh.open("wb") as file:
-            while piece := content.read(_PIECE_BYTES):
-                digest.update(piece)
-                file.write(piece)
+            while chunk := content.read(_CHUNK_BYTES):
+                digest.update(chunk)
+                file.write(chunk)
         fresh.rename(self._blobs / digest.hexdigest())
         return f"sha256:{digest.hexdigest()}"
 
     def folder(self) -> str:
-        """What all names begin with: empty, or that of the one folder that was packed."""
+        """Return the single top-level directory of the archive with a slash, or "" if there is none."""
         tops = {name.partition("/")[0] for name in self._digests}
         if len(tops) == 1 and (top := tops.pop()) not in self._digests:
             return f"{top}/"
         return ""
 
     def digest(self, name: str) -> str:
-        """KeyError if there is none."""
-        for _ in range(_MOST_LINKS):
+        """Return the digest of a path in the archive, following links. Raise KeyError if it is missing."""
+        for _ in range(_MAX_LINKS):
             if name not in self._links:
                 break
             name = self._links[name]
@@ -107,30 +108,34 @@ class Archive:
 
 
 def images(archive: Archive, origin: str) -> Iterator[tuple[str, str]]:
-    """Name and manifest's digest of each; an empty name if it has none. ValueError, KeyError, TypeError."""
+    """Yield the name, which may be empty, and the manifest digest of each image in the archive.
+
+    Raise ValueError, KeyError or TypeError if the archive is malformed.
+    """
     top = archive.folder()
     if f"{top}manifest.json" in archive:
-        yield from _of_docker(archive, top)
+        yield from _docker_images(archive, top)
     elif f"{top}index.json" in archive:
-        yield from _of_oci(archive, archive.document(f"{top}index.json"), origin)
+        yield from _oci_images(archive, archive.document(f"{top}index.json"), origin)
     else:
         raise ValueError(
-            "it has neither a manifest.json nor an index.json, as `docker save` and `skopeo copy` write them"
+            "the archive has neither a manifest.json nor an index.json: use `docker save` or `skopeo copy`"
         )
 
 
-def _of_docker(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
-    """What `docker save` always wrote, and writes beside an OCI layout since version 25
-    (https://github.com/moby/docker-image-spec)."""
+def _docker_images(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
+    """Yield the images listed in the manifest.json of `docker save`, creating an OCI manifest for each
+    (https://github.com/moby/docker-image-spec).
+    """
     for image in archive.document(f"{top}manifest.json"):
         config = archive.digest(top + image["Config"])
         layers = [archive.digest(top + name) for name in image["Layers"]]
         manifest = {
             "schemaVersion": 2,
             "mediaType": _MANIFEST,
-            "config": _described(archive.layout, config, "application/vnd.oci.image.config.v1+json"),
+            "config": _descriptor(archive.layout, config, "application/vnd.oci.image.config.v1+json"),
             "layers": [
-                _described(archive.layout, digest, _layer_type(archive.layout, digest)) for digest in layers
+                _descriptor(archive.layout, digest, _layer_type(archive.layout, digest)) for digest in layers
             ],
         }
         manifest_digest = archive.add(io.BytesIO(json.dumps(manifest).encode()))
@@ -138,7 +143,7 @@ def _of_docker(archive: Archive, top: str) -> Iterator[tuple[str, str]]:
             yield name, manifest_digest
 
 
-def _described(layout: Path, digest: str, media_type: str) -> Mapping[str, Any]:
+def _descriptor(layout: Path, digest: str, media_type: str) -> Mapping[str, Any]:
     return {"mediaType": media_type, "digest": digest, "size": _blob(layout, digest).stat().st_size}
 
 
@@ -152,8 +157,8 @@ def _blob(layout: Path, digest: str) -> Path:
     return layout / "blobs/sha256" / digest.removeprefix("sha256:")
 
 
-def _of_oci(archive: Archive, index: Mapping[str, Any], origin: str) -> Iterator[tuple[str, str]]:
-    """Several of one name are one image for several sorts of machines."""
+def _oci_images(archive: Archive, index: Mapping[str, Any], origin: str) -> Iterator[tuple[str, str]]:
+    """Yield the images of an OCI index. Entries with the same name are platform variants of one image."""
     named: dict[str, list[Any]] = {}
     for each in index["manifests"]:
         named.setdefault(_oci_name(each.get("annotations") or {}, origin), []).append(each)
@@ -162,7 +167,9 @@ def _of_oci(archive: Archive, index: Mapping[str, Any], origin: str) -> Iterator
 
 
 def _oci_name(annotations: Mapping[str, str], origin: str) -> str:
-    """skopeo keeps what follows the folder's name, which is a tag or all of a name."""
+    """Return an image's name from its annotations. skopeo records either a full name or only a tag, which is
+    then appended to `origin`.
+    """
     if full := annotations.get(_FULL_NAME):
         return full
     tag = annotations.get(_TAG, "")
@@ -171,53 +178,63 @@ def _oci_name(annotations: Mapping[str, str], origin: str) -> str:
     return f"{origin}:{tag}" if origin else ""
 
 
-def lay_out(archive: Archive, manifest: str, target: Path) -> None:
-    """The image alone, of the same blobs. ValueError for one of another machine."""
+def write_layout(archive: Archive, manifest: str, target: Path) -> None:
+    """Create an OCI layout for one image at `target`, hard-linking its blobs.
+
+    Raise ValueError if the image is for another platform.
+    """
     content = oci.document(archive.layout, manifest)
     config = oci.document(archive.layout, content["config"]["digest"])
     made_for = config.get("os") or "linux", config.get("architecture") or oci.this_architecture()
     if made_for != ("linux", oci.this_architecture()):
-        raise ValueError(f"it is for {'/'.join(made_for)}, and this host is linux/{oci.this_architecture()}")
+        raise ValueError(
+            f"the image is for {'/'.join(made_for)}, but this host is linux/{oci.this_architecture()}"
+        )
     (target / "blobs/sha256").mkdir(parents=True)
     for digest in {manifest, content["config"]["digest"], *(each["digest"] for each in content["layers"])}:
         os.link(_blob(archive.layout, digest), _blob(target, digest))
     (target / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
-    described = _described(archive.layout, manifest, content.get("mediaType") or _MANIFEST)
+    described = _descriptor(archive.layout, manifest, content.get("mediaType") or _MANIFEST)
     (target / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [described]}))
 
 
 def take(stream: BinaryIO, attempt: Path, name: str, origin: str) -> dict[str, str]:
-    """The folders below `attempt`, by the images' names. ValueError or OSError with the reason."""
+    """Import an archive into one layout per image under `attempt`. Return the subdirectories by image name.
+
+    Raise ValueError or OSError if the archive is unusable.
+    """
     archive = Archive(attempt / "all")
     kind = compression.kind_of(stream.peek(4))  # type: ignore[attr-defined] # it is buffered
     try:
         archive.read(compression.decompressed(stream, kind))
         manifests = list(images(archive, origin))
     except (tarfile.TarError, zlib.error, EOFError, OverflowError) as error:
-        raise ValueError(f"it is no archive of images, or not whole: {error}") from error
+        raise ValueError(f"not an image archive, or truncated: {error}") from error
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"it is damaged: {error!r}") from error
-    named = dict(_named(manifests, name, origin))
+        raise ValueError(f"the archive is corrupt: {error!r}") from error
+    named = dict(_choose_names(manifests, name, origin))
     for position, manifest in enumerate(named.values()):
-        lay_out(archive, manifest, attempt / str(position))
+        write_layout(archive, manifest, attempt / str(position))
     shutil.rmtree(archive.layout)
     return {each: str(position) for position, each in enumerate(named)}
 
 
-def _named(found: list[tuple[str, str]], name: str, origin: str) -> Iterator[tuple[str, str]]:
-    """The names that the images get in the store, and their manifests."""
+def _choose_names(found: list[tuple[str, str]], name: str, origin: str) -> Iterator[tuple[str, str]]:
+    """Yield each image's name in the store and its manifest digest. A non-empty `name` overrides the
+    archive's.
+    """
     if not found:
-        raise ValueError("it has no image")
+        raise ValueError("the archive has no image")
     if name and len({manifest for _, manifest in found}) > 1:
-        raise ValueError(f"it has {len(found)} images, which cannot all be named {name}")
+        raise ValueError(f"the archive has {len(found)} images, which cannot all be named {name}")
     for own, manifest in found[:1] if name else found:
         chosen = image_names.familiar(name or own or origin)
         if not chosen:
-            raise ValueError("the image has no name in it: give one with --name")
+            raise ValueError("the image has no name: set one with --name")
         try:
             image_names.folder_of(chosen)
         except ValueError as error:
-            raise ValueError(f"{error}: give it another one with --name") from None
+            raise ValueError(f"{error}: set another name with --name") from None
         yield chosen, manifest
 
 
@@ -229,7 +246,7 @@ def run() -> NoReturn:
         descriptor = os.open(attempt, os.O_RDONLY | os.O_DIRECTORY)
         syncfs(descriptor)
     except MemoryError:
-        sys.exit("it takes too much memory")
+        sys.exit("reading the archive needs too much memory")
     except (OSError, ValueError) as error:
         sys.exit(str(error))
     sys.stdout.write(json.dumps(folders))

@@ -1,8 +1,8 @@
-"""Layers of an image, put on top of each other in a folder, as
-https://github.com/opencontainers/image-spec/blob/main/layer.md has it.
+"""Extraction of image layers into a directory
+(https://github.com/opencontainers/image-spec/blob/main/layer.md).
 
-They come from whoever made the image: no entry gets outside of the root, by its name, through a symbolic link
-or as a hard link, and none takes more room than there is for images.
+Layers are untrusted. No entry can escape the root through its name, a symbolic link or a hard link, or exceed
+the disk space allowed for images.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from swarmnet.worker.orchestrator.images import compression
 from swarmnet.worker.orchestrator.images.oci import inside
 
 MAX_BYTES: Final = 64 << 30
-"""The limit of one image, unpacked."""
+"""The size limit of one unpacked image."""
 _ENTRY_BYTES: Final = 4096
-"""What each file, folder or link is counted for, besides what is in it."""
+"""The size charged for each file, directory or link in addition to its content."""
 _WHITEOUT: Final = ".wh."
 _OPAQUE: Final = ".wh..wh..opq"
 _RESERVED: Final = ".wh..wh."
@@ -28,7 +28,7 @@ _CAPABILITIES: Final = "security.capability"
 
 
 def decompressed(blob: BinaryIO, media_type: str) -> IO[bytes]:
-    """ValueError for a form that is not supported."""
+    """Wrap a layer blob to decompress it. Raise ValueError for an unsupported media type."""
     if media_type.endswith(("+gzip", ".gzip")):
         return compression.decompressed(blob, "gzip")
     if media_type.endswith("+zstd"):
@@ -39,43 +39,45 @@ def decompressed(blob: BinaryIO, media_type: str) -> IO[bytes]:
 
 
 class Room:
-    """What one image may take of the disk that `folder` is on. `what`: said of one that takes more."""
+    """The disk space that one image may use in `folder`. `what` names the image in error messages."""
 
-    def __init__(self, folder: Path, most: int = MAX_BYTES, what: str = "unpacked it") -> None:
+    def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, what: str = "the unpacked image") -> None:
         self._folder, self._what = folder, what
-        self._most = self._left = most
+        self._max_bytes = self._left = max_bytes
 
-    def take(self, octets: int) -> None:
-        """Takes the room for a file, before anything of it is written. ValueError if there is no room."""
-        needed = max(octets, 0) + _ENTRY_BYTES
+    def take(self, size_bytes: int) -> None:
+        """Charge a file's size before it is written. Raise ValueError if the quota or the disk is full."""
+        needed = max(size_bytes, 0) + _ENTRY_BYTES
         self._left -= needed
         if self._left < 0:
-            raise ValueError(f"{self._what} is larger than {self._most / (1 << 30):g} GiB")
+            raise ValueError(f"{self._what} is larger than {self._max_bytes / (1 << 30):g} GiB")
         free_bytes, kept, _ = disk.room(self._folder)
         if needed + kept > free_bytes:
-            raise ValueError(f"there is no room for it: {kept >> 20} MiB of the disk are to stay free")
+            raise ValueError(f"not enough disk space: {kept >> 20} MiB must stay free")
 
 
 class Tree:
-    """The files below `root`, a new folder."""
+    """A root file system that is built by applying layers to the new directory `root`."""
 
-    def __init__(self, root: Path, most: int = MAX_BYTES) -> None:
+    def __init__(self, root: Path, max_bytes: int = MAX_BYTES) -> None:
         self._root = root
-        self._room = Room(root, most)
+        self._quota = Room(root, max_bytes)
         self._made: set[str] = set()
-        """What the layer that is being applied has made, with the folders that lead there."""
+        """The paths that the current layer has created, including their parent directories."""
         self._folder_times: dict[Path, float] = {}
 
     def apply(self, layer: IO[bytes]) -> None:
-        """The next one. tarfile.TarError, ValueError, OSError."""
+        """Apply the next layer. Raise tarfile.TarError, ValueError or OSError."""
         self._made.clear()
         with tarfile.open(fileobj=layer, mode="r|") as archive:
             for entry in archive:
-                self._room.take(entry.size)
+                self._quota.take(entry.size)
                 self._apply(archive, entry)
 
     def finish(self) -> None:
-        """Folders get their times last: whatever is put into one changes them."""
+        """Set the modification times of directories, which must come last because adding entries changes
+        them.
+        """
         for path, at in self._folder_times.items():
             if inside(self._root, str(path.relative_to(self._root))) == path and path.is_dir():
                 os.utime(path, (at, at))
@@ -84,34 +86,34 @@ class Tree:
         name = PurePosixPath("/", entry.name).name
         folder = inside(self._root, str(PurePosixPath(entry.name).parent))
         if name == _OPAQUE:
-            self._hide_below(folder)
+            self._whiteout_children(folder)
         elif name.startswith(_RESERVED):
             return
         elif name.startswith(_WHITEOUT):
-            self._hide(folder / _checked(name.removeprefix(_WHITEOUT)))
+            self._whiteout(folder / _checked(name.removeprefix(_WHITEOUT)))
         elif name:
             path = folder / _checked(name)
-            self._note(path)
-            self._place(archive, entry, path)
+            self._record(path)
+            self._extract(archive, entry, path)
 
-    def _note(self, path: Path) -> None:
+    def _record(self, path: Path) -> None:
         while path != self._root and str(path) not in self._made:
             self._made.add(str(path))
             path = path.parent
 
-    def _hide(self, path: Path) -> None:
-        """What lower layers have there. What this layer has itself stays, wherever it stands in the layer."""
+    def _whiteout(self, path: Path) -> None:
+        """Apply a whiteout: remove what lower layers put at `path`, but keep this layer's entries."""
         if str(path) not in self._made:
             _remove(path)
         else:
-            self._hide_below(path)
+            self._whiteout_children(path)
 
-    def _hide_below(self, folder: Path) -> None:
+    def _whiteout_children(self, folder: Path) -> None:
         if folder.is_dir() and not folder.is_symlink():
             for each in folder.iterdir():
-                self._hide(each)
+                self._whiteout(each)
 
-    def _place(self, archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> None:
+    def _extract(self, archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         if entry.isdir():
             if path.is_symlink() or not path.is_dir():
@@ -134,12 +136,12 @@ class Tree:
                 os.link(source_path, path, follow_symlinks=False)
             return
         else:
-            return  # devices and pipes: a task's /dev is made for it
-        _describe(path, entry)
+            return  # skip devices and FIFOs: each task gets its own /dev
+        _set_metadata(path, entry)
 
 
-def _describe(path: Path, entry: tarfile.TarInfo) -> None:
-    """Sets owner, rights and time; in that order, as a new owner takes away what a file may."""
+def _set_metadata(path: Path, entry: tarfile.TarInfo) -> None:
+    """Set a file's owner, mode, capabilities and time. The owner is first, as chown clears setuid bits."""
     os.lchown(path, entry.uid, entry.gid)
     if not entry.issym():
         path.chmod(entry.mode & 0o7777)

@@ -1,7 +1,7 @@
-"""Archives of images on their way into this worker's store: portion by portion, in a process for each.
+"""Uploads of image archives into the worker's store, streamed in chunks to one subprocess per upload.
 
-What comes in is never whole in memory, nor twice on the disk. Below the store `.loading-RANDOM` holds what
-is no image yet; whoever loads can go away at any moment, and so can this worker.
+An archive is never held in memory as a whole or stored twice. An unfinished upload is in `.loading-RANDOM` in
+the store, so either the client or the worker may disappear at any time.
 """
 
 from __future__ import annotations
@@ -25,29 +25,28 @@ from swarmnet.worker.threads import Threads
 
 PORTION_BYTES: Final = 1 << 20
 _PREFIX: Final = ".loading-"
-_AT_ONCE: Final = 4
+_MAX_CONCURRENT: Final = 4
 _TIMEOUT_S: Final = 3.5
-"""How long an answer waits for the disk, twice at most: whoever asks through the managers has
-QUESTION_TIMEOUT_S."""
-_SILENCE_S: Final = 60.0
-"""A load of which nothing more is heard is given up, one that is over is forgotten."""
-_LEFT_OVER_S: Final = 3600.0
-"""Several workers may share a store: what none has touched for so long, nobody loads any more."""
-_LONGEST_REASON: Final = 1000
+"""How long a reply waits for the disk. It may wait twice, and the sum must stay below QUESTION_TIMEOUT_S."""
+_IDLE_S: Final = 60.0
+"""The idle time after which an unfinished load is aborted and a finished one is forgotten."""
+_ABANDONED_S: Final = 3600.0
+"""The age at which a load's directory counts as abandoned. Other workers may share the store."""
+_MAX_REASON_CHARS: Final = 1000
 
 Put = Callable[[Path, str], None]
-"""A whole layout into the store, under that name."""
+"""A callback that moves a complete OCI layout into the store under a name."""
 
 
 class Loads:
-    """`done` is called when there are other images."""
+    """The image uploads of one worker. `done` is awaited after an upload has added images."""
 
     def __init__(self, store: Path, put: Put, threads: Threads, done: Callable[[], Awaitable[None]]) -> None:
         self._store, self._put, self._threads, self._done = store, put, threads, done
         self._loads: dict[str, _Load] = {}
 
     async def take(self, portion: ImagePortion) -> ImageLoad:
-        """How far the load is. Whatever goes wrong with it is in the answer."""
+        """Accept one chunk of an upload and return the upload's progress, including any error."""
         try:
             load = self._loads.get(portion.load_id) or await self._begin(portion)
             progress = await load.take(portion)
@@ -60,8 +59,10 @@ class Loads:
     async def _begin(self, portion: ImagePortion) -> _Load:
         if portion.offset:
             raise FailedPrecondition("the load was interrupted: load it again")
-        if sum(1 for each in self._loads.values() if not each.is_over) >= _AT_ONCE:
-            raise ResourceExhausted(f"{_AT_ONCE} other images are being loaded", hint="Try again later.")
+        if sum(1 for each in self._loads.values() if not each.is_finished) >= _MAX_CONCURRENT:
+            raise ResourceExhausted(
+                f"{_MAX_CONCURRENT} other images are being loaded", hint="Try again later."
+            )
         load = self._loads[portion.load_id] = _Load(self._store, self._put, self._threads)
         load.watcher = asyncio.create_task(self._watch(portion.load_id, load))
         try:
@@ -72,10 +73,10 @@ class Loads:
         return load
 
     async def _watch(self, load_id: str, load: _Load) -> None:
-        left_s = _SILENCE_S
+        left_s = _IDLE_S
         while left_s > 0:
             await asyncio.sleep(left_s)
-            left_s = load.heard_at + _SILENCE_S - time.monotonic()
+            left_s = load.active_at + _IDLE_S - time.monotonic()
         del self._loads[load_id]
         await load.end()
 
@@ -91,10 +92,10 @@ class Loads:
 
 
 def remove_left_over(store: Path) -> None:
-    """Removes what loads left that ended with their worker. Blocks."""
+    """Delete the directories of uploads whose worker exited before finishing them. This blocks."""
     for folder in store.glob(f"{_PREFIX}*"):
-        with suppress(FileNotFoundError):  # whoever loads has removed it
-            if folder.stat().st_mtime + _LEFT_OVER_S < time.time():
+        with suppress(FileNotFoundError):  # its worker has just removed it
+            if folder.stat().st_mtime + _ABANDONED_S < time.time():
                 shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -103,20 +104,20 @@ class _Load:
         self._store, self._put, self._threads = store, put, threads
         self._folder = store / f"{_PREFIX}{secrets.token_hex(8)}"
         self._process: asyncio.subprocess.Process | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._step: asyncio.Task[None] | None = None
-        """Writing what was received, or at the end making images of it."""
+        """The background step in progress: writing a chunk, or finishing the import."""
         self._state = ImageLoad()
         self._ending = False
-        self.heard_at = time.monotonic()
+        self.active_at = time.monotonic()
         self.watcher: asyncio.Task[None] | None = None
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         return self._state.done or bool(self._state.error)
 
     async def begin(self, name: str, origin: str) -> None:
-        """OSError if the store cannot be written to."""
+        """Start the import subprocess. Raise OSError if the store is not writable."""
         await self._threads.run(make_folder, self._folder)
         self._process = await asyncio.create_subprocess_exec(
             *program("swarmnet.worker.orchestrator.images.importing"),
@@ -129,18 +130,18 @@ class _Load:
         )
 
     async def take(self, portion: ImagePortion) -> ImageLoad:
-        """At most one portion waits for the disk: a further one is taken when that has been written."""
-        self.heard_at = time.monotonic()
-        async with self._turn:
-            if await self._settled() and not self.is_over:
+        """Accept a chunk once the previous one has been written, and return the upload's progress."""
+        self.active_at = time.monotonic()
+        async with self._lock:
+            if await self._wait_for_step() and not self.is_finished:
                 self._accept(portion)
             if portion.last:
-                await self._settled()
+                await self._wait_for_step()
             return self._state
 
     def _accept(self, portion: ImagePortion) -> None:
         if portion.offset > self._state.received:
-            self._state.error = "a portion is missing: load it again"
+            self._state.error = "a chunk of the upload is missing: load it again"
             return
         if data := portion.data[self._state.received - portion.offset :]:
             self._state.received += len(data)
@@ -149,29 +150,31 @@ class _Load:
             self._ending = True
             self._step = asyncio.create_task(self._finish())
 
-    async def _settled(self) -> bool:
-        """Whether the step is over, after some patience."""
+    async def _wait_for_step(self) -> bool:
+        """Wait up to _TIMEOUT_S for the background step, and report whether it has finished."""
         if self._step is not None:
             await asyncio.wait({self._step}, timeout=_TIMEOUT_S)
         return self._step is None or self._step.done()
 
     async def _write(self, data: bytes) -> None:
-        assert self._process is not None, "it has begun"
-        assert self._process.stdin is not None, "it was asked for"
+        assert self._process is not None, "the subprocess has started"
+        assert self._process.stdin is not None, "stdin is a pipe"
         try:
             self._process.stdin.write(data)
             await self._process.stdin.drain()
             os.utime(self._folder)
-        except OSError:  # the process has ended, and says why
+        except OSError:  # the subprocess has exited; collect its error
             await self._finish()
 
     async def _finish(self) -> None:
-        assert self._process is not None, "it has begun"
-        output, said = await self._process.communicate(b"")  # which closes its stdin
+        assert self._process is not None, "the subprocess has started"
+        output, stderr = await self._process.communicate(b"")  # closes the subprocess's stdin
         try:
             if self._process.returncode:
-                reason = said.decode(errors="replace").strip()[-_LONGEST_REASON:]
-                raise FailedPrecondition(reason or f"reading it ended with {self._process.returncode}")
+                reason = stderr.decode(errors="replace").strip()[-_MAX_REASON_CHARS:]
+                raise FailedPrecondition(
+                    reason or f"the image import exited with status {self._process.returncode}"
+                )
             names = await self._threads.run(self._put_all, json.loads(output))
             self._state.names.extend(names)
             self._state.done = True
@@ -186,7 +189,7 @@ class _Load:
         return list(made)
 
     async def end(self) -> None:
-        """Whatever it was doing; what became an image stays."""
+        """Abort the upload and delete its temporary files. Images already in the store stay."""
         if self._step is not None:
             self._step.cancel()
             await asyncio.wait({self._step})

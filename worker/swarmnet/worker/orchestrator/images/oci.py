@@ -1,4 +1,4 @@
-"""Reading an OCI image layout (https://github.com/opencontainers/image-spec), every blob's digest checked."""
+"""A reader of OCI image layouts (https://github.com/opencontainers/image-spec) that verifies every digest."""
 
 from __future__ import annotations
 
@@ -14,14 +14,17 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 _MAX_LINKS: Final = 40
 _MAX_INDICES: Final = 3
 _MAX_DOCUMENT_BYTES: Final = 4 << 20
-"""The limit of an index, a manifest or a configuration; registries take no larger ones."""
+"""The size limit of an index, manifest or configuration, as in registries."""
 _FORMAT: Final = "2"
-"""The format of unpacked images: changes when the same layers make other files."""
+"""The version of the unpacked format. Increase it when the same layers would unpack to different files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """`layers`: digest and media type of each, the lowest first. `key` names the files that they make."""
+    """An image's configuration and its layers as (digest, media type) pairs, lowest first.
+
+    `key` identifies the root file system that the layers unpack to.
+    """
 
     config: Mapping[str, Any]
     layers: tuple[tuple[str, str], ...]
@@ -37,26 +40,29 @@ def is_layout(folder: Path) -> bool:
 
 
 def read(layout: Path) -> Contents:
-    """What the image for this machine is made of. ValueError, KeyError, TypeError, OSError: it is damaged."""
+    """Read the image for this host's architecture from a layout.
+
+    Raise ValueError, KeyError, TypeError or OSError if the layout is corrupt.
+    """
     manifest = _manifest(layout)
     config = document(layout, manifest["config"]["digest"])
     return Contents(config, tuple((each["digest"], each["mediaType"]) for each in manifest["layers"]))
 
 
 def config_digest(layout: Path) -> str:
-    """What docker shows as the image's id. As `read`."""
+    """Return the digest of the image's configuration, which docker shows as the image id."""
     return str(_manifest(layout)["config"]["digest"])
 
 
 def open_blob(layout: Path, digest: str) -> BinaryIO:
-    """Opens the content, which has that digest. ValueError if it has another."""
+    """Open a blob after verifying its digest. Raise ValueError on a mismatch."""
     algorithm, _, expected = digest.partition(":")
     if algorithm != "sha256" or len(expected) != 64 or not expected.isalnum():
-        raise ValueError(f"digest {digest!r} is not of sha256")
+        raise ValueError(f"digest {digest!r} is not a sha256 digest")
     file = (layout / "blobs/sha256" / expected).open("rb")
     try:
         if hashlib.file_digest(file, "sha256").hexdigest() != expected:
-            raise ValueError(f"blob {digest} does not have that digest")
+            raise ValueError(f"blob {digest} does not match its digest")
         file.seek(0)
     except BaseException:
         file.close()
@@ -65,7 +71,7 @@ def open_blob(layout: Path, digest: str) -> BinaryIO:
 
 
 def inside(root: Path, name: str) -> Path:
-    """The place of a folder, every link on the way followed as if `root` were /. ValueError for a loop."""
+    """Resolve a path, following symbolic links as if `root` were /. Raise ValueError for a link loop."""
     here, links = root, 0
     todo = [*reversed(PurePosixPath("/", name).parts[1:])]
     while todo:
@@ -77,7 +83,7 @@ def inside(root: Path, name: str) -> Path:
         if step.is_symlink():
             links += 1
             if links > _MAX_LINKS:
-                raise ValueError(f"too many links on the way to {name}")
+                raise ValueError(f"too many symbolic links in {name}")
             to = PurePosixPath(step.readlink())
             here = root if to.is_absolute() else here
             todo += [each for each in reversed(to.parts) if each != "/"]
@@ -91,17 +97,17 @@ def _manifest(layout: Path) -> Any:
 
 
 def find(layout: Path, index: Mapping[str, Any]) -> str:
-    """The digest of the index's manifest for this machine, by way of more indices if need be."""
+    """Return the digest of the manifest for this host's architecture, following nested indexes."""
     for _ in range(_MAX_INDICES):
         digest = str(_pick(index["manifests"])["digest"])
         index = document(layout, digest)
         if "manifests" not in index:
             return digest
-    raise ValueError("its index leads to no manifest")
+    raise ValueError("the image's index leads to no manifest")
 
 
 def this_architecture() -> str:
-    """This host's architecture, by the name that images have for it."""
+    """Return this host's architecture by its OCI name, such as amd64."""
     return _ARCHITECTURES.get(platform.machine(), platform.machine())
 
 
@@ -111,13 +117,13 @@ def _pick(manifests: list[dict[str, Any]]) -> dict[str, Any]:
         wanted = manifest.get("platform") or {"os": "linux", "architecture": architecture}
         if (wanted["os"], wanted["architecture"]) == ("linux", architecture):
             return manifest
-    raise ValueError(f"it has nothing for linux/{architecture}")
+    raise ValueError(f"the image has no variant for linux/{architecture}")
 
 
 def document(layout: Path, digest: str) -> Any:
-    """A blob of JSON: an index, a manifest or a configuration."""
+    """Read and parse a JSON blob: an index, a manifest or a configuration."""
     with open_blob(layout, digest) as file:
         raw = file.read(_MAX_DOCUMENT_BYTES + 1)
     if len(raw) > _MAX_DOCUMENT_BYTES:
-        raise ValueError(f"blob {digest} is larger than {_MAX_DOCUMENT_BYTES >> 20} MiB, and no layer")
+        raise ValueError(f"JSON blob {digest} is larger than {_MAX_DOCUMENT_BYTES >> 20} MiB")
     return json.loads(raw)

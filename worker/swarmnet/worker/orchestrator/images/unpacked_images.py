@@ -1,7 +1,10 @@
-"""Unpacked images, which all tasks of an image share: unpacked once, kept while somebody needs them.
+"""The cache of unpacked images. An image is unpacked once and shared by all its tasks.
 
-KEY/rootfs     whole; KEY is what oci.py makes of the image's layers
-.new-RANDOM    being unpacked; .old-RANDOM: being removed. One that an earlier worker left is removed
+      KEY/rootfs     a complete root file system; KEY is `oci.Contents.key`
+      .new-RANDOM    being unpacked
+      .old-RANDOM    being deleted
+
+Temporary directories left by a previous worker process are deleted.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.sharing import Shared
 from swarmnet.worker.threads import Threads
 
-_LONGEST_REASON: Final = 1000
+_MAX_REASON_CHARS: Final = 1000
 
 
 class UnpackedImages:
@@ -29,14 +32,14 @@ class UnpackedImages:
         self._folder = folder
         self._threads = threads
         self._held: dict[str, str] = {}
-        """What tasks need, by their ids."""
+        """The key of the image that each task uses, by task id."""
         self._attempts: set[str] = set()
         self._shared: Shared[str] = Shared()
-        self._moving = asyncio.Lock()
-        """Held while it is decided what is needed, and the rest gets out of the way."""
+        self._sweep_lock = asyncio.Lock()
+        """The lock that keeps `sweep` from removing an image while `provide` checks for it."""
 
     def hold(self, task_id: str, root: Path) -> None:
-        """A task of an earlier worker is on these files; nothing, if they are none of these."""
+        """Reserve the unpacked image at `root` for an adopted task. Ignore a root outside this cache."""
         if root.is_relative_to(self._folder):
             self._held[task_id] = root.relative_to(self._folder).parts[0]
 
@@ -44,16 +47,19 @@ class UnpackedImages:
         self._held.pop(task_id, None)
 
     def root(self, contents: Contents) -> Path:
-        """The folder with the image's files, once they are unpacked."""
+        """Return the path that the image's root file system has once it is unpacked."""
         return self._folder / contents.key / ROOT
 
     async def provide(self, task_id: str, layout: Path, contents: Contents) -> Path:
-        """The root file system, held for the task. ValueError with the reason if it cannot be made."""
+        """Unpack the image if needed, reserve it for the task and return its root file system.
+
+        Raise ValueError if unpacking fails.
+        """
         target = self._folder / contents.key
         self._held[task_id] = contents.key
-        async with self._moving:
-            there = await self._threads.run(target.is_dir)
-        if not there:
+        async with self._sweep_lock:
+            present = await self._threads.run(target.is_dir)
+        if not present:
             await self._shared.make(contents.key, lambda: self._unpack(layout, target, contents))
         return target / ROOT
 
@@ -76,20 +82,20 @@ class UnpackedImages:
             await self._threads.run(shutil.rmtree, attempt, ignore_errors=True)
 
     async def sweep(self, wanted: Callable[[], Collection[str]]) -> None:
-        """Remove what neither a task needs nor `wanted` names, which is asked on a thread."""
-        async with self._moving:
+        """Delete the unpacked images that no task uses and `wanted`, called on a thread, does not list."""
+        async with self._sweep_lock:
             keys = await self._threads.run(wanted)
-            there = await self._threads.run(self._names)
-            gone = set(there) - {*keys, *self._held.values(), *self._attempts}
-            moved = await self._threads.run(self._take_away, gone) if gone else []
+            present = await self._threads.run(self._names)
+            unused = set(present) - {*keys, *self._held.values(), *self._attempts}
+            moved = await self._threads.run(self._mark_removed, unused) if unused else []
         for each in moved:
             await self._threads.run(shutil.rmtree, each, ignore_errors=True)
 
     def _names(self) -> list[str]:
         return os.listdir(self._folder) if self._folder.is_dir() else []
 
-    def _take_away(self, names: Collection[str]) -> list[Path]:
-        """Under other names at first: a tree that is half removed must not be taken for a whole one."""
+    def _mark_removed(self, names: Collection[str]) -> list[Path]:
+        """Rename directories before deletion, so that a half-deleted tree never looks complete."""
         moved = [self._folder / f".old-{secrets.token_hex(8)}" for _ in names]
         for name, path in zip(names, moved, strict=True):
             (self._folder / name).rename(path)
@@ -98,16 +104,16 @@ class UnpackedImages:
 
 
 async def _run(command: list[str]) -> None:
-    """ValueError with what it said last, if it fails."""
+    """Run the unpacking subprocess. Raise ValueError with the end of its stderr if it fails."""
     process = await asyncio.create_subprocess_exec(
         *command, stdin=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE
     )
     try:
-        _, said = await process.communicate()
+        _, errors = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     if process.returncode:
-        reason = said.decode(errors="replace").strip()[-_LONGEST_REASON:]
-        raise ValueError(reason or f"unpacking it ended with {process.returncode}")
+        reason = errors.decode(errors="replace").strip()[-_MAX_REASON_CHARS:]
+        raise ValueError(reason or f"unpacking exited with status {process.returncode}")

@@ -1,10 +1,10 @@
-"""Unpacks an image, in a process of its own: no layer takes the worker's time or memory.
+"""The subprocess that unpacks an image, so that no layer can use up the worker's time or memory.
 
-    python -I -S -c "... unpacking.run()" LAYOUT ATTEMPT TARGET [DIGEST MEDIA_TYPE]...
+      python -I -S -c "... unpacking.run()" LAYOUT ATTEMPT TARGET [DIGEST MEDIA_TYPE]...
 
-ATTEMPT is a new folder beside TARGET, and becomes it once it is whole and on the disk: whatever ends this
-process, or the host, there is no TARGET or a whole one. Ends with 1, and the reason on stderr, if the image
-cannot be used.
+ATTEMPT is a new directory next to TARGET, and is renamed to TARGET once it is complete and synced. After any
+crash, TARGET is therefore either absent or complete. If the image is unusable, the process exits with 1 and
+writes the reason to stderr.
 """
 
 from __future__ import annotations
@@ -25,15 +25,18 @@ from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
 from swarmnet.worker.orchestrator.images.oci import open_blob
 
 ROOT: Final = "rootfs"
-"""Below TARGET."""
+"""The name of the root file system's directory inside TARGET."""
 _MEMORY_BYTES: Final = 1 << 30
 _NICE: Final = 5
-"""Tasks that run already come first."""
+"""The niceness of image subprocesses, which gives running tasks priority."""
 _PR_SET_PDEATHSIG: Final = 1
 
 
 def unpack(layout: Path, attempt: Path, target: Path, layers: Iterable[tuple[str, str]]) -> None:
-    """ValueError or OSError for a damaged layout, a form that is not supported, or one that is too large."""
+    """Unpack the layers into `attempt`, sync it and rename it to `target`.
+
+    Raise ValueError or OSError if the image is corrupt, unsupported or too large.
+    """
     root = attempt / ROOT
     root.mkdir(parents=True)
     tree = Tree(root)
@@ -54,21 +57,21 @@ def unpack(layout: Path, attempt: Path, target: Path, layers: Iterable[tuple[str
 
 
 def confine() -> None:
-    """This process ends with the worker, comes after tasks, and takes no more memory than it may."""
+    """Lower this process's priority, limit its memory, and make it die with the worker."""
     check(libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
     os.nice(_NICE)
     resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES, _MEMORY_BYTES))
 
 
 def run() -> NoReturn:
-    os.umask(0o022)  # a layer may leave out the folders that lead to its files, which are for all users
+    os.umask(0o022)  # parent directories that a layer omits must be readable by all users
     confine()
     layout, attempt, target, *words = sys.argv[1:]
     layers = list(zip(words[::2], words[1::2], strict=True))
     try:
         unpack(Path(layout), Path(attempt), Path(target), layers)
     except MemoryError:
-        sys.exit("it takes too much memory to unpack")
+        sys.exit("unpacking the image needs too much memory")
     except (OSError, ValueError) as error:
         sys.exit(str(error))
     sys.exit(0)

@@ -1,4 +1,4 @@
-"""A command inside of a task that somebody talks with, as its worker sees it: pipes, or a terminal's end."""
+"""The worker's side of `exec` in a process task: starting the command and relaying its input and output."""
 
 from __future__ import annotations
 
@@ -25,17 +25,22 @@ from swarmnet.worker.orchestrator.process.shims import readable
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.shim import shim
 
-Say = Callable[[ExecOutput], Awaitable[None]]
-"""Passes on what a program wrote; returns when more may come."""
+Emit = Callable[[ExecOutput], Awaitable[None]]
+"""A callback that forwards a command's output, and returns when the receiver is ready for more."""
 _CHUNK_BYTES: Final = 32 * 1024
 _LINGER_S: Final = 0.1
-"""The time after the command's end for what is under way in a terminal. What the command left in the
-background may keep its output open for ever."""
-_USUAL_SIZE: Final = TerminalSize(rows=24, columns=80)
+"""How long to keep reading after the command exits, for output still buffered in its terminal. A background
+process may keep the output open forever, so waiting for EOF is not enough.
+"""
+_DEFAULT_SIZE: Final = TerminalSize(rows=24, columns=80)
 
 
 class ExecProcess:
-    """`outputs`: descriptors by the field of ExecOutput; `stdin`: -1 without input. A terminal is both."""
+    """An interactive command that runs in a process task.
+
+    `outputs` maps ExecOutput field names to descriptors. `stdin` is -1 if the command has no input. With a
+    terminal, both use the terminal's master descriptor.
+    """
 
     def __init__(
         self, process: asyncio.subprocess.Process, outputs: Mapping[str, int], stdin: int, *, terminal: bool
@@ -47,34 +52,36 @@ class ExecProcess:
         for each in self._descriptors():
             os.set_blocking(each, False)
 
-    async def run(self, say: Say) -> int:
-        """Returns the exit status, once the program has ended and `say` got all its output."""
+    async def run(self, emit: Emit) -> int:
+        """Pass the command's output to `emit` until the command exits, then return its exit status."""
         ended = asyncio.ensure_future(self._process.wait())
-        await asyncio.gather(*(_copy(each, kind, ended, say) for kind, each in self._outputs.items()))
+        await asyncio.gather(*(_copy(each, kind, ended, emit) for kind, each in self._outputs.items()))
         code = await ended
         return code if code >= 0 else 128 - code
 
     async def take(self, message: ExecInput) -> None:
-        """Returns when the program has room for more."""
+        """Handle one client message: input, end of input, resize or signal. Block while stdin is full."""
         kind = message.WhichOneof("message")
         if kind == "data" and self._stdin >= 0:
             await _write(self._stdin, message.data)
         elif kind == "end":
             self._end_input()
         elif kind == "size" and self._has_terminal:
-            fcntl.ioctl(self._outputs["out"], termios.TIOCSWINSZ, _packed(message.size))
+            fcntl.ioctl(self._outputs["out"], termios.TIOCSWINSZ, _pack_winsize(message.size))
         elif kind == "signal" and message.signal in signal.valid_signals():
             with suppress(ProcessLookupError):
                 if self._process.returncode is None:
                     os.killpg(self._process.pid, message.signal)
 
     def leave(self) -> bool:
-        """Nobody talks with it any more. Whether it goes on to its end: its terminal would hang up."""
+        """Handle the client's disconnect by closing stdin. Report whether the command keeps running, which is
+        not the case if it has a terminal, because the terminal hangs up.
+        """
         self._end_input()
         return not self._has_terminal
 
     async def close(self) -> None:
-        """Called once nothing else of this is under way."""
+        """Close the command's descriptors. No other call on this object may be in progress."""
         for each in self._descriptors():
             os.close(each)
 
@@ -88,37 +95,41 @@ class ExecProcess:
 
 
 async def start(task: TaskDirectory, spec: ExecSpec) -> ExecProcess:
-    """FailedPrecondition if the task does not run, or cannot run this; InvalidArgument."""
-    init, asked = first_process(task), shim.encode(_fields(task, spec))
+    """Start an interactive command in a task.
+
+    Raise FailedPrecondition if the task is not running or the command cannot start, and InvalidArgument for
+    an unknown user.
+    """
+    init, request = first_process(task), shim.encode(_fields(task, spec))
     with ExitStack() as ours:
         with ExitStack() as theirs:
-            here, there = socket.socketpair()
-            ours.enter_context(here)
-            theirs.enter_context(there)
+            local, remote = socket.socketpair()
+            ours.enter_context(local)
+            theirs.enter_context(remote)
             ends = {"out": -1, "err": -1, "in": -1}
-            given = dict.fromkeys(ends, asyncio.subprocess.DEVNULL)
+            stdio = dict.fromkeys(ends, asyncio.subprocess.DEVNULL)
             for name in () if spec.tty or spec.detach else ("out", "err", "in")[: 2 + spec.stdin]:
-                ends[name], given[name] = _pipe(ours, theirs, to_program=name == "in")
+                ends[name], stdio[name] = _pipe(ours, theirs, to_program=name == "in")
             process = await asyncio.create_subprocess_exec(
                 *(
                     *program("swarmnet.worker.orchestrator.shim.exec_shim"),
                     str(task.path),
                     str(init),
-                    str(there.fileno()),
+                    str(remote.fileno()),
                 ),
-                stdin=given["in"],
-                stdout=given["out"],
-                stderr=given["err"],
-                pass_fds=(there.fileno(),),
+                stdin=stdio["in"],
+                stdout=stdio["out"],
+                stderr=stdio["err"],
+                pass_fds=(remote.fileno(),),
                 start_new_session=True,
             )
         try:
-            terminal = await _hand_over(here, asked)
+            terminal = await _send_request(local, request)
         except BaseException:
             with suppress(ProcessLookupError):
                 process.kill()
             raise
-        here.close()
+        local.close()
         ours.pop_all()
     if terminal >= 0:
         return ExecProcess(process, {"out": terminal}, terminal if spec.stdin else -1, terminal=True)
@@ -127,7 +138,7 @@ async def start(task: TaskDirectory, spec: ExecSpec) -> ExecProcess:
 
 
 def _fields(task: TaskDirectory, spec: ExecSpec) -> Iterator[tuple[str, str]]:
-    """The fields that exec_shim reads."""
+    """Yield the fields of the request that exec_shim.py reads."""
     yield from (("argument", each) for each in words("command", spec.command))
     yield from (("variable", each) for each in variables(spec.env))
     if spec.workdir:
@@ -135,67 +146,72 @@ def _fields(task: TaskDirectory, spec: ExecSpec) -> Iterator[tuple[str, str]]:
     if spec.user:
         user = user_in(task.kept().root, spec.user)
         yield "user", f"{user.uid}:{user.gid}"
-        yield from (("group", str(each)) for each in user.more)
+        yield from (("group", str(each)) for each in user.groups)
     if spec.detach:
         yield "alone", ""
     if spec.tty:
-        size = spec.size if spec.size.rows and spec.size.columns else _USUAL_SIZE
+        size = spec.size if spec.size.rows and spec.size.columns else _DEFAULT_SIZE
         yield "terminal", f"{min(size.rows, 0xFFFF)}:{min(size.columns, 0xFFFF)}"
 
 
 def _pipe(ours: ExitStack, theirs: ExitStack, *, to_program: bool) -> tuple[int, int]:
-    """Our end and theirs."""
+    """Create a pipe and return the worker's end and the command's end."""
     reading, writing = os.pipe()
-    here, there = (writing, reading) if to_program else (reading, writing)
-    ours.callback(os.close, here)
-    theirs.callback(os.close, there)
-    return here, there
+    local, remote = (writing, reading) if to_program else (reading, writing)
+    ours.callback(os.close, local)
+    theirs.callback(os.close, remote)
+    return local, remote
 
 
-async def _hand_over(to: socket.socket, asked: bytes) -> int:
-    """The terminal's end, or -1."""
+async def _send_request(to: socket.socket, request: bytes) -> int:
+    """Send the request to the exec shim. Return the terminal's master descriptor, or -1 if there is none."""
     to.setblocking(False)
     try:
         async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-            with suppress(ConnectionError):  # it says why, or is gone
-                await asyncio.get_running_loop().sock_sendall(to, asked)
+            with suppress(ConnectionError):  # the shim sent an error or has exited
+                await asyncio.get_running_loop().sock_sendall(to, request)
                 to.shutdown(socket.SHUT_WR)
             await readable(to.fileno())
     except TimeoutError:
-        raise DeadlineExceeded(f"the task let no program in for {EXECUTION_TIMEOUT_S:g} s") from None
-    said, terminals = _receive(to)
-    if said[:1] != b"+":
-        raise FailedPrecondition(said[1:].decode(errors="replace") or "the program was killed at its start")
+        raise DeadlineExceeded(f"the command did not start within {EXECUTION_TIMEOUT_S:g} s") from None
+    reply, terminals = _receive(to)
+    if reply[:1] != b"+":
+        raise FailedPrecondition(reply[1:].decode(errors="replace") or "the command was killed as it started")
     return terminals[0] if terminals else -1
 
 
 def _receive(to: socket.socket) -> tuple[bytes, array[int]]:
-    """Receives descriptors, too. `socket.recv_fds` would leave them open for every task that starts later."""
+    """Receive the exec shim's reply and its descriptors, with close-on-exec set.
+
+    `socket.recv_fds` does not set that flag, so every task started later would inherit the descriptors.
+    """
     terminals = array("i")
-    said, passed, _, _ = to.recvmsg(4096, socket.CMSG_LEN(terminals.itemsize), socket.MSG_CMSG_CLOEXEC)
+    reply, passed, _, _ = to.recvmsg(4096, socket.CMSG_LEN(terminals.itemsize), socket.MSG_CMSG_CLOEXEC)
     for _, _, data in passed:
         terminals.frombytes(data)
-    return said, terminals
+    return reply, terminals
 
 
-async def _copy(descriptor: int, kind: str, ended: asyncio.Future[int], say: Say) -> None:
+async def _copy(descriptor: int, kind: str, ended: asyncio.Future[int], emit: Emit) -> None:
     while True:
-        over = ended.done()
+        exited = ended.done()
         try:
             data = os.read(descriptor, _CHUNK_BYTES)
         except BlockingIOError:
-            if not await _until_readable(descriptor, ended) and over:
+            if not await _until_readable(descriptor, ended) and exited:
                 return
             continue
-        except OSError:  # of a terminal that nobody has open any more
+        except OSError:  # EIO: the last process has closed the terminal
             return
         if not data:
             return
-        await say(ExecOutput(out=data) if kind == "out" else ExecOutput(err=data))
+        await emit(ExecOutput(out=data) if kind == "out" else ExecOutput(err=data))
 
 
 async def _until_readable(descriptor: int, ended: asyncio.Future[int]) -> bool:
-    """False if there is nothing to read when the command ends, or for a moment after that."""
+    """Wait for output. Return False if the command exits first, or if it has already exited and nothing
+    arrives within _LINGER_S.
+    """
     reading = asyncio.ensure_future(readable(descriptor))
     others = () if ended.done() else (ended,)
     try:
@@ -209,7 +225,7 @@ async def _until_readable(descriptor: int, ended: asyncio.Future[int]) -> bool:
 
 
 async def _write(descriptor: int, data: bytes) -> None:
-    """All of it, unless the program has closed its input."""
+    """Write all of `data`, or stop silently if the command has closed its input."""
     rest = memoryview(data)
     while rest:
         try:
@@ -222,13 +238,13 @@ async def _write(descriptor: int, data: bytes) -> None:
 
 async def _writable(descriptor: int) -> None:
     loop = asyncio.get_running_loop()
-    seen = loop.create_future()
-    loop.add_writer(descriptor, lambda: None if seen.done() else seen.set_result(None))
+    ready = loop.create_future()
+    loop.add_writer(descriptor, lambda: None if ready.done() else ready.set_result(None))
     try:
-        await seen
+        await ready
     finally:
         loop.remove_writer(descriptor)
 
 
-def _packed(size: TerminalSize) -> bytes:
+def _pack_winsize(size: TerminalSize) -> bytes:
     return struct.pack("HHHH", min(size.rows, 0xFFFF), min(size.columns, 0xFFFF), 0, 0)

@@ -1,4 +1,4 @@
-"""Commands that operators run inside of tasks, and what they wrote: for a short time, and not without end."""
+"""Non-interactive commands in process tasks, with limits on their run time and output."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ _CHUNK: Final = 64 * 1024
 
 
 async def run_in_process(task: TaskDirectory, command: Sequence[str]) -> dispatcher.Execution:
-    """FailedPrecondition if the task does not run; DeadlineExceeded for a command that was killed."""
+    """Run a command in a task to completion, and return its exit status and output.
+
+    Raise FailedPrecondition if the task is not running. Kill the command and raise DeadlineExceeded if it
+    runs too long.
+    """
     process = await asyncio.create_subprocess_exec(
         *(
             *program("swarmnet.worker.orchestrator.shim.exec_in_task"),
@@ -43,31 +47,33 @@ async def run_in_process(task: TaskDirectory, command: Sequence[str]) -> dispatc
         raise too_long() from None
     finally:
         with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # it may have left something behind
-    (execution.out, more), (execution.err, yet_more) = written
-    execution.truncated = more or yet_more
+            os.killpg(process.pid, signal.SIGKILL)  # also kills its background processes
+    (execution.out, truncated), (execution.err, err_truncated) = written
+    execution.truncated = truncated or err_truncated
     return execution
 
 
 def first_process(task: TaskDirectory) -> int:
-    """The pid of the task's first process. FailedPrecondition if the task does not run."""
+    """Return the host pid of the task's init. Raise FailedPrecondition if the task is not running."""
     status = task.status()
     if status.state != "running" or not status.init or not task.is_alive():
-        raise FailedPrecondition("the task does not run", hint="`swarmnet service ps` says which do.")
+        raise FailedPrecondition(
+            "the task is not running", hint="Run `swarmnet service ps` to list running tasks."
+        )
     return status.init
 
 
 def too_long() -> DeadlineExceeded:
     return DeadlineExceeded(
         f"the command did not end within {EXECUTION_TIMEOUT_S:g} s",
-        hint="Have it write to a file, in the background, and look at that.",
+        hint="Run it in the background with its output redirected to a file, then read the file.",
     )
 
 
 async def _read(stream: asyncio.StreamReader) -> tuple[bytes, bool]:
-    """All that is kept, and whether there was more."""
-    kept, more = bytearray(), False
+    """Read to EOF. Return the first EXECUTION_BYTES, and whether the output was truncated."""
+    output, truncated = bytearray(), False
     while data := await stream.read(_CHUNK):
-        more |= len(kept) + len(data) > EXECUTION_BYTES
-        kept += data[: EXECUTION_BYTES - len(kept)]
-    return bytes(kept), more
+        truncated |= len(output) + len(data) > EXECUTION_BYTES
+        output += data[: EXECUTION_BYTES - len(output)]
+    return bytes(output), truncated

@@ -1,7 +1,7 @@
-"""The process executor: tasks as processes of their own, which a worker starts, finds again, and stops.
+"""The process executor, which runs tasks as host processes under shims.
 
-A task that the managers no longer want keeps running until it has been stopped; one whose worker dies keeps
-running until the next worker adopts it.
+A task that is no longer assigned keeps running until the worker stops it. If the worker dies, its tasks keep
+running and the next worker process adopts them.
 """
 
 from __future__ import annotations
@@ -57,20 +57,21 @@ from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
 _ADOPTION_POLL_S: Final = 0.01
-"""How often to look at a shim that an earlier worker had only just started."""
-_LONGEST_POLL_S: Final = 0.5
+"""The polling interval for a new shim that has not written its status yet."""
+_MAX_POLL_S: Final = 0.5
 _MAX_HOSTNAME: Final = 64
 _ENDED: Final = frozenset(
     {types.TASK_STATE_COMPLETE, types.TASK_STATE_SHUTDOWN, types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED}
 )
-_NEVER_BEGAN: Final = "stopped before it started"
+_NEVER_STARTED: Final = "stopped before it started"
 
 
 @dataclass(frozen=True, slots=True)
 class TaskSpec:
-    """A task to start, in a namespace that is connected already.
+    """A task to start in a network namespace that is already connected.
 
-    `asked` is what else the service asks for, `blobs` what its secrets and configs hold, by id.
+    `service_spec` holds the service's remaining options, and `blobs` the data of its secrets and configs by
+    id.
     """
 
     task_id: str
@@ -87,7 +88,7 @@ class TaskSpec:
 
     @property
     def own_variables(self) -> tuple[str, ...]:
-        """What a task is told of itself."""
+        """The environment variables that identify the task to its own processes."""
         return (
             f"HOSTNAME={self.hostname}",
             f"SWARMNET_TASK_ID={self.task_id}",
@@ -122,16 +123,18 @@ def task_spec(
 
 @dataclass(slots=True)
 class Run:
-    """One task of this host, with its volumes' names. `pidfd` is that of its shim while it is alive."""
+    """The executor's state for one task. `pidfd` refers to the shim while the shim is alive, and `volumes`
+    holds the names of the task's named volumes.
+    """
 
     directory: TaskDirectory
     status: TaskStatus
     grace_s: float = STOP_GRACE_PERIOD_S
     volumes: frozenset[str] = frozenset()
     spec: TaskSpec | None = None
-    """Kept until the task begins: it holds secrets, which nobody here needs then."""
+    """The spec, dropped when the task launches so that its secrets do not stay in memory."""
     image: asyncio.Task[Image] | None = None
-    """Getting it ready, which can take long, and is given up when the task is not wanted any more."""
+    """The asyncio task that prepares the image. It can take long, and is cancelled if the task is stopped."""
     pidfd: int = -1
     stopping: bool = False
     forget: bool = False
@@ -140,7 +143,7 @@ class Run:
 
 
 class Executor:
-    """`changed` is called after each change of `statuses`."""
+    """The executor of process tasks. It calls `changed` whenever `statuses` changes."""
 
     def __init__(
         self,
@@ -166,7 +169,7 @@ class Executor:
         return True
 
     def statuses(self) -> Mapping[str, TaskStatus]:
-        """The status of every task that was started here and not forgotten, by task id."""
+        """Return the status of every task that has not been forgotten, by task id."""
         return {task_id: run.status for task_id, run in self._runs.items()}
 
     def is_alive(self, task_id: str) -> bool:
@@ -174,27 +177,27 @@ class Executor:
         return run is not None and not run.ended.is_set()
 
     def log_folder(self, task_id: str) -> Path | None:
-        """The folder of the task's log, also after its end; None if there is no such task here."""
+        """Return the task's log directory, even if the task has ended, or None for an unknown task."""
         run = self._runs.get(task_id)
         return run.directory.path if run is not None else None
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
-        """Run a command inside of the task."""
+        """Run a command in the task to completion, and return its exit status and output."""
         return await run_in_process(self._runs[task_id].directory, words("command", command))
 
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> exec_process.ExecProcess:
         return await exec_process.start(self._runs[task_id].directory, spec)
 
     async def first_process(self, task_id: str) -> int:
-        """The pid of the task's first process as this host numbers it; 0 if there is none."""
+        """Return the host pid of the task's init, or 0 if there is none."""
         return self._runs[task_id].directory.status().init
 
     async def volumes(self) -> list[Volume]:
-        """The named ones."""
+        """Return the named volumes."""
         return await self._threads.run(self._volumes.list)
 
     async def remove_volume(self, name: str) -> bool:
-        """False if there is none. InUse: a task that has not ended has it."""
+        """Remove a named volume and report whether it existed. Raise InUse if a live task uses it."""
 
         def is_used() -> bool:
             return any(name in run.volumes and not run.ended.is_set() for run in list(self._runs.values()))
@@ -204,7 +207,7 @@ class Executor:
         return existed
 
     async def adopt(self) -> None:
-        """Find the tasks of an earlier worker."""
+        """Take over the tasks that a previous worker process started, and start the background checks."""
         await self._threads.run(shutdown.clear, self._state_dir)
         self._jobs.start(self._threads.run(make_usual_filter))
         self._jobs.start(inotify_guard.run(self._threads, self._state_dir))
@@ -217,7 +220,7 @@ class Executor:
             self._supervise(run, self._readopt)
 
     def start(self, spec: TaskSpec) -> None:
-        """Start a task that this executor does not know yet."""
+        """Start a task. Each task may be started only once."""
         assert spec.task_id not in self._runs, "a task is started once"
         directory = taskdir.directory(self._state_dir, spec.task_id)
         status = TaskStatus(task_id=spec.task_id, state=types.TASK_STATE_PREPARING)
@@ -226,17 +229,17 @@ class Executor:
         self._supervise(run, self._launch)
 
     def stop(self, task_id: str) -> None:
-        """Ask a task to end: SIGTERM, and SIGKILL when its grace period is over. Asking again is harmless."""
+        """Send the task its stop signal, and SIGKILL after its grace period. Repeated calls do nothing."""
         run = self._runs[task_id]
         if run.stopping or run.ended.is_set():
             return
         run.stopping = True
         if run.image is not None:
             run.image.cancel()
-        self._jobs.start(self._end(run))
+        self._jobs.start(self._terminate(run))
 
     def forget(self, task_id: str) -> None:
-        """Stop it, and remove all there is of it."""
+        """Stop the task, then remove its files and its status."""
         run = self._runs[task_id]
         if not run.forget:
             run.forget = True
@@ -244,7 +247,7 @@ class Executor:
             self._jobs.start(self._discard(run))
 
     async def forget_all(self) -> None:
-        """Stop everything, and wait until it is gone."""
+        """Stop and remove all tasks, and wait until they are gone."""
         runs = list(self._runs.values())
         for run in runs:
             self.forget(run.directory.task_id)
@@ -252,40 +255,40 @@ class Executor:
             await run.gone.wait()
 
     async def close(self) -> None:
-        """Let go of the tasks; they run on."""
+        """Stop supervising the tasks and leave them running."""
         await self._jobs.cancel()
         self._starter.close()
         for run in self._runs.values():
             _close(run)
 
-    def _supervise(self, run: Run, life: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
-        """Runs a task through its life. An unexpected error ends the task, and is reported."""
+    def _supervise(self, run: Run, lifecycle: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
+        """Run `lifecycle` in the background. On an unexpected error, kill the task and mark it failed."""
 
         async def supervised() -> None:
             try:
-                await life(run)
+                await lifecycle(run)
             except Exception as error:
-                log.exception("task given up", task=run.directory.task_id)
+                log.exception("task supervision failed", task=run.directory.task_id)
                 shims.tell(run.pidfd, signal.SIGKILL)
                 _close(run)
-                self._finish(run, types.TASK_STATE_FAILED, f"swarmnet-worker gave it up: {error!r}")
+                self._finish(run, types.TASK_STATE_FAILED, f"internal error in swarmnet-worker: {error!r}")
 
         self._jobs.start(supervised())
 
     async def _launch(self, run: Run) -> None:
-        assert run.spec is not None, "it is to begin"
+        assert run.spec is not None, "the task has not been launched yet"
         spec, run.spec = run.spec, None
         try:
             run.image = asyncio.create_task(self._images.prepare(spec.image, spec.task_id))
-            with self._naming(run, f"getting image {spec.image} ready"):
+            with self._report_if_slow(run, f"getting image {spec.image} ready"):
                 await asyncio.gather(run.image, return_exceptions=True)
-            with self._naming(run, "waiting for its host to shut down"):
+            with self._report_if_slow(run, "waiting for its host to shut down"):
                 await self._hold_during_shutdown(run)
             if run.stopping:
-                self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_BEGAN)
+                self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_STARTED)
                 return
-            with self._naming(run, "preparing its files and mounts"):
-                pid, ready = await self._threads.run(self._begin, run, spec, run.image.result())
+            with self._report_if_slow(run, "preparing its files and mounts"):
+                pid, ready = await self._threads.run(self._start_shim, run, spec, run.image.result())
         except (SwarmnetError, OSError) as error:
             text = (
                 error.message if isinstance(error, SwarmnetError) else disk.explained(error, self._state_dir)
@@ -302,13 +305,15 @@ class Executor:
         os.waitpid(pid, os.WNOHANG)  # noqa: ASYNC222 - it has ended
         await self._report_end(run)
 
-    def _begin(self, run: Run, spec: TaskSpec, image: Image) -> tuple[int, int]:
-        """Starts the shim as `Starter.start` does. FailedPrecondition if nobody wants the task any more."""
+    def _start_shim(self, run: Run, spec: TaskSpec, image: Image) -> tuple[int, int]:
+        """Start the shim and return the result of `ShimStarter.start`. Raise FailedPrecondition if the task
+        was stopped in the meantime.
+        """
         files, memory = pack_files(spec.asked, spec.blobs)
         try:
             launch = self._prepare(spec, image, files)
             if run.stopping:
-                raise FailedPrecondition(_NEVER_BEGAN)
+                raise FailedPrecondition(_NEVER_STARTED)
             return self._starter.start(run.directory, launch, memory)
         finally:
             if memory >= 0:
@@ -318,9 +323,9 @@ class Executor:
         asked = spec.asked
         volumes = Volumes(self._volumes, taskdir.directory(self._state_dir, spec.task_id).path)
         hidden = private.directories(self._hidden)
-        more = fields_of(asked, hidden, volumes, image.stop_signal, image.health)
+        fields = fields_of(asked, hidden, volumes, image.stop_signal, image.health)
         user = user_of(image, asked.user) if asked.user else image.user
-        groups = dict.fromkeys((*user.more, *groups_of(image, asked.groups)))
+        groups = dict.fromkeys((*user.groups, *groups_of(image, asked.groups)))
         home = f"HOME={user.home}"
         return Launch(
             namespace=spec.namespace,
@@ -335,8 +340,8 @@ class Executor:
             resolv_conf=task_resolv_conf(
                 read_resolv_conf(self._resolv_conf), asked.dns.search, asked.dns.options
             ),
-            more=(
-                *more,
+            extra_fields=(
+                *fields,
                 *files,
                 *(("socket", str(each)) for each in (private.sockets() if image.root == Path("/") else ())),
                 *(("cgroup", str(each)) for each in cgroups.groups_for(spec.task_id, asked.limits)),
@@ -347,9 +352,9 @@ class Executor:
 
     async def _readopt(self, run: Run) -> None:
         directory = run.directory
-        while (seen := await self._threads.run(directory.look)) == (True, Status()):  # noqa: ASYNC110
+        while (polled := await self._threads.run(directory.look)) == (True, Status()):  # noqa: ASYNC110
             await asyncio.sleep(_ADOPTION_POLL_S)
-        if seen == (True, UNREADABLE):
+        if polled == (True, UNREADABLE):
             await self._threads.run(directory.kill)
         else:
             run.pidfd = await self._threads.run(shims.find, directory)
@@ -358,12 +363,15 @@ class Executor:
         await self._report_end(run)
 
     async def _follow_shim(self, run: Run, ready: int = -1) -> None:
-        """Returns when the shim has ended. `ready` can be read once the task runs, or cannot."""
-        if run.ended.is_set():  # its start took so long that nobody waited for it
+        """Report the task's start, then wait until its shim exits.
+
+        `ready` becomes readable once the task is running or has failed to start.
+        """
+        if run.ended.is_set():  # the start took so long that the task was already reported as stopped
             shims.tell(run.pidfd, signal.SIGKILL)
         elif run.stopping:
             shims.tell(run.pidfd, signal.SIGTERM)
-        with self._naming(run, "mounting its volumes, or not healthy yet"):
+        with self._report_if_slow(run, "mounting its volumes, or not healthy yet"):
             if ready >= 0:
                 await shims.readable(ready)
             await self._watch_start(run)
@@ -371,20 +379,23 @@ class Executor:
         await shims.readable(run.pidfd)
 
     async def _watch_start(self, run: Run) -> None:
-        """Returns when the task runs, which may take until it is healthy, or when it has ended."""
+        """Wait until the task is running, which includes passing its health check, or has ended."""
         pause_s = _ADOPTION_POLL_S
-        while (seen := await self._threads.run(run.directory.look))[0] and seen[1].state == "starting":
+        while (polled := await self._threads.run(run.directory.look))[0] and polled[1].state == "starting":
             if not run.status.state:
-                self._change(run, types.TASK_STATE_PREPARING)
+                self._set_status(run, types.TASK_STATE_PREPARING)
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _LONGEST_POLL_S)
-        if seen[1].state == "running" and not run.ended.is_set():
-            self._change(run, types.TASK_STATE_RUNNING)
-        elif seen[1] == UNREADABLE:
+            pause_s = min(2 * pause_s, _MAX_POLL_S)
+        if polled[1].state == "running" and not run.ended.is_set():
+            self._set_status(run, types.TASK_STATE_RUNNING)
+        elif polled[1] == UNREADABLE:
             shims.tell(run.pidfd, signal.SIGKILL)
 
     async def _final_status(self, run: Run) -> Status:
-        """The status once nothing of the task is alive: a killed shim takes it along, but not at once."""
+        """Return the task's last status once all its processes are gone, or after KILL_MARGIN_S.
+
+        A killed shim takes its task with it, but not instantly.
+        """
         end = asyncio.get_running_loop().time() + shims.KILL_MARGIN_S
         while True:
             alive, last = await self._threads.run(run.directory.look)
@@ -398,17 +409,19 @@ class Executor:
         await self._hold_during_shutdown(run)
         end = outcome(run.directory.task_id, await self._final_status(run), stopping=run.stopping)
         self._finish(run, end.state, end.message, end.exit_code)
-        if run.gone.is_set():  # nobody waited for its start any more
+        if run.gone.is_set():  # the task was discarded while its start was still in progress
             await self._threads.run(self._remove, run.directory)
 
     async def _hold_during_shutdown(self, run: Run) -> None:
         """Leave the task's state as it is while the host shuts down, unless the task is no longer wanted."""
         if await self._threads.run(shutdown.in_progress, self._state_dir):
             while not run.stopping:  # noqa: ASYNC110 - lasts only until this worker is stopped
-                await asyncio.sleep(_LONGEST_POLL_S)
+                await asyncio.sleep(_MAX_POLL_S)
 
-    async def _end(self, run: Run) -> None:
-        """SIGTERM; the shim keeps to the grace period, also when this worker dies meanwhile."""
+    async def _terminate(self, run: Run) -> None:
+        """Send SIGTERM to the shim, which enforces the grace period even if the worker dies. Kill the shim if
+        it overruns.
+        """
         shims.tell(run.pidfd, signal.SIGTERM)
         try:
             async with asyncio.timeout(run.grace_s + shims.KILL_MARGIN_S):
@@ -416,15 +429,15 @@ class Executor:
         except TimeoutError:
             if run.pidfd >= 0:
                 shims.tell(run.pidfd, signal.SIGKILL)
-            else:  # its start hangs, on a disk that does not answer
-                self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_BEGAN)
+            else:  # the start is stuck, for example on an unresponsive disk
+                self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_STARTED)
 
     async def _discard(self, run: Run) -> None:
         await run.ended.wait()
         try:
             await self._threads.run(self._remove, run.directory)
         except OSError as error:  # the next worker tries again
-            log.warning("a task's files stay", folder=str(run.directory.path), error=str(error))
+            log.warning("failed to remove task directory", folder=str(run.directory.path), error=str(error))
         del self._runs[run.directory.task_id]
         run.gone.set()
         self._changed()
@@ -438,18 +451,20 @@ class Executor:
         if not run.ended.is_set():
             run.ended.set()
             self._images.release(run.directory.task_id)
-            self._change(run, state, message, code)
+            self._set_status(run, state, message, code)
 
-    def _naming(self, run: Run, what: str) -> AbstractContextManager[None]:
-        """Wraps a part of the task's start."""
+    def _report_if_slow(self, run: Run, what: str) -> AbstractContextManager[None]:
+        """Return a context manager that shows `what` in the task's status if the enclosed step is slow."""
 
-        def say(text: str) -> None:
+        def set_message(text: str) -> None:
             if run.status.state <= types.TASK_STATE_PREPARING:
-                self._change(run, types.TASK_STATE_PREPARING, text)
+                self._set_status(run, types.TASK_STATE_PREPARING, text)
 
-        return long_waits.named(what, say)
+        return long_waits.named(what, set_message)
 
-    def _change(self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0) -> None:
+    def _set_status(
+        self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0
+    ) -> None:
         task_id = run.directory.task_id
         run.status = TaskStatus(task_id=task_id, state=state, message=message, exit_code=code)
         log.info("task changed", task=task_id, state=types.TaskState.Name(state), message=message)

@@ -15,38 +15,47 @@ from swarmnet.worker.orchestrator.process.private import mount_table, mounted_at
 from swarmnet.worker.orchestrator.shim.taskfiles import encode_mount
 
 _ADDRESS: Final = "addr="
-_LATER: Final = ("rslave", "rshared")
-"""A task mounts nothing itself: both give it what its node mounts there later."""
-_OF_FOLDERS: Final = frozenset(("ro", "rw", "defaults", "nodev", "private", "rprivate"))
-"""All but the first say what is so in any case."""
+_FOLLOWING_PROPAGATIONS: Final = ("rslave", "rshared")
+"""Both modes show the host's later mounts to the task. They are equivalent because a task cannot mount."""
+_BIND_OPTIONS: Final = frozenset(("ro", "rw", "defaults", "nodev", "private", "rprivate"))
+"""The mount options accepted for a bind volume. All except `ro` describe the default."""
 
 
-def volume_of(mount: types.Mount) -> FileSystem | None:
-    """None for a folder of the node's. FailedPrecondition for what only engines have."""
+def _volume_file_system(mount: types.Mount) -> FileSystem | None:
+    """Return the file system behind a volume mount, or None for an ordinary directory volume.
+
+    Raise FailedPrecondition for options that only a Docker engine supports.
+    """
     for why in obstacles(types.ServiceSpec(mounts=[mount])):
         raise FailedPrecondition(why)
     volume = file_system(mount)
-    if volume is not None and volume.kind == "bind" and (more := sorted(set(volume.options) - _OF_FOLDERS)):
+    if (
+        volume is not None
+        and volume.kind == "bind"
+        and (unknown := sorted(set(volume.options) - _BIND_OPTIONS))
+    ):
         raise FailedPrecondition(
-            f"no option {more[0].partition('=')[0]!r} for a folder of the node in a task that is a process: "
-            "there is ro"
+            f"no option {unknown[0].partition('=')[0]!r} for a bind volume of a process task: use only ro"
         )
     if (labels := typed_labels(mount)) and (volume is not None or not mount.source):
         raise FailedPrecondition(
-            f"no volume-label {labels[0]!r} here: where tasks are processes, a volume is kept if it has a "
+            f"cannot set volume-label {labels[0]!r}: process tasks support labels only on a volume with a "
             "source and no volume-opt"
         )
     return volume
 
 
-def encode_volume(volume: FileSystem, mount: types.Mount, target: str) -> str:
-    """The volume's mount, as the shim reads it."""
-    options = ",".join(_resolved(volume))
+def _encode_volume(volume: FileSystem, mount: types.Mount, target: str) -> str:
+    """Encode a file system volume as a `mount` field of the shim's spec."""
+    options = ",".join(_resolve_options(volume))
     return encode_mount(volume.kind, volume.device, target, read_only=mount.read_only, options=options)
 
 
-def _resolved(volume: FileSystem) -> Iterator[str]:
-    """The kernel takes a server's address, and no name. FailedPrecondition for a name that has none."""
+def _resolve_options(volume: FileSystem) -> Iterator[str]:
+    """Yield the volume's options with the host name in `addr=` resolved, because the kernel needs an address.
+
+    Raise FailedPrecondition if the name does not resolve.
+    """
     for option in volume.options:
         host = option.removeprefix(_ADDRESS)
         if host == option:
@@ -54,33 +63,33 @@ def _resolved(volume: FileSystem) -> Iterator[str]:
             continue
         try:
             yield f"{_ADDRESS}{socket.getaddrinfo(host, None)[0][4][0]}"
-        except (OSError, UnicodeError) as error:  # the latter for what can be no name
-            why = error.strerror if isinstance(error, OSError) else "it is no name of a host"
-            raise FailedPrecondition(
-                f"the node knows no address of the volume's server {host}: {why}"
-            ) from None
+        except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
+            why = error.strerror if isinstance(error, OSError) else "invalid host name"
+            raise FailedPrecondition(f"cannot resolve the volume's server {host}: {why}") from None
 
 
-def kind_of_bind(mount: types.Mount, source: Path) -> str:
-    """The shim's kind of bind mount: with what the node mounts there later, or without. FailedPrecondition
-    where there can be nothing."""
-    wanted = mount.bind_propagation
-    if wanted in ("", "private", "rprivate"):
+def _bind_kind(mount: types.Mount, source: Path) -> str:
+    """Return the shim's mount kind for a bind mount: "follow" if later host mounts propagate, else "bind".
+
+    Raise FailedPrecondition if the requested propagation is not possible.
+    """
+    propagation = mount.bind_propagation
+    if propagation in ("", "private", "rprivate"):
         return "bind"
-    if wanted not in _LATER:
+    if propagation not in _FOLLOWING_PROPAGATIONS:
         raise FailedPrecondition(
-            f"tasks that are processes cannot have bind-propagation={wanted}: use {_LATER[0]}"
+            f"process tasks do not support bind-propagation={propagation}: use {_FOLLOWING_PROPAGATIONS[0]}"
         )
     if not _is_shared(source):
         raise FailedPrecondition(
-            f"{mount.source} is on no shared mount of this node, so nothing propagates from there: "
-            "`mount --make-rshared` changes that"
+            f"cannot propagate mounts from {mount.source}: it is not on a shared mount; "
+            "run `mount --make-rshared` on the node"
         )
     return "follow"
 
 
 def _is_shared(source: Path) -> bool:
-    """Whether the mount is that the path is on."""
+    """Report whether the mount that contains `source` is shared or a slave, and so propagates mounts."""
     best = (-1, False)
     for line in mount_table():
         _, _, _, _, at, *rest = line.split(" ")

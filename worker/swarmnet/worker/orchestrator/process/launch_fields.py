@@ -1,4 +1,4 @@
-"""What a service asks for its tasks besides a command, put into the words of the shim's `spec`."""
+"""Translation of a service's options into the fields of the shim's `spec` file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host import libc
 from swarmnet.worker.orchestrator.process import private
-from swarmnet.worker.orchestrator.process.file_systems import encode_volume, kind_of_bind, volume_of
+from swarmnet.worker.orchestrator.process.file_systems import _encode_volume, _bind_kind, _volume_file_system
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, handed_over
@@ -32,7 +32,7 @@ Fields: TypeAlias = list[tuple[str, str]]
 _FILE_MODE: Final = 0o444
 _CHECK_TIMES_S: Final = {"interval": 30.0, "timeout": 30.0, "start_period": 0.0, "start_interval": 5.0}
 _CHECK_RETRIES: Final = 3
-_SHARES: Final = 4
+_SIGNAL_SHARES: Final = 4
 _PR_CAPBSET_READ: Final = 23
 _NO_CHECK: Final = types.HealthCheck()
 
@@ -44,8 +44,11 @@ def fields_of(
     stop_signal: int = signal.SIGTERM,
     health: types.HealthCheck = _NO_CHECK,
 ) -> Fields:
-    """All but secrets and configs; `stop_signal` and `health`: the image's. FailedPrecondition for a mount of
-    nothing."""
+    """Return the shim's fields for a service's mounts, privileges, log and health check.
+
+    `stop_signal` and `health` are the image's defaults. Raise FailedPrecondition for an option that this node
+    cannot provide, such as a missing bind source.
+    """
     stop = signal_of(spec.stop_signal) if spec.stop_signal else stop_signal
     mounts = (each for mount in spec.mounts for each in _mount(mount, hidden, volumes))
     return [
@@ -53,23 +56,24 @@ def fields_of(
         *(("mount", each) for each in mounts),
         *(("volume", each.source) for each in spec.mounts if each.type == types.MOUNT_TYPE_VOLUME),
         *_privileges(spec),
-        *_log(spec),
+        *_log_fields(spec),
         *((("oom_score_adj", str(spec.oom_score_adj)),) if spec.oom_score_adj else ()),
-        *_check(spec.health, health),
+        *_health_fields(spec.health, health),
     ]
 
 
 def words(what: str, texts: Iterable[object]) -> tuple[str, ...]:
-    """The texts, if the kernel takes each of them whole: an image can have anything there.
-    FailedPrecondition."""
+    """Return `texts` as a tuple. Raise FailedPrecondition unless each is a string that can be passed to the
+    kernel without truncation; an image's configuration may contain anything.
+    """
     checked = tuple(texts)
     for text in checked:
         if not isinstance(text, str) or "\0" in text or not _is_encodable(text):
             raise FailedPrecondition(
-                f"the task's {what} cannot be {text!r}: it has to be a text without NUL characters",
-                hint="Put it right where it comes from: the image, the service, or what you typed.",
+                f"the task's {what} cannot be {text!r}: it must be a string without NUL characters",
+                hint="Fix the value in the image, the service or the command line.",
             )
-    return checked  # type: ignore[return-value] # each text was looked at
+    return checked  # type: ignore[return-value] # each item was checked above
 
 
 def _is_encodable(text: str) -> bool:
@@ -81,22 +85,25 @@ def _is_encodable(text: str) -> bool:
 
 
 def variables(texts: Iterable[object]) -> tuple[str, ...]:
-    """The environment, checked as `words` does it; each variable has a name. One without a value is empty."""
+    """Return the variables as KEY=value strings; one without `=` gets an empty value.
+
+    Raise FailedPrecondition for an invalid string or a variable without a name.
+    """
     environment = words("environment", texts)
     if any(not each.partition("=")[0] for each in environment):
         raise FailedPrecondition(
-            "the task's environment has a variable without a name", hint="Write KEY=value in its image."
+            "the task's environment has a variable without a name", hint="Use KEY=value in the image."
         )
     return tuple(each if "=" in each else f"{each}=" for each in environment)
 
 
 class Volumes:
-    """The folders that a task's volumes are: the named ones, and those for this task alone in `own`."""
+    """The directories behind one task's volumes. Anonymous volumes are placed under `own`."""
 
     def __init__(self, named: NamedVolumes, own: Path) -> None:
         self._named, self._own = named, own
         self.folders: list[Path] = []
-        """The folders that have to be made before the task starts."""
+        """The directories that must exist before the task starts."""
 
     def folder(self, mount: types.Mount) -> Path:
         own = self._own / f"volume-{len(self.folders)}"
@@ -112,23 +119,23 @@ def _mount(mount: types.Mount, hidden: Sequence[Path], volumes: Volumes) -> Iter
         yield encode_mount("tmpfs", "", target, read_only=mount.read_only, options=options)
     elif mount.type == types.MOUNT_TYPE_BIND:
         yield from _bind(mount, target, hidden)
-    elif (volume := volume_of(mount)) is None:
+    elif (volume := _volume_file_system(mount)) is None:
         yield encode_mount("bind", str(volumes.folder(mount)), target, read_only=mount.read_only)
     elif volume.kind == "bind":
         read_only = mount.read_only or "ro" in volume.options
         bound = types.Mount(source=volume.device, read_only=read_only)
         yield from _bind(bound, target, hidden)
     else:
-        yield encode_volume(volume, mount, target)
+        yield _encode_volume(volume, mount, target)
 
 
 def _bind(mount: types.Mount, target: str, hidden: Sequence[Path]) -> Iterator[str]:
-    """Mounts the source with everything below, but for what belongs to swarmnet: its keys and sockets."""
+    """Yield a recursive bind mount, then empty mounts that cover swarmnet's private directories inside it."""
     source = Path(mount.source).resolve()
     if not source.exists():
         raise private.no_source(mount.source)
     covered = private.shown(source, mount.source, hidden)
-    kind = kind_of_bind(mount, source)
+    kind = _bind_kind(mount, source)
     yield encode_mount(kind, str(source), target, read_only=mount.read_only, exact=True)
     for each in covered:
         inside = str(Path(target) / each.relative_to(source))
@@ -141,46 +148,51 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     yield "calls", _filter_for(kept).hex()
     yield "handed_over", handed_over().hex()
     added = capabilities_of((name for name in spec.cap_add if name != MAY_GAIN), [ALL])
-    _check_own(spec.cap_add)
+    _check_bounding_set(spec.cap_add)
     yield from (("added", str(number)) for number in added)
     if MAY_GAIN in spec.cap_add:
         yield "may_gain", ""
-    yield "ulimit", f"{LIMITS['sigpending']}:{(most := _queued_signals())}:{most}"
-    for each in spec.ulimits:  # the last one of a name counts
+    yield "ulimit", f"{LIMITS['sigpending']}:{(limit := _queued_signals())}:{limit}"
+    for each in spec.ulimits:  # a later entry overrides an earlier one
         yield "ulimit", f"{LIMITS[each.name]}:{each.soft}:{each.hard}"
     for sysctl in (*USUAL_SYSCTLS, *spec.sysctls):
         name, _, value = sysctl.partition("=")
         yield "sysctl", f"{name.replace('.', '/')}={value}"
 
 
-def _check_own(names: Iterable[str]) -> None:
-    """FailedPrecondition for a capability that this worker cannot give, since it could never have it."""
+def _check_bounding_set(names: Iterable[str]) -> None:
+    """Raise FailedPrecondition if a capability is missing from the worker's own bounding set."""
     for name in names:
         (number,) = capabilities_of([name], [ALL])
         if libc.libc.prctl(_PR_CAPBSET_READ, number, 0, 0, 0) != 1:
             raise FailedPrecondition(
-                f"this node's worker may not give a task the capability {name}: add CAP_{name} to "
+                f"this node's worker cannot grant the capability {name}: add CAP_{name} to "
                 "CapabilityBoundingSet= of its unit, or to the capabilities of the container that it runs in"
             )
 
 
 def _queued_signals() -> int:
-    """The kernel counts them for each user, timers too: what tasks can have of their user's is a quarter."""
-    _, most = resource.getrlimit(resource.RLIMIT_SIGPENDING)
-    if most == resource.RLIM_INFINITY:
-        most = int((cgroups.KERNEL / "threads-max").read_text()) // 2  # the kernel's own limit for a user
-    return most // _SHARES
+    """Return a task's default RLIMIT_SIGPENDING: a quarter of the worker's, because the kernel counts pending
+    signals and timers per user.
+    """
+    _, limit = resource.getrlimit(resource.RLIMIT_SIGPENDING)
+    if limit == resource.RLIM_INFINITY:
+        limit = int((cgroups.KERNEL / "threads-max").read_text()) // 2  # the kernel's own limit for a user
+    return limit // _SIGNAL_SHARES
 
 
 def make_usual_filter() -> None:
-    """Makes it before the first task waits for it. If this node cannot, each task says so then."""
+    """Compile and cache the default seccomp filters so that the first task need not wait for them.
+
+    Errors are ignored here, because each task reports them when it starts.
+    """
     with suppress(FailedPrecondition):
         _filter_for(capabilities_of((), ()))
         handed_over()
 
 
-def _log(spec: types.ServiceSpec) -> Fields:
-    """FailedPrecondition for what only containers have."""
+def _log_fields(spec: types.ServiceSpec) -> Fields:
+    """Return the log rotation fields. Raise FailedPrecondition for any container-only option in `spec`."""
     for why in obstacles(spec):
         raise FailedPrecondition(why)
     kept = rotation(spec.log_driver)
@@ -189,20 +201,20 @@ def _log(spec: types.ServiceSpec) -> Fields:
 
 
 def _filter_for(capabilities: Iterable[int]) -> bytes:
-    """FailedPrecondition: no task runs without it."""
+    """Return the seccomp filter. Raise FailedPrecondition if it cannot be built: no task runs without one."""
     try:
         return filter_for(tuple(capabilities))
     except OSError as error:
-        raise FailedPrecondition(f"no filter for the system calls of tasks: {error.strerror}") from None
+        raise FailedPrecondition(f"cannot build the seccomp filter for tasks: {error.strerror}") from None
 
 
-def _check(asked: types.HealthCheck, own: types.HealthCheck) -> Fields:
-    """What the service does not say of its health check is as its image has it."""
+def _health_fields(requested: types.HealthCheck, own: types.HealthCheck) -> Fields:
+    """Return the health check fields. Settings that the service leaves unset come from the image."""
     health = types.HealthCheck()
     health.CopyFrom(own)
-    for field, _ in asked.ListFields():
+    for field, _ in requested.ListFields():
         health.ClearField(field.name)  # type: ignore[arg-type]
-    health.MergeFrom(asked)
+    health.MergeFrom(requested)
     kind, *rest = words("health check", health.test) or ["NONE"]
     command = {"CMD": rest, "CMD-SHELL": ["/bin/sh", "-c", *rest]}.get(kind)
     if not command:
@@ -220,26 +232,27 @@ def _time(health: types.HealthCheck, name: str, unset: float) -> float:
 
 
 def pack_files(spec: types.ServiceSpec, blobs: Mapping[str, bytes]) -> tuple[Fields, int]:
-    """The task's secrets and configs for the shim, and a memory file with what they hold; -1: it has none.
+    """Write a task's secrets and configs to a memfd. Return the shim's `file` fields and the memfd, which is
+    -1 if the task has no files.
 
-    Internal when the managers did not send something.
+    Raise Internal if the managers did not send a file's data.
     """
     files = (*spec.secrets, *spec.configs)
     if not files:
         return [], -1
-    memory = libc.memfd_create("files")
+    memfd = libc.memfd_create("files")
     fields: Fields = []
     try:
         for file in files:
             if file.id not in blobs:
-                raise Internal(f"the managers did not send what {file.name} holds")
+                raise Internal(f"the managers did not send the data of {file.name}")
             data = blobs[file.id]
-            if os.write(memory, data) != len(data):
-                raise OSError(28, f"no memory for what {file.name} holds")
+            if os.write(memfd, data) != len(data):
+                raise OSError(28, f"not enough memory for the data of {file.name}")
             mode = file.mode if file.HasField("mode") else _FILE_MODE
             encoded = encode_file(file.target, len(data), mode, int(file.uid or 0), int(file.gid or 0))
             fields.append(("file", encoded))
     except BaseException:
-        os.close(memory)
+        os.close(memfd)
         raise
-    return fields, memory
+    return fields, memfd

@@ -1,6 +1,6 @@
-"""Hides a daemon's directories from the tasks of image `host` that started before these were known.
+"""A periodic check that hides newly found private directories from running tasks of the image `host`.
 
-That is for a daemon which is started later, with directories outside the usual places.
+It covers a daemon that starts after the tasks and uses directories outside the default locations.
 """
 
 from __future__ import annotations
@@ -21,26 +21,29 @@ from swarmnet.worker.threads import Threads
 
 log = structlog.get_logger()
 
-_LOOK_S: Final = 5.0
+_INTERVAL_S: Final = 5.0
 _SCRATCH: Final = frozenset(Path("/", each) for each in SCRATCH)
 
 Hidden = Mapping[str, frozenset[Path] | None]
-"""By task id, the directories that the task cannot see; None if it has an image's files."""
+"""The directories hidden from each task, by task id. None marks a task that runs on an image."""
 
 
 async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
-    """Never returns."""
+    """Hide new private directories from running tasks every few seconds, until cancelled."""
     hidden: Hidden = {}
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_INTERVAL_S)
         try:
             hidden = await threads.run(look, state_dir, own, hidden)
         except OSError as error:
-            log.warning("cannot see whether tasks see a daemon's directories", error=str(error))
+            log.warning("failed to check for new private directories", error=str(error))
 
 
 def look(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
-    """Hides what is new. A task that is still starting is left to the next look."""
+    """Hide the private directories that tasks can still see, and return the updated table.
+
+    A task that is still starting is left for the next call.
+    """
     tasks = taskdir.directories(state_dir)
     if not tasks:
         return {}
@@ -61,7 +64,7 @@ def look(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
 
 
 def _hide(task: taskdir.TaskDirectory, directories: Collection[Path]) -> bool:
-    """Whether the task can no longer see them."""
+    """Hide the directories from the task and report success. A task that is not running counts as success."""
     status = task.status()
     if status.state != "running" or not task.is_alive():
         return True
@@ -74,6 +77,6 @@ def _hide(task: taskdir.TaskDirectory, directories: Collection[Path]) -> bool:
     try:
         subprocess.run(command, capture_output=True, text=True, timeout=EXECUTION_TIMEOUT_S, check=True)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        log.warning("a task sees a daemon's directories", task=task.task_id, reason=error.stderr)
+        log.warning("failed to hide private directories", task=task.task_id, reason=error.stderr)
         return False
     return True

@@ -1,4 +1,4 @@
-"""Programs of ours that run beside the worker: an interpreter that reads no settings and imports little."""
+"""Command lines of the worker's subprocesses, which run in an isolated interpreter without `site`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _ROOTS: Final = sorted(
     {str(Path(each).parents[2]) for each in (limits.__file__, libc.__file__)}
     | {str(Path(__file__).parents[4])}
 )
-"""The folders with the modules of these programs, which are three in a checkout."""
+"""The import roots that the subprocesses need: one in an installation, three in a checkout."""
 
 
 def program(module: str) -> list[str]:

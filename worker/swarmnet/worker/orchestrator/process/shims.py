@@ -1,6 +1,6 @@
-"""Shims, as their worker sees them: started, found again, watched, and told to end.
+"""The worker's side of shims: starting, finding, watching and signalling them.
 
-A worker starts them as forks of an interpreter that it keeps, or each with one of its own.
+A shim is forked from the fork server if possible, and otherwise gets its own interpreter.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
 
 log = structlog.get_logger()
 _TIMEOUT_S: Final = 10.0
-"""A fork server that takes longer is stopped, or starved."""
+"""How long to wait for the fork server before assuming that it is stopped or starved."""
 _PID_BYTES: Final = 16
 KILL_MARGIN_S: Final = 5.0
 """Time past the grace period after which a shim is killed together with its task."""
 
 
 def find(directory: TaskDirectory) -> int:
-    """A pidfd of the shim that holds the lock; -1 if it went away meanwhile."""
+    """Return a pidfd for the task's shim, or -1 if the shim has exited."""
     if not directory.is_alive():
         return -1
     with suppress(ProcessLookupError):
@@ -45,35 +45,36 @@ def find(directory: TaskDirectory) -> int:
 
 
 def tell(pidfd: int, number: signal.Signals) -> None:
-    """Sends the signal. Does nothing if the pidfd is -1, or its process has ended."""
+    """Send a signal through a pidfd. Do nothing if the pidfd is -1 or its process has exited."""
     with suppress(ProcessLookupError):
         if pidfd >= 0:
             libc.pidfd_send_signal(pidfd, number)
 
 
 async def readable(descriptor: int) -> None:
-    """Wait for input, the end of it, or, for a pidfd, the end of the process."""
+    """Wait until a descriptor has data or reaches EOF, or until a pidfd's process exits."""
     loop = asyncio.get_running_loop()
-    seen = loop.create_future()
-    loop.add_reader(descriptor, lambda: None if seen.done() else seen.set_result(None))
+    ready = loop.create_future()
+    loop.add_reader(descriptor, lambda: None if ready.done() else ready.set_result(None))
     try:
-        await seen
+        await ready
     finally:
         loop.remove_reader(descriptor)
 
 
 class Starter:
-    """The first shim waits for an interpreter, which is there for all others then. For any thread."""
+    """A thread-safe starter of shims. The first start launches the fork server, and later ones reuse it."""
 
     def __init__(self) -> None:
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._server: ForkServer | None = None
         self._closed = False
 
     def start(self, directory: TaskDirectory, launch: Launch, files: int) -> tuple[int, int]:
-        """The shim's pid, and a descriptor that ends when its task runs or cannot.
+        """Create the task directory and start its shim.
 
-        `files`: the memory file with secrets and configs, or -1.
+        Return the shim's pid and a pipe that reaches EOF once the task is running or has failed to start.
+        `files` is the memfd with the task's secrets and configs, or -1.
         """
         directory.create(launch)
         command = [
@@ -82,56 +83,58 @@ class Starter:
             str(READY_FD),
             str(LOCK_FD),
         ]
-        with ExitStack() as ours:
+        with ExitStack() as cleanup:
             lock = directory.lock()
-            ours.callback(os.close, lock)
-            trouble = os.open(directory.trouble, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-            ours.callback(os.close, trouble)
-            return self._fork(command, lock, trouble, files) or _spawn_shim(command, lock, trouble, files)
+            cleanup.callback(os.close, lock)
+            error_log = os.open(
+                directory.error_log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
+            )
+            cleanup.callback(os.close, error_log)
+            return self._fork(command, lock, error_log, files) or _spawn_shim(command, lock, error_log, files)
 
     def close(self) -> None:
-        """Shims that were started go on."""
-        with self._guard:
+        """Stop the fork server. Running shims are not affected."""
+        with self._lock:
             self._closed = True
             if self._server is not None:
                 self._server.end()
                 self._server = None
 
-    def _fork(self, command: Sequence[str], lock: int, trouble: int, files: int) -> tuple[int, int] | None:
-        """None if there is no shim now: the fork server was killed, say."""
+    def _fork(self, command: Sequence[str], lock: int, error_log: int, files: int) -> tuple[int, int] | None:
+        """Start a shim through the fork server. Return None if none was started, as when the server died."""
         line = b"".join(os.fsencode(word) + b"\0" for word in command)
         server = self._server_for(line)
         if server is None:
             return None
-        started = server.fork(line, [lock, trouble, *([files] if files >= 0 else [])])
+        started = server.fork(line, [lock, error_log, *([files] if files >= 0 else [])])
         if started is None:
-            self._lose(server)
+            self._discard_server(server)
         return started
 
     def _server_for(self, line: bytes) -> ForkServer | None:
-        with self._guard:
-            if self._server is not None and self._server.room < len(line):
+        with self._lock:
+            if self._server is not None and self._server.capacity < len(line):
                 self._server.end()
                 self._server = None
             if self._server is None and not self._closed:
                 self._server = ForkServer(len(line))
             return self._server
 
-    def _lose(self, server: ForkServer) -> None:
-        with self._guard:
+    def _discard_server(self, server: ForkServer) -> None:
+        with self._lock:
             if self._server is server:
                 self._server = None
-                log.warning("a shim starts without the fork server, which ended", status=server.end())
+                log.warning("fork server exited; starting shim directly", status=server.end())
 
 
 class ForkServer:
-    """The process of fork_server.py, for command lines of at most `room` bytes."""
+    """A handle on the fork_server.py process, which accepts command lines of up to `capacity` bytes."""
 
-    def __init__(self, room: int) -> None:
-        self.room = room
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
         command = program("swarmnet.worker.orchestrator.shim.fork_server")
-        padding = room - sum(len(os.fsencode(word)) + 1 for word in command) - 1
-        self._guard = threading.Lock()
+        padding = capacity - sum(len(os.fsencode(word)) + 1 for word in command) - 1
+        self._lock = threading.Lock()
         self._status: int | None = None
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.settimeout(_TIMEOUT_S)
@@ -139,23 +142,23 @@ class ForkServer:
             self._pid = _spawn([*command, "." * padding], {SOCKET_FD: theirs.fileno()})
 
     def fork(self, line: bytes, descriptors: Sequence[int]) -> tuple[int, int] | None:
-        """The shim's pid, and what ends once its task runs; None if there is no shim."""
+        """Fork a shim. Return its pid and its readiness pipe, or None if no shim was started."""
         ready, done = os.pipe()
-        with self._guard, suppress(OSError):  # it has ended, and `ready` ends now
+        with self._lock, suppress(OSError):  # the server has exited, so `ready` reaches EOF below
             socket.send_fds(self._socket, [line], [done, *descriptors])
         os.close(done)
         answer = select.poll()
         answer.register(ready, select.POLLIN)
         if not answer.poll(_TIMEOUT_S * 1000):
-            self.end()  # the shim may be there all the same: it answers, then
+            self.end()  # a shim that was already forked still writes its pid
         if pid := os.read(ready, _PID_BYTES):
             return int(pid), ready
         os.close(ready)
         return None
 
     def end(self) -> int:
-        """Its exit status."""
-        with self._guard:
+        """Kill the fork server and return its exit status."""
+        with self._lock:
             if self._status is None:
                 self._socket.close()
                 os.kill(self._pid, signal.SIGKILL)
@@ -163,10 +166,10 @@ class ForkServer:
             return self._status
 
 
-def _spawn_shim(command: Sequence[str], lock: int, trouble: int, files: int) -> tuple[int, int]:
-    """A shim with an interpreter of its own."""
+def _spawn_shim(command: Sequence[str], lock: int, error_log: int, files: int) -> tuple[int, int]:
+    """Start a shim in its own interpreter. Return its pid and its readiness pipe."""
     ready, done = os.pipe()
-    theirs = {1: trouble, 2: trouble, READY_FD: done, LOCK_FD: lock}
+    theirs = {1: error_log, 2: error_log, READY_FD: done, LOCK_FD: lock}
     if files >= 0:
         theirs[FILES_FD] = files
     try:
@@ -179,7 +182,11 @@ def _spawn_shim(command: Sequence[str], lock: int, trouble: int, files: int) -> 
 
 
 def _spawn(command: Sequence[str], descriptors: Mapping[int, int]) -> int:
-    """The pid of a program that has these descriptors, by their numbers there, and else /dev/null."""
+    """Start a program and return its pid.
+
+    `descriptors` maps numbers in the child to descriptors of this process. Other standard streams are
+    /dev/null.
+    """
     actions: list[tuple[int, ...] | tuple[int, int, str, int, int]] = [
         (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
         (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -187,7 +194,7 @@ def _spawn(command: Sequence[str], descriptors: Mapping[int, int]) -> int:
     ]
     with ExitStack() as copies:
         for number, own in descriptors.items():
-            above = fcntl.fcntl(own, fcntl.F_DUPFD_CLOEXEC, SOCKET_FD + 1)  # where none of theirs replaces it
+            above = fcntl.fcntl(own, fcntl.F_DUPFD_CLOEXEC, SOCKET_FD + 1)  # above every dup2 target
             copies.callback(os.close, above)
             actions.append((os.POSIX_SPAWN_DUP2, above, number))
         return libc.spawn(command, actions)

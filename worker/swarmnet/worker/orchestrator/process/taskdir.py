@@ -1,13 +1,15 @@
-"""The files of one task, below the worker's state directory: tasks/<task id>/
+"""A task's directory, tasks/<task id>/ in the worker's state directory.
 
-spec      what the shim is to run; 0600, since variables may be secret
-lock      held by the shim as long as anything of the task lives
-status    the shim's pid, and how far the task is
-resolv.conf   where the task's names are looked up
-log.*     what the task wrote to stdout and stderr: see tasklog.py
-trouble   what the shim itself had to say, were it to fail
-given_up  why the worker killed the task, if it did
-interrupted   present if the task was stopped because the host shut down
+  spec          what the shim runs; mode 0600, because variables may be secret
+  lock          held by the shim while any process of the task is alive
+  status        the shim's pid and the task's state
+  resolv.conf   the task's resolver configuration
+  log.*         the task's stdout and stderr; see tasklog.py
+  trouble       the shim's own stdout and stderr
+  given_up      the reason, if the worker killed the task
+  interrupted   present if the task was stopped because the host shut down
+
+Workers and shims of different releases share these files, so their names and keys must not change.
 """
 
 from __future__ import annotations
@@ -29,15 +31,15 @@ from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.shim import shim
 
 _KILLED: Final = 128 + signal.SIGKILL
-_LOST: Final = "the task ended while nobody watched: its host restarted, or its shim was killed"
+_LOST: Final = "the task's exit status was lost: its host restarted or its shim was killed"
 
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A task as the shim starts it. `root` is / for the host's own files, `user` is (uid, gid).
+    """The parameters with which a shim starts a task.
 
-    `hidden` are directories that a task on the host's files must not see.
-    `resolv_conf` is a text.
+    `root` is / for a task on the host's files, and `hidden` lists the directories that such a task must not
+    see. `user` is (uid, gid). `resolv_conf` is the content of that file.
     """
 
     namespace: Path
@@ -50,10 +52,10 @@ class Launch:
     variables: tuple[str, ...]
     hidden: tuple[Path, ...]
     resolv_conf: str
-    more: tuple[tuple[str, str], ...] = ()
-    """What `launch_fields` has for the shim."""
+    extra_fields: tuple[tuple[str, str], ...] = ()
+    """Additional spec fields, built by launch_fields.py."""
     folders: tuple[Path, ...] = ()
-    """Folders that have to be there when the task starts; those that are empty become the task's user's."""
+    """Directories to create before the task starts. Empty ones are given to the task's user."""
 
     def encode(self, resolv_conf: Path) -> bytes:
         return shim.encode(
@@ -68,32 +70,38 @@ class Launch:
                 *(("argument", each) for each in self.arguments),
                 *(("variable", each) for each in self.variables),
                 *(("hidden", str(each)) for each in self.hidden),
-                *self.more,
+                *self.extra_fields,
             ]
         )
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What the shim last said. `state` is starting, running or ended; `init`: pid of its first process;
-    `trouble`: why it never ran; `unhealthy`: why it was stopped though nobody asked for it."""
+    """The content of a task's status file, which its shim writes.
+
+    `state` is starting, running or ended. `pid` is the shim's pid and `init` that of the task's init. `error`
+    says why the task did not start, and `unhealthy` why it was stopped without a request.
+    """
 
     pid: int = 0
     state: str = ""
     code: int = 0
     stopped: bool = False
-    trouble: str = ""
+    error: str = ""
     init: int = 0
     unhealthy: str = ""
     interrupted: bool = False
 
 
 UNREADABLE: Final = Status(state="unreadable")
-"""Nothing is known of the task, as after a power cut."""
+"""The status of a task whose status file is corrupt, as after a power failure."""
 
 
 def outcome(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
-    """`stopping`: the worker has asked the task to end."""
+    """Convert a task's last shim status to the final status for the managers.
+
+    `stopping` is true if the worker asked the task to stop.
+    """
     state, message = _state(task_id, last, stopping=stopping)
     return TaskStatus(task_id=task_id, state=state, message=message, exit_code=last.code)
 
@@ -105,20 +113,20 @@ def _state(task_id: str, last: Status, *, stopping: bool) -> tuple[types.TaskSta
         return types.TASK_STATE_FAILED, "stopped because its host shut down"
     if last.stopped:
         return types.TASK_STATE_SHUTDOWN, ""
-    if last.trouble:
-        return types.TASK_STATE_REJECTED, f"cannot start: {last.trouble}"
+    if last.error:
+        return types.TASK_STATE_REJECTED, f"cannot start: {last.error}"
     if last.unhealthy:
         return types.TASK_STATE_FAILED, last.unhealthy
     if not last.code:
         return types.TASK_STATE_COMPLETE, ""
     if last.code == _KILLED and cgroups.ran_out_of_memory(task_id):
-        return types.TASK_STATE_FAILED, "it was killed: out of the memory that its limit allows"
+        return types.TASK_STATE_FAILED, "killed: the task exceeded its memory limit"
     return types.TASK_STATE_FAILED, f"the command ended with {last.code}"
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """What a worker has to know of a task that an earlier one started."""
+    """The parts of a task's spec file that a worker needs to adopt the task."""
 
     grace_s: float = STOP_GRACE_PERIOD_S
     volumes: frozenset[str] = frozenset()
@@ -135,18 +143,18 @@ class TaskDirectory:
         return self.path.name
 
     @property
-    def trouble(self) -> Path:
+    def error_log(self) -> Path:
         return self.path / "trouble"
 
     def create(self, launch: Launch) -> None:
-        """Make the directory anew."""
+        """Create the directory, replacing any old one, with the spec, resolv.conf and volumes."""
         self.remove()
         self.path.mkdir(mode=0o700, parents=True)
         descriptor = os.open(self.path / "spec", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             file.write(launch.encode(resolv_conf := self.path / "resolv.conf"))
         resolv_conf.write_text(launch.resolv_conf)
-        resolv_conf.chmod(0o644)  # whoever the task runs as
+        resolv_conf.chmod(0o644)  # readable by any user of the task
         for folder in launch.folders:
             if not folder.exists():
                 folder.mkdir(parents=True, exist_ok=True)
@@ -155,9 +163,9 @@ class TaskDirectory:
                 os.chown(folder, *launch.user)
 
     def kept(self) -> Kept:
-        """What an earlier worker started; of what cannot be read nothing."""
+        """Read the task's spec file. Return the defaults if it is unreadable."""
         try:
-            fields = shim.decode((self.path / "spec").read_bytes())  # an older worker's may have fewer
+            fields = shim.decode((self.path / "spec").read_bytes())  # older releases wrote fewer fields
             return Kept(
                 grace_s=float(fields.get("grace_s", [str(STOP_GRACE_PERIOD_S)])[0]),
                 volumes=frozenset(fields.get("volume", ())),
@@ -168,7 +176,7 @@ class TaskDirectory:
             return Kept()
 
     def lock(self) -> int:
-        """A locked descriptor for the shim to inherit. BlockingIOError while the task is alive."""
+        """Take the lock and return it for the shim. Raise BlockingIOError if the task is alive."""
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -178,7 +186,7 @@ class TaskDirectory:
         return descriptor
 
     def is_alive(self) -> bool:
-        """Whether a shim holds the lock, or the one that was there before this directory was a copy."""
+        """Report whether a shim holds this directory's lock, or that of the directory it was copied from."""
         return self._is_locked() or self._pid_in_proc() > 0
 
     def _is_locked(self) -> bool:
@@ -191,7 +199,7 @@ class TaskDirectory:
         return False
 
     def _pid_in_proc(self) -> int:
-        """The pid of the task's shim if it holds the lock of another copy of this directory; else 0."""
+        """Return the pid of the task's shim as confirmed by /proc rather than by the lock, or 0."""
         status = self.status()
         if status == UNREADABLE:
             return shim_processes.by_directory().get(self.path, 0)
@@ -201,7 +209,7 @@ class TaskDirectory:
         return status.pid if home is not None and home.name == self.task_id else 0
 
     def status(self) -> Status:
-        """An empty one when the shim has not written any yet."""
+        """Read the status file. Return an empty Status if it is missing, and UNREADABLE if it is corrupt."""
         try:
             fields = shim.decode((self.path / "status").read_bytes())
             last = {name: values[-1] for name, values in fields.items()}
@@ -210,9 +218,9 @@ class TaskDirectory:
                 state=last["state"],
                 code=int(last.get("code", "0")),
                 stopped=last.get("stopped") == "1",
-                trouble=last.get("trouble", ""),
+                error=last.get("trouble", ""),
                 init=int(last.get("init", "0")),
-                unhealthy=last.get("unhealthy", "") or self._given_up(),
+                unhealthy=last.get("unhealthy", "") or self._kill_reason(),
                 interrupted=(self.path / "interrupted").exists(),
             )
         except FileNotFoundError:
@@ -221,32 +229,31 @@ class TaskDirectory:
             return UNREADABLE
 
     def give_up(self, why: str) -> None:
-        """Note why the task is killed: that is its end's reason, also for the next worker."""
+        """Record why the worker kills the task, so that any later worker process reports the same reason."""
         (self.path / "given_up").write_text(why)
 
     def mark_interrupted(self) -> None:
         """Record that the task is being stopped because the host shuts down."""
         (self.path / "interrupted").touch()
 
-    def _given_up(self) -> str:
-        noted = self.path / "given_up"
-        return noted.read_text() if noted.exists() else ""
+    def _kill_reason(self) -> str:
+        path = self.path / "given_up"
+        return path.read_text() if path.exists() else ""
 
     def look(self) -> tuple[bool, Status]:
-        """Whether anything of it is alive, and what its shim said last: all, if nothing is alive."""
+        """Return whether the task is alive, and its status. If the task is not alive, the status is final."""
         return self.is_alive(), self.status()
 
     def kill(self) -> None:
-        """Everything that is alive of the task, when its status does not say who its shim is: whoever has the
-        lock's file open."""
+        """Kill a task whose status does not name its shim, by killing all that have the lock file open."""
         if (stray := self._pid_in_proc()) > 0:
             with suppress(ProcessLookupError):
-                os.kill(stray, signal.SIGKILL)  # the task ends with it
+                os.kill(stray, signal.SIGKILL)  # the task dies with its shim
         if not (self.path / "lock").exists():
             return
         wanted = (self.path / "lock").stat()
         for descriptor in Path("/proc").glob("[0-9]*/fd/*"):
-            with suppress(OSError):  # it has ended meanwhile
+            with suppress(OSError):  # the process has exited
                 pid = int(descriptor.parts[2])
                 if pid != os.getpid() and os.path.samestat(descriptor.stat(), wanted):
                     os.kill(pid, signal.SIGKILL)
@@ -257,8 +264,10 @@ class TaskDirectory:
 
 
 def found(state_dir: Path) -> list[tuple[TaskDirectory, Kept]]:
-    """The directories of every task that this host still knows of, and of those whose files are lost: they
-    get a status that cannot be read, so that they are ended."""
+    """Return the directory and saved spec of every task on this host.
+
+    A running shim whose files were lost gets a directory with an unreadable status, so that it is killed.
+    """
     for home in shim_processes.by_directory():
         task = directory(state_dir, home.name)
         if home == task.path and task.status() == Status() and not task.is_alive():
@@ -268,7 +277,7 @@ def found(state_dir: Path) -> list[tuple[TaskDirectory, Kept]]:
 
 
 def directories(state_dir: Path) -> list[TaskDirectory]:
-    """The directories of every task that this host still knows of."""
+    """Return all task directories in the state directory."""
     folder = state_dir / "tasks"
     if not folder.is_dir():
         return []

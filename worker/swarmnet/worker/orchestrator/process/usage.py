@@ -1,7 +1,7 @@
-"""What tasks use of this host, by /proc: the same for processes and for containers, with limits or without.
+"""Resource usage of tasks, read from /proc, so that it works for processes and containers without cgroups.
 
-A task is its pid namespace. What its processes used that have ended is with those who waited for them: in the
-end with the namespace's first process.
+A task is the set of processes in its pid namespace. The CPU time of an exited process is charged to the
+process that reaped it, ultimately the task's init.
 """
 
 from __future__ import annotations
@@ -21,28 +21,33 @@ _TICK_S: Final = 1 / os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 _PARENT: Final = 1
 _CPU: Final = slice(11, 15)
-"""utime, stime, and those of children that ended: proc_pid_stat(5), from the third field on."""
+"""The fields utime, stime, cutime and cstime of proc_pid_stat(5), counting from its third field."""
 _THREADS: Final = 17
 _RECEIVED, _SENT = 0, 8
-"""The places of these numbers behind an interface's name in /proc/PID/net/dev."""
+"""The columns of the byte counters after an interface's name in /proc/PID/net/dev."""
 
 
-def read_usage(first: Mapping[str, int], proc: Path = PROC) -> list[TaskUsage]:
-    """What the tasks use. `first`: the pid of each one's first process. One that has ended is left out."""
+def read_usage(init_pids: Mapping[str, int], proc: Path = PROC) -> list[TaskUsage]:
+    """Return the CPU, memory, thread and network usage of each task that is still running.
+
+    `init_pids` maps task ids to the pids of their inits.
+    """
     usages: dict[int, TaskUsage] = {}
-    first_of: dict[int, int] = {}
-    for task_id, pid in first.items():
+    by_namespace: dict[int, int] = {}
+    for task_id, pid in init_pids.items():
         with suppress(OSError):
-            usages[pid] = _begun(task_id, proc / str(pid))
+            usages[pid] = _network_usage(task_id, proc / str(pid))
             with suppress(PermissionError):
-                first_of[_namespace(proc / str(pid))] = pid
+                by_namespace[_namespace(proc / str(pid))] = pid
     cpu_ticks = dict.fromkeys(usages, 0)
     processes = dict(_processes(proc))
     for pid, fields in processes.items():
-        with suppress(OSError):  # it has ended meanwhile
-            if (usage := usages.get(begun := _first(pid, processes, usages, first_of, proc))) is not None:
+        with suppress(OSError):  # the process has exited
+            if (
+                usage := usages.get(init := _find_init(pid, processes, usages, by_namespace, proc))
+            ) is not None:
                 resident, shared = map(int, (proc / str(pid) / "statm").read_text().split()[1:3])
-                cpu_ticks[begun] += sum(map(int, fields[_CPU]))
+                cpu_ticks[init] += sum(map(int, fields[_CPU]))
                 usage.threads += int(fields[_THREADS])
                 usage.memory_bytes += (resident - shared) * _PAGE_BYTES
     for pid, usage in usages.items():
@@ -50,27 +55,27 @@ def read_usage(first: Mapping[str, int], proc: Path = PROC) -> list[TaskUsage]:
     return list(usages.values())
 
 
-def _first(
+def _find_init(
     pid: int,
     processes: Mapping[int, list[bytes]],
     tasks: Container[int],
-    first_of: Mapping[int, int],
+    by_namespace: Mapping[int, int],
     proc: Path,
 ) -> int:
-    """The first process of the task that the process is of; 0 if it is of none. `first_of`: by namespace.
+    """Return the init pid of the task that contains a process, or 0 if no task does.
 
-    Without CAP_SYS_PTRACE only some processes tell their namespace. Others are of the task whose first
-    process they descend from.
+    `by_namespace` maps pid namespaces to init pids. Without CAP_SYS_PTRACE the namespace of some processes
+    cannot be read; these are attributed by their ancestry.
     """
     with suppress(PermissionError):
-        if (found := first_of.get(_namespace(proc / str(pid)))) is not None:
+        if (found := by_namespace.get(_namespace(proc / str(pid)))) is not None:
             return found
     while pid not in tasks and pid in processes:
         pid = int(processes[pid][_PARENT])
     return pid if pid in tasks else 0
 
 
-def _begun(task_id: str, process: Path) -> TaskUsage:
+def _network_usage(task_id: str, process: Path) -> TaskUsage:
     usage = TaskUsage(task_id=task_id, read_at=stamp(time()))
     for line in (process / "net/dev").read_text().splitlines():
         name, colon, numbers = line.partition(":")
@@ -82,11 +87,13 @@ def _begun(task_id: str, process: Path) -> TaskUsage:
 
 
 def _processes(proc: Path) -> Iterator[tuple[int, list[bytes]]]:
-    """Each one's pid, and its fields in `stat` from the third on. Before these is its name, of which the
-    kernel keeps 15 bytes, and perhaps half of a letter."""
+    """Yield each process's pid and its `stat` fields from the third on.
+
+    The file is read as bytes, because the kernel cuts the name at 15 bytes, possibly inside a character.
+    """
     for process in proc.iterdir():
         if process.name.isdecimal():
-            with suppress(OSError):  # it has ended meanwhile
+            with suppress(OSError):  # the process has exited
                 yield int(process.name), (process / "stat").read_bytes().rpartition(b")")[2].split()
 
 

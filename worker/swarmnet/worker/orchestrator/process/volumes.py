@@ -1,5 +1,4 @@
-"""Named volumes of tasks that are processes: a folder each, which stays when its tasks are gone. Its labels
-are in a file beside it."""
+"""Named volumes of process tasks. Each is a directory that outlives its tasks, plus a labels file."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from swarmnet.core.errors import InUse
 from swarmnet.host.files import replace_file
 
 _REMOVED: Final = ".removed-"
-"""Names of volumes begin with a letter or digit."""
+"""The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""
 MODE: Final = 0o755
 """The mode of a new volume, as in docker: a task may have several users."""
 
@@ -24,7 +23,7 @@ MODE: Final = 0o755
 class NamedVolumes:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._making = Lock()
+        self._lock = Lock()
 
     def list(self) -> list[Volume]:
         if not self.folder.is_dir():
@@ -38,14 +37,14 @@ class NamedVolumes:
         ]
 
     def make(self, name: str, labels: Mapping[str, str]) -> Path:
-        """The volume's folder. One that exists keeps the labels that it has."""
+        """Create the volume if needed and return its directory. An existing volume keeps its labels."""
         path = self.folder / name
-        with self._making:
+        with self._lock:
             if not path.exists():
                 self.folder.mkdir(parents=True, exist_ok=True)
-                self._file(name).unlink(missing_ok=True)  # of one that was removed, or never made
+                self._labels_file(name).unlink(missing_ok=True)  # left by an interrupted removal or creation
                 if labels:
-                    replace_file(self._file(name), json.dumps(dict(labels)).encode())
+                    replace_file(self._labels_file(name), json.dumps(dict(labels)).encode())
                 fresh = self.folder / f".{name}:new"
                 fresh.mkdir(exist_ok=True)
                 fresh.chmod(MODE)
@@ -54,28 +53,30 @@ class NamedVolumes:
 
     def _labels(self, name: str) -> dict[str, str]:
         try:
-            labels: dict[str, str] = json.loads(self._file(name).read_bytes())
+            labels: dict[str, str] = json.loads(self._labels_file(name).read_bytes())
         except FileNotFoundError:
             return {}
         return labels
 
-    def _file(self, name: str) -> Path:
-        """Where the volume's labels are. No volume's name has a colon."""
+    def _labels_file(self, name: str) -> Path:
+        """Return the path of the volume's labels file. Volume names cannot contain a colon."""
         return self.folder / f".{name}:labels"
 
     def take_away(self, name: str, is_used: Callable[[], bool]) -> bool:
-        """Nobody finds it any more; `sweep` removes what it had. False if there is none; InUse. A task that
-        begins meanwhile gets a new one."""
-        with self._making:
+        """Rename a volume for `sweep` to delete, and report whether it existed. Raise InUse if it is in use.
+
+        A task that starts afterwards gets a new, empty volume.
+        """
+        with self._lock:
             if not any(each.name == name for each in self.list()):
                 return False
             if is_used():
                 raise InUse(f"volume {name} is in use")
             (self.folder / name).rename(self.folder / f"{_REMOVED}{secrets.token_hex(8)}")
-            self._file(name).unlink(missing_ok=True)
+            self._labels_file(name).unlink(missing_ok=True)
         return True
 
     def sweep(self) -> None:
-        """Blocks for as long as the files take. What somebody else removes at the same time is no error."""
+        """Delete the files of removed volumes. This blocks, and is safe to call concurrently."""
         for each in self.folder.glob(f"{_REMOVED}*"):
             shutil.rmtree(each, ignore_errors=True)

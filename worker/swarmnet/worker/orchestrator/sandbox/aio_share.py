@@ -1,7 +1,7 @@
-"""How much asynchronous I/O a task may ask for: `fs.aio-max-nr` is for the whole host.
+"""A per-task limit on asynchronous I/O requests, because `fs.aio-max-nr` is shared by the whole host.
 
-The kernel tells how many requests all processes together have room for (`fs.aio-nr`), but not which process
-has them. So the task's part is never known, only that it is not more than `_most`.
+The kernel reports the total that all processes have reserved (`fs.aio-nr`), but not who holds it. Only an
+upper bound on a task's share is known.
 """
 
 from __future__ import annotations
@@ -12,25 +12,31 @@ if TYPE_CHECKING:
 
 
 class Share:
-    """One task gets half of the host's at most. Once half is taken, by whomever, each has a quarter."""
+    """One task's share of the host's AIO requests.
+
+    The task may reserve more while the host's total stays within half of the limit, or its own within a
+    quarter.
+    """
 
     def __init__(self) -> None:
-        self._most = 0
-        self._under_way: dict[int, int] = {}
-        """What was granted to a thread that the kernel may not have counted yet."""
+        self._upper_bound = 0
+        self._pending: dict[int, int] = {}
+        """Granted requests that the kernel may not have counted yet, by thread."""
 
     def grant(
         self, thread: int, number: int, is_alive: Callable[[int], bool], host: Callable[[], tuple[int, int]]
     ) -> bool:
-        """Whether this thread, which waits for the answer, may have so many more. `host` reads how many are
-        taken, and how many there are."""
-        others = (each for each in self._under_way.items() if each[0] != thread)
-        self._under_way = {other: granted for other, granted in others if is_alive(other)}
-        taken, limit = host()  # only now: what has left the table above is counted
-        taken += sum(self._under_way.values())
-        self._most = min(self._most, taken)
-        if taken + number > limit // 2 and self._most + number > limit // 4:
+        """Report whether a thread that is blocked in io_setup may reserve `number` more requests.
+
+        `host` returns the host's reserved total and its limit.
+        """
+        others = (each for each in self._pending.items() if each[0] != thread)
+        self._pending = {other: granted for other, granted in others if is_alive(other)}
+        taken, limit = host()  # read last, so that it includes the grants dropped above
+        taken += sum(self._pending.values())
+        self._upper_bound = min(self._upper_bound, taken)
+        if taken + number > limit // 2 and self._upper_bound + number > limit // 4:
             return False
-        self._most += number
-        self._under_way[thread] = number
+        self._upper_bound += number
+        self._pending[thread] = number
         return True

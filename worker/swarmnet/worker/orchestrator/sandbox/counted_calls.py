@@ -1,16 +1,16 @@
-"""Answers the system calls by which one task could use up what its host has for all.
+"""Per-task accounting, through seccomp notifications, of system calls that draw on host-wide limits.
 
-The kernel counts an inotify instance, and every watch that is ever added to it, for the effective user of the
-process that made it; an epoll instance with its watches for the real user; and room for asynchronous I/O for
-the whole host. So a filter hands these calls to the task's init. It makes the instances as a user that nobody
-else on the host is, and lets the task have its part of the rest:
+The kernel charges an inotify instance and its watches to the creator's effective user, an epoll instance and
+its watches to the real user, and AIO contexts to the whole host. A seccomp filter therefore sends these calls
+to the task's init. Init creates the instances under a user id unique to the task, and admits io_setup only
+within the task's share:
 
-    program ─ epoll_create1 ─► kernel ─ request ─► init, as the task's own user ─ instance ─► program
-    program ─ io_setup ─► kernel ─ request ─► init ─ go on, or EAGAIN ─► kernel
+      program ─ epoll_create1 ─► kernel ─ request ─► init, as the task's unique user ─ instance ─► program
+      program ─ io_setup ─► kernel ─ request ─► init ─ continue, or EAGAIN ─► kernel
 
-Whoever starts a program in the task installs the filter (`hand_over`), and sends the end at which requests
-come (seccomp_unotify(2)) to init, by a socket in the task's directory. All of it is in the task's cgroup, and
-so is the memory for events.
+Each process that starts a program in the task installs the filter (`install_filter`) and sends the listener
+descriptor (seccomp_unotify(2)) to init through a socket in the task directory. All of this runs in the task's
+cgroup, which is also charged for the memory of queued events.
 """
 
 from __future__ import annotations
@@ -28,19 +28,21 @@ from swarmnet.worker.orchestrator.sandbox.aio_share import Share
 from swarmnet.worker.orchestrator.sandbox.restrictions import listen
 from swarmnet.worker.orchestrator.sandbox.rootfs import has_own_names, put_names_back
 
-_DOOR = "inotify"
+_SOCKET_NAME = "inotify"
 """The socket's name. Tasks that 0.2.0 started use it, so it must not change."""
-_FIRST_USER = 0x70000000
-"""systemd lists no use for the ids from here on (https://systemd.io/UIDS-GIDS/). A pid has 22 bits."""
+_FIRST_UID = 0x70000000
+"""The first of the per-task user ids, in a range that systemd leaves unused (https://systemd.io/UIDS-GIDS/).
+The shim's pid, of at most 22 bits, is added to it.
+"""
 _RECEIVE, _SEND, _ADD_FILE = 0xC0502100, 0xC0182101, 0x40182103
-"""SECCOMP_IOCTL_NOTIF_ of linux/seccomp.h."""
+"""The SECCOMP_IOCTL_NOTIF_* requests of linux/seccomp.h."""
 _REQUEST_BYTES = 80
-_GO_ON = 1
-_AND_ANSWER = 2
+_CONTINUE = 1
+_ADDFD_SEND = 2
 _INT_BYTES = 4
 _PAGE = 4096
-_AGAIN_S = 1
-"""How often to look for a resolv.conf that its host has removed."""
+_RETRY_S = 1
+"""The retry interval for mounting resolv.conf while the host has no such file."""
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE = 1, 4
 _SIGKILL = 9
 _X86_64, _I386, _AARCH64, _ARM = 0xC000003E, 0x40000003, 0xC00000B7, 0x40000028
@@ -51,83 +53,86 @@ NUMBERS = {
     "epoll_create1": {_X86_64: 291, _I386: 329, _AARCH64: 20, _ARM: 357},
     "io_setup": {_X86_64: 206, _I386: 245, _AARCH64: 0, _ARM: 243},
 }
-"""The calls that init answers, and what each machine calls them."""
+"""The numbers of the calls that init handles, by name and audit architecture."""
 _WITH_FLAGS = ("inotify_init1", "epoll_create1")
 _NAMES = {(machine, number): name for name, each in NUMBERS.items() for machine, number in each.items()}
 
 
 class Answers:
-    """For init, which has all its signals blocked. OSError: there is no place for the socket."""
+    """The seccomp notification handler that runs in a task's init, with init's signals blocked."""
 
     def __init__(self, directory: str, shim: int, signals: int) -> None:
-        """`signals` is readable while one is pending. The pid of the shim is no other task's."""
+        """Bind the socket in the task directory, or raise OSError.
+
+        `shim` is the shim's pid, which makes the user id unique. `signals` is init's signalfd.
+        """
         self._shim = shim
-        self._user = _FIRST_USER + shim
+        self._user = _FIRST_UID + shim
         self._signals = signals
         self._share = Share()
-        self._proc = os.open("/proc", os.O_PATH | os.O_CLOEXEC)  # the host's: the task's own has no shim
+        self._proc = os.open("/proc", os.O_PATH | os.O_CLOEXEC)  # the host's /proc, which shows the shim
         self._folder = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-        self._door = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
-        self._door.bind(_at_door(self._folder))
+        self._server = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
+        self._server.bind(_socket_path(self._folder))
         self._mounts = -1
-        self._names_at: float | None = None
+        self._remount_at: float | None = None
         self._poll = select.poll()
-        for each in (signals, self._door.fileno()):
+        for each in (signals, self._server.fileno()):
             self._poll.register(each, select.POLLIN)
 
     def keep_names(self) -> None:
-        """From now on the task's resolv.conf stays where its programs look, though its host replaces it."""
+        """Make `serve` remount the task's resolv.conf whenever the host replaces its own."""
         if has_own_names():
             self._mounts = os.open("/proc/self/mountinfo", os.O_RDONLY | os.O_CLOEXEC)
             self._poll.register(self._mounts, select.POLLPRI)
 
     def serve(self, deadline: float | None) -> None:
-        """Returns when a signal is pending, or at the deadline (monotonic)."""
+        """Handle notifications until a signal is pending or the monotonic `deadline` passes."""
         while True:
-            until = min((each for each in (deadline, self._names_at) if each is not None), default=None)
+            until = min((each for each in (deadline, self._remount_at) if each is not None), default=None)
             left_ms = None if until is None else max(until - time.monotonic(), 0) * 1000
             ready = dict(self._poll.poll(left_ms))
             if not ready and until == deadline:
                 return
             if not ready or ready.pop(self._mounts, 0):
-                self._names_at = None if put_names_back() else time.monotonic() + _AGAIN_S
+                self._remount_at = None if put_names_back() else time.monotonic() + _RETRY_S
             signalled = ready.pop(self._signals, 0)
             for descriptor, events in ready.items():
-                if descriptor == self._door.fileno():
-                    self._poll.register(_received(self._door), select.POLLIN)
+                if descriptor == self._server.fileno():
+                    self._poll.register(_receive_listener(self._server), select.POLLIN)
                 elif events & select.POLLIN:
-                    self._answer(descriptor)
-                else:  # all programs with that filter have ended
+                    self._handle(descriptor)
+                else:  # every process with this filter has exited
                     self._poll.unregister(descriptor)
                     os.close(descriptor)
             if signalled or (deadline is not None and time.monotonic() >= deadline):
                 return
 
-    def _answer(self, listener: int) -> None:
+    def _handle(self, listener: int) -> None:
         try:
             request = Request(listener)
-        except OSError:  # the caller was killed, or got a signal
+        except OSError:  # the caller was killed or interrupted
             return
         try:
             if request.call == "io_setup":
                 self._admit(request)
             else:
-                self._make(request)
+                self._create_instance(request)
         except OSError as error:
             request.refuse(error.errno or errno.ENOMEM)
 
     def _admit(self, request: Request) -> None:
         try:
-            granted = self._share.grant(request.thread, request.argument, _is_alive, self._asynchronous)
-        except FileNotFoundError:  # this kernel has none, and says so itself
+            granted = self._share.grant(request.thread, request.argument, _is_alive, self._read_aio_usage)
+        except FileNotFoundError:  # no AIO in this kernel: let the call itself fail
             granted = True
         if granted:
-            request.go_on()
+            request.allow()
         else:
             request.refuse(errno.EAGAIN)
 
-    def _asynchronous(self) -> tuple[int, int]:
-        """Requests that all processes of the host have room for, and the limit."""
+    def _read_aio_usage(self) -> tuple[int, int]:
+        """Return the number of AIO requests reserved on the host, and the host's limit."""
         return int(self._read("sys/fs/aio-nr")), int(self._read("sys/fs/aio-max-nr"))
 
     def _read(self, name: str) -> bytes:
@@ -137,9 +142,13 @@ class Answers:
         finally:
             os.close(descriptor)
 
-    def _make(self, request: Request) -> None:
-        """In this process: some programs make an epoll instance for each connection, and the task may have no
-        room for another process."""
+    def _create_instance(self, request: Request) -> None:
+        """Create the requested inotify or epoll instance as the task's unique user, and pass it to the
+        caller.
+
+        This does not fork: some programs create an epoll instance per connection, and the task may be at its
+        pids limit.
+        """
         fcntl.flock(self._folder, fcntl.LOCK_EX)  # see `namespaces`
         try:
             os.setresuid(self._user, self._user, -1)
@@ -147,25 +156,30 @@ class Answers:
                 instance = check(getattr(libc, request.call)(request.argument), request.call)
             finally:
                 os.setresuid(0, 0, -1)
-                self._be_as_before()
+                self._restore_attributes()
         finally:
             fcntl.flock(self._folder, fcntl.LOCK_UN)
         try:
-            request.give(instance, request.argument if request.call in _WITH_FLAGS else 0)
+            request.return_file(instance, request.argument if request.call in _WITH_FLAGS else 0)
         finally:
             os.close(instance)
 
-    def _be_as_before(self) -> None:
-        """With the user, the kernel takes from a process the signal of its parent's death, and from others
-        the right to look at it: `exec` has to find init's namespaces."""
+    def _restore_attributes(self) -> None:
+        """Restore the parent-death signal and the dumpable flag, which the kernel clears on a user change.
+
+        `exec` needs init to be dumpable in order to open its namespaces.
+        """
         libc.prctl(_PR_SET_DUMPABLE, 1)
         libc.prctl(_PR_SET_PDEATHSIG, _SIGKILL)
         if int(self._read("self/stat").rpartition(b")")[2].split()[1]) != self._shim:
-            os._exit(1)  # it died meanwhile
+            os._exit(1)  # the shim died while the signal was cleared
 
 
 class Request:
-    """A program's call, which waits for the answer: struct seccomp_notif. OSError: it no longer does."""
+    """A blocked system call received from a seccomp listener (struct seccomp_notif).
+
+    The constructor raises OSError if the caller has stopped waiting.
+    """
 
     def __init__(self, listener: int) -> None:
         self._listener = listener
@@ -179,28 +193,28 @@ class Request:
     def refuse(self, error: int) -> None:
         self._send(-error, 0)
 
-    def go_on(self) -> None:
-        """The kernel makes the call. What was looked at is in registers, where no other thread changes it."""
-        self._send(0, _GO_ON)
+    def allow(self) -> None:
+        """Let the kernel run the call. This is safe because only register arguments were checked."""
+        self._send(0, _CONTINUE)
 
-    def give(self, descriptor: int, flags: int) -> None:
-        """The program gets this file for an answer."""
-        added = numbers(4, _AND_ANSWER, descriptor, 0, flags & os.O_CLOEXEC)
+    def return_file(self, descriptor: int, flags: int) -> None:
+        """Complete the call by installing `descriptor` in the caller and returning its number there."""
+        added = numbers(4, _ADDFD_SEND, descriptor, 0, flags & os.O_CLOEXEC)
         fcntl.ioctl(self._listener, _ADD_FILE, self._id + added)
 
     def _send(self, error: int, flags: int) -> None:
         try:
             fcntl.ioctl(self._listener, _SEND, self._id + numbers(8, 0) + numbers(4, error, flags))
-        except OSError:  # it was killed
+        except OSError:  # the caller was killed
             return
 
 
 def door(directory: str) -> _socket.socket | None:
-    """The way to the task's init; None if that one takes no requests."""
+    """Connect to the socket of the task's init. Return None if init does not handle notifications."""
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
     folder = os.open(directory, os.O_PATH | os.O_CLOEXEC)
     try:
-        connection.connect(_at_door(folder))
+        connection.connect(_socket_path(folder))
     except OSError:
         connection.close()
         return None
@@ -210,8 +224,10 @@ def door(directory: str) -> _socket.socket | None:
 
 
 def namespaces(directory: str, init: str, names: tuple[str, ...]) -> list[int]:
-    """The namespaces of the task's init, as open files. While the init has another real user, the kernel does
-    not show them."""
+    """Open the named namespaces of the task's init.
+
+    The directory lock excludes the moments when init runs as another user and the kernel denies access.
+    """
     folder = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(folder, fcntl.LOCK_SH)
@@ -221,10 +237,9 @@ def namespaces(directory: str, init: str, names: tuple[str, ...]) -> list[int]:
 
 
 def hand_over(calls: bytes, init: _socket.socket) -> None:
-    """From now on, init answers these calls of this process and of those that it starts.
+    """Install the seccomp filter `calls` in this process and send its listener to the task's init.
 
-    `calls` is the filter.
-    Where the kernel has no such filter, or allows no second one of the kind, they are made as ever.
+    If the kernel lacks seccomp notifications or refuses a second listener, the calls are not intercepted.
     """
     listener = listen(calls)
     if listener >= 0:
@@ -232,14 +247,14 @@ def hand_over(calls: bytes, init: _socket.socket) -> None:
         os.close(listener)
 
 
-def _received(door: _socket.socket) -> int:
-    _, passed, _, _ = door.recvmsg(1, _socket.CMSG_SPACE(_INT_BYTES), _socket.MSG_CMSG_CLOEXEC)
+def _receive_listener(server: _socket.socket) -> int:
+    _, passed, _, _ = server.recvmsg(1, _socket.CMSG_SPACE(_INT_BYTES), _socket.MSG_CMSG_CLOEXEC)
     return int.from_bytes(passed[0][2], sys.byteorder)
 
 
-def _at_door(folder: int) -> str:
-    """By way of a descriptor: the path of a socket has at most 107 bytes."""
-    return f"/proc/self/fd/{folder}/{_DOOR}"
+def _socket_path(folder: int) -> str:
+    """Return the socket's path through a directory descriptor, to stay within the limit of 107 bytes."""
+    return f"/proc/self/fd/{folder}/{_SOCKET_NAME}"
 
 
 def _is_alive(thread: int) -> bool:

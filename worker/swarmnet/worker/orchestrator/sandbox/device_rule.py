@@ -1,5 +1,4 @@
-"""Which devices the processes of a control group of version 2 may use: a program of the kernel's BPF says it
-(BPF_PROG_TYPE_CGROUP_DEVICE in linux/bpf.h)."""
+"""The cgroup v2 device filter, a BPF program of type BPF_PROG_TYPE_CGROUP_DEVICE (linux/bpf.h)."""
 
 from __future__ import annotations
 
@@ -29,14 +28,17 @@ _ATTACH: Final = 8
 _TO_DEVICES: Final = 6
 _ATTACH_ATTRIBUTES: Final = struct.Struct("=IIII")
 _KIND, _MAJOR, _MINOR = 2, 3, 4
-"""Registers."""
+"""The registers that hold the device's type, major number and minor number."""
 _KIND_BITS: Final = 0xFFFF
 _CHARACTER: Final = 2
 
 
 def attach(group: Path, allowed: Mapping[int, Collection[int]]) -> None:
-    """Replaces the rule that the group has. `allowed`: minor numbers of character devices, by their major
-    one; none: all. OSError: the kernel cannot do it, or may not be asked."""
+    """Replace the cgroup's device filter with one that allows only the given character devices.
+
+    `allowed` maps major numbers to minor numbers; an empty collection allows all minors. Raise OSError if the
+    kernel lacks support or denies the call.
+    """
     program = bpf.load(assembled(_lines(allowed)), bpf.FOR_DEVICES)
     folder = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -1,13 +1,11 @@
-"""Ends a task that has used up root's inotify instances or watches, which the host's daemons need.
+"""A watchdog that kills a task which exhausts root's inotify instances or watches, needed by host daemons.
 
-It is for tasks whose instances do not count as their own (counted_calls.py): those that began under
-release 0.1.0, and all where the kernel is older than Linux 5.19. There the kernel counts them for the user.
-Whether root has any left is seen by taking one. Only if it has none, the guard looks at what the tasks'
-processes have open.
+It covers tasks without per-task accounting (counted_calls.py): those started by release 0.1.0, and all tasks
+on kernels before Linux 5.19. The watchdog tests for exhaustion by creating an instance and a watch, and
+inspects the tasks' descriptors only if that fails.
 
-It is for programs that leak: it does not find an instance that a program hides, as in a socket's queue. And
-it guards root's alone, because a worker without CAP_SYS_PTRACE cannot see what other users' processes have
-open.
+It catches leaks, not attacks: it misses an instance that a program hides, for example in a socket's queue. It
+protects only root, because a worker without CAP_SYS_PTRACE cannot list other users' descriptors.
 """
 
 from __future__ import annotations
@@ -34,42 +32,42 @@ log = structlog.get_logger()
 
 INSTANCES: Final = "instances"
 WATCHES: Final = "watches"
-_LOOK_S: Final = 10.0
+_INTERVAL_S: Final = 10.0
 _LIMITS: Final = Path("/proc/sys/fs/inotify")
 _IN_DELETE_SELF: Final = 0x400
 _SYS_KCMP: Final = {"x86_64": 312, "aarch64": 272}
 _KCMP_FILE: Final = 0
-_WITH_OWN: Final = 2
+_FILTERS_IF_ACCOUNTED: Final = 2
 _ORDER: Final = {0: 0, 1: -1, 2: 1}
-"""What kcmp(2) returns, as `sorted` has it."""
+"""The results of kcmp(2), mapped to those of a comparison function."""
 
 Descriptor = tuple[int, int]
-"""A process, and the number that an open file has there."""
+"""A pid and a file descriptor number in that process."""
 
 
 async def run(threads: Threads, state_dir: Path) -> None:
-    """Never returns."""
+    """Check root's inotify limits periodically, until cancelled."""
     while True:
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_INTERVAL_S)
         try:
-            await threads.run(_look, state_dir)
+            await threads.run(_check, state_dir)
         except OSError as error:
-            log.warning("cannot see whether a task uses up root's inotify", error=str(error))
+            log.warning("failed to check inotify usage of tasks", error=str(error))
 
 
-def _look(state_dir: Path) -> None:
+def _check(state_dir: Path) -> None:
     if kind := used_up():
         relieve(state_dir, kind, int((_LIMITS / f"max_user_{kind}").read_text()))
 
 
 def used_up() -> str:
-    """What this process's user has none left of; empty if it has both."""
+    """Return INSTANCES or WATCHES if the current user has run out of them, and otherwise an empty string."""
     try:
         instance = libc.check(libc.libc.inotify_init1(os.O_CLOEXEC), "inotify_init1")
     except OSError as error:
         if error.errno != errno.EMFILE:
             raise
-        os.close(os.open("/", os.O_PATH))  # fails, too, if it is this process that has too many files open
+        os.close(os.open("/", os.O_PATH))  # raises if EMFILE meant this process's own descriptor limit
         return INSTANCES
     try:
         libc.check(libc.libc.inotify_add_watch(instance, b"/", _IN_DELETE_SELF), "inotify_add_watch")
@@ -83,40 +81,44 @@ def used_up() -> str:
 
 
 def relieve(state_dir: Path, kind: str, limit: int) -> None:
-    """End the task that has more than half of what root may have, if there is one."""
+    """Kill the task, if any, that holds more than half of root's `limit` of inotify instances or watches."""
     tasks = {each.task_id: each for each in taskdir.directories(state_dir)}
-    held = {task_id: _held(cgroups.processes(task_id), kind) for task_id in tasks}
+    held = {task_id: _count_held(cgroups.processes(task_id), kind) for task_id in tasks}
     if (task_id := greediest(held, limit)) is not None:
-        why = f"it had {held[task_id]} of the {limit} inotify {kind} that root may have on this host"
-        _end(tasks[task_id], why)
+        reason = f"it had {held[task_id]} of the {limit} inotify {kind} that root may have on this host"
+        _kill(tasks[task_id], reason)
 
 
 def greediest(held: Mapping[str, int], limit: int) -> str | None:
-    """The task that has more than half of the limit: no two can."""
+    """Return the id of the task that holds more than half of `limit`, or None."""
     return next((task_id for task_id, number in held.items() if 2 * number > limit), None)
 
 
-def _held(pids: Iterable[int], kind: str) -> int:
-    """How many these processes have; 0 if one ended meanwhile: the next look will tell."""
+def _count_held(pids: Iterable[int], kind: str) -> int:
+    """Count the processes' inotify instances or watches. Return 0 if a process exits during the count."""
     with suppress(ProcessLookupError, FileNotFoundError):
-        instances = _distinct(_open_instances(_users_of_roots(pids)))
+        instances = _distinct(_open_instances(_charged_to_root(pids)))
         return len(instances) if kind == INSTANCES else sum(map(_watches, instances))
     return 0
 
 
-def _users_of_roots(pids: Iterable[int]) -> list[int]:
-    """The processes of a task whose instances are root's.
+def _charged_to_root(pids: Iterable[int]) -> list[int]:
+    """Return those of a task's processes whose inotify instances are charged to root.
 
-    They have one filter of system calls more than the task's init, which has the fewest. A second one is that
-    of counted_calls.py.
+    These run as root with at most one seccomp filter more than init, which has the fewest. A second extra
+    filter is the one from counted_calls.py.
     """
     processes = {pid: status for pid in pids if (status := _user_and_filters(pid)) is not None}
     fewest = min((filters for _, filters in processes.values()), default=0)
-    return [pid for pid, (user, filters) in processes.items() if user == 0 and filters - fewest < _WITH_OWN]
+    return [
+        pid
+        for pid, (user, filters) in processes.items()
+        if user == 0 and filters - fewest < _FILTERS_IF_ACCOUNTED
+    ]
 
 
 def _user_and_filters(pid: int) -> tuple[int, int] | None:
-    """None if it has ended."""
+    """Return a process's effective uid and its number of seccomp filters, or None if it has exited."""
     with suppress(OSError):
         lines = Path("/proc", str(pid), "status").read_bytes().split(b"\n")
         fields = dict(line.split(b":", 1) for line in lines if line)
@@ -126,14 +128,14 @@ def _user_and_filters(pid: int) -> tuple[int, int] | None:
 
 def _open_instances(pids: Iterable[int]) -> Iterator[Descriptor]:
     for pid in pids:
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has exited
             for descriptor in Path("/proc", str(pid), "fd").iterdir():
                 if os.readlink(descriptor) == "anon_inode:inotify":
                     yield pid, int(descriptor.name)
 
 
 def _distinct(descriptors: Iterable[Descriptor]) -> list[Descriptor]:
-    """One for each open file: a process shares its own with those that it forks."""
+    """Return one descriptor per open file. Forked processes share open files with their parent."""
     distinct: list[Descriptor] = []
     for descriptor in sorted(descriptors, key=cmp_to_key(_compare)):
         if not distinct or _compare(distinct[-1], descriptor):
@@ -152,14 +154,14 @@ def _watches(instance: Descriptor) -> int:
     return Path(f"/proc/{pid}/fdinfo/{descriptor}").read_bytes().count(b"inotify wd:")
 
 
-def _end(task: TaskDirectory, why: str) -> None:
-    """Kills its first process, and so all others; its shim reports the end."""
-    first = task.status().init
+def _kill(task: TaskDirectory, reason: str) -> None:
+    """Record the reason and kill the task's init, which kills all its processes."""
+    init = task.status().init
     with suppress(ProcessLookupError):
-        pidfd = libc.pidfd_open(first)
+        pidfd = libc.pidfd_open(init)
         try:
-            if first in cgroups.processes(task.task_id):  # else the number is another process's by now
-                task.give_up(why)
+            if init in cgroups.processes(task.task_id):  # otherwise the pid has been reused
+                task.give_up(reason)
                 libc.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)

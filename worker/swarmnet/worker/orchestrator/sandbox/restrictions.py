@@ -1,4 +1,4 @@
-"""What the programs of a task may not do, and can never get to do: for shims."""
+"""Irreversible restrictions that a shim applies to a task: capabilities, keyrings and seccomp filters."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ _NEW_LISTENER, _WAIT_KILLABLE_RECV = 1 << 3, 1 << 5
 _SYS_KEYCTL = {"x86_64": 250, "aarch64": 219}
 _KEYCTL_JOIN_SESSION_KEYRING = 1
 _NO_LISTENER = (errno.EINVAL, errno.EBUSY, errno.EPERM)
-"""The kernel is older, or this worker is itself in a container whose calls somebody answers or refuses."""
+"""The errors from an old kernel, or from an outer container that already has a listener or forbids one."""
 _NO_KEYRINGS = (errno.ENOSYS, errno.EPERM)
-"""The kernel has none, or this worker is itself in a container that may not ask for them."""
+"""The errors from a kernel without keyrings, or from an outer container that forbids them."""
 
 
 def restrain(capabilities: Collection[int], calls: bytes, *, may_gain: bool) -> None:
-    """This process, which is root, from its next exec on. `calls` is the filter of its system calls. With
-    `may_gain`, programs that have their owner's rights or capabilities of their own get them, within
-    `capabilities`."""
+    """Limit this root process's bounding set to `capabilities`, and install the seccomp filter `calls`.
+
+    Unless `may_gain` is true, also set no_new_privs, which disables setuid programs and file capabilities.
+    """
     _drop_capabilities(capabilities)
     _leave_keyrings()
     _filter(calls)
@@ -45,7 +46,7 @@ def restrain(capabilities: Collection[int], calls: bytes, *, may_gain: bool) -> 
 
 
 def become(user: int, capabilities: Collection[int]) -> None:
-    """Another user than root; it and the programs that it starts keep these capabilities, and no others."""
+    """Switch to a non-root user, keeping exactly `capabilities`, as ambient capabilities."""
     call("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
     os.setuid(user)
     kept = sum(1 << each for each in capabilities)
@@ -57,8 +58,10 @@ def become(user: int, capabilities: Collection[int]) -> None:
 
 
 def _drop_capabilities(kept: Collection[int]) -> None:
-    """Bound what root can have from the next exec on. The kernel itself tells which there are: of a file in
-    /proc the task's mounts may make another one."""
+    """Drop all capabilities except `kept` from the bounding set.
+
+    The loop probes for the last capability, because a task's mounts could replace the file in /proc.
+    """
     for capability in range(_CAPABILITY_BITS):
         if capability not in kept:
             try:
@@ -66,26 +69,30 @@ def _drop_capabilities(kept: Collection[int]) -> None:
             except OSError as error:
                 if error.errno != errno.EINVAL:
                     raise
-                return  # there are no more
+                return  # past the last capability
 
 
 def _leave_keyrings() -> None:
-    """Joins a session keyring of the task's own, where the kernel looks for keys."""
+    """Join a new session keyring, so that the task does not inherit the worker's keys."""
     try:
         call("syscall", _SYS_KEYCTL[os.uname().machine], _KEYCTL_JOIN_SESSION_KEYRING, None)
     except OSError as error:
         if error.errno not in _NO_KEYRINGS:
-            raise OSError(error.errno, f"no keyring: {os.strerror(error.errno or 0)}") from None
+            raise OSError(
+                error.errno, f"cannot create a session keyring: {os.strerror(error.errno or 0)}"
+            ) from None
 
 
 def _filter(calls: bytes) -> None:
-    """Filters this process's system calls for good; see syscalls.py."""
+    """Install a permanent seccomp filter in this process; see syscalls.py."""
     call("prctl", _PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, _program(calls), 0, 0)
 
 
 def listen(calls: bytes) -> int:
-    """Filters them, too, and returns where requests come for those that the filter hands over; -1 if that
-    cannot be. Before Linux 5.19 a signal could take the answer from a program."""
+    """Install a seccomp filter with user notifications. Return its listener, or -1 if that is unsupported.
+
+    This needs Linux 5.19: on older kernels a signal could make the caller lose the reply.
+    """
     flags = _NEW_LISTENER | _WAIT_KILLABLE_RECV
     number = _SYS_SECCOMP[os.uname().machine]
     try:
@@ -97,5 +104,5 @@ def listen(calls: bytes) -> int:
 
 
 def _program(calls: bytes) -> bytes:
-    """struct sock_fprog"""
+    """Return the struct sock_fprog for a filter."""
     return numbers(2, len(calls) // _INSTRUCTION_BYTES, 0, 0, 0) + pointer(calls)

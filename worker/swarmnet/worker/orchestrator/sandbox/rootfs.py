@@ -1,7 +1,7 @@
-"""The files that a task sees, and the devices: for shims.
+"""Setup of a task's root file system and devices, run by the task's init.
 
-Its mounts are its own. It is on the files of an image or on those of its host, cannot change either, and has
-/dev, /run and /tmp for itself.
+A task has its own mount namespace. Its root is a read-only view of an image or of the host, with a private
+/dev, /run and /tmp.
 """
 
 from __future__ import annotations
@@ -32,71 +32,75 @@ _SYS_MOUNT_SETATTR = 442
 _SYS_PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}
 _DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 _WRITABLE_BY_ROOT = ("proc/sys", "proc/irq", "proc/bus", "proc/fs", "proc/sysrq-trigger")
-_OF_THE_MACHINE = (
+_MASKED = (
     *("proc/acpi", "proc/asound", "proc/interrupts", "proc/kcore", "proc/keys", "proc/latency_stats"),
     *("proc/sched_debug", "proc/scsi", "proc/timer_list", "proc/timer_stats"),
     *("sys/devices/virtual/powercap", "sys/firmware"),
 )
-"""What a root could read there about its host, besides how hot each processor was: Docker hides the same."""
+"""Paths that reveal details of the host to root. Docker masks the same ones, plus the thermal counters."""
 _PROCESSORS = "sys/devices/system/cpu"
 TERMINALS = 768
-"""A quarter of those that the kernel has for all but the host itself."""
+"""A task's limit on pseudoterminals: a quarter of the kernel's default for all namespaces together."""
 _RESOLV_CONF = "/etc/resolv.conf"
 _OWN_RESOLV_CONF = "/dev/.resolv.conf"
-"""The task's is a copy there, in memory: root of a task may write to it, and fills no disk."""
+"""The task's copy of resolv.conf. It is on a tmpfs, so the task's root can write to it without filling a
+disk.
+"""
 SCRATCH = ("run", "tmp")
-"""The folders for what is there while the task is. The host has the sockets of its services there, also those
-that the C library asks before it looks into resolv.conf."""
+"""The directories that are a fresh tmpfs in each task. This also hides the host's service sockets, including
+those that the C library queries before it reads resolv.conf.
+"""
 
 
 def part() -> None:
-    """Keeps what is mounted from here on in this process's mount namespace."""
+    """Make all mounts private, so that later mounts do not propagate out of this mount namespace."""
     _mount("none", "/", "", _MS_REC | _MS_PRIVATE)
 
 
 def stay_on_host(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str) -> None:
-    """The host's programs: its files, read-only, without what is hidden, and without the sockets of its
-    services. Names are the task's resolver's."""
-    with open(resolv_conf, "rb") as file:  # it may be below /run or /tmp itself
-        names = file.read()
+    """Set up the host's root file system for a task: read-only, with `hidden` and `sockets` masked, and with
+    `resolv_conf` mounted as /etc/resolv.conf.
+    """
+    with open(resolv_conf, "rb") as file:  # read first: it may be under /run or /tmp
+        content = file.read()
     _make_scratch()
-    here = _existing(_RESOLV_CONF)
+    target = _ensure_file(_RESOLV_CONF)
     _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
     for name in SCRATCH:
         _set_attributes(f"/{name}", 0, clear=_MOUNT_ATTR_RDONLY)
-    _mount_kernel_views("/")
+    _mount_proc_and_sys("/")
     _make_devices("/dev")
-    _write(_OWN_RESOLV_CONF, names)
-    _mount(_OWN_RESOLV_CONF, here, "", _MS_BIND)
+    _write(_OWN_RESOLV_CONF, content)
+    _mount(_OWN_RESOLV_CONF, target, "", _MS_BIND)
     hide(hidden)
-    _cover(sockets)
+    _mask_sockets(sockets)
 
 
 def move_to(root: str, resolv_conf: str) -> None:
-    """An image's files, read-only; /tmp, /run and /dev are the task's own."""
+    """Pivot to an image's root file system, read-only, with a private /tmp, /run and /dev."""
     with open(resolv_conf, "rb") as file:
-        names = file.read()
+        content = file.read()
     _mount(root, root, "", _MS_BIND | _MS_REC)
     os.chdir(root)
     for name in ("proc", "sys", "dev", *SCRATCH):
         if not os.path.islink(name):
             os.makedirs(name, exist_ok=True)
     if not os.path.islink("etc") and not os.path.lexists(_RESOLV_CONF[1:]):
-        _existing(f"{root}{_RESOLV_CONF}")
+        _ensure_file(f"{root}{_RESOLV_CONF}")
     _set_attributes(".", _AT_RECURSIVE, _MOUNT_ATTR_RDONLY)
-    _mount_kernel_views("./")
+    _mount_proc_and_sys("./")
     _make_devices("dev")
-    _write(_OWN_RESOLV_CONF[1:], names)
+    _write(_OWN_RESOLV_CONF[1:], content)
     call("syscall", _SYS_PIVOT_ROOT[os.uname().machine], b".", b".")
     call("umount2", b".", MNT_DETACH)
-    os.chdir("/")  # from here on, links of the image lead to nothing outside
+    os.chdir("/")  # from here on, the image's symbolic links cannot lead outside it
     _make_scratch()
-    _mount(_OWN_RESOLV_CONF, _existing(_RESOLV_CONF), "", _MS_BIND)
+    _mount(_OWN_RESOLV_CONF, _ensure_file(_RESOLV_CONF), "", _MS_BIND)
     os.unlink(_OWN_RESOLV_CONF)
 
 
 def has_own_names() -> bool:
-    """Whether programs find the task's resolv.conf, and it can be put back where they do."""
+    """Report whether /etc/resolv.conf is the task's copy in /dev, which can be remounted if needed."""
     try:
         return os.path.samefile(_RESOLV_CONF, _OWN_RESOLV_CONF)
     except OSError:
@@ -104,11 +108,14 @@ def has_own_names() -> bool:
 
 
 def put_names_back() -> bool:
-    """Whoever replaces that file on the host takes away what is mounted on it, here too. False while there is
-    none to mount it on."""
+    """Mount the task's copy on /etc/resolv.conf if it is not there, and report success.
+
+    Replacing the file on the host detaches mounts on it in all namespaces. This fails while the file is
+    missing.
+    """
     try:
         if not has_own_names():
-            _mount(_OWN_RESOLV_CONF, _existing(_RESOLV_CONF), "", _MS_BIND)
+            _mount(_OWN_RESOLV_CONF, _ensure_file(_RESOLV_CONF), "", _MS_BIND)
     except OSError:
         return False
     return True
@@ -119,8 +126,8 @@ def _write(path: str, data: bytes) -> None:
         file.write(data)
 
 
-def _existing(path: str) -> str:
-    """The file that the path leads to; an empty one where there was none."""
+def _ensure_file(path: str) -> str:
+    """Resolve `path`, create an empty file there if none exists, and return the resolved path."""
     target = os.path.realpath(path)
     if not os.path.exists(target):
         os.makedirs(os.path.dirname(target), exist_ok=True)
@@ -128,24 +135,24 @@ def _existing(path: str) -> str:
     return target
 
 
-def _mount_kernel_views(root: str) -> None:
-    """Mounts /proc and /sys. Their settings are those of the host, whoever the task runs as."""
+def _mount_proc_and_sys(root: str) -> None:
+    """Mount /proc and /sys with their host-wide settings read-only and their sensitive paths masked."""
     flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
     _mount("proc", f"{root}proc", "proc", flags)
     _mount("sysfs", f"{root}sys", "sysfs", flags | _MS_RDONLY)
     for path in filter(os.path.exists, (f"{root}{each}" for each in _WRITABLE_BY_ROOT)):
         _mount(path, path, "", _MS_BIND | _MS_REC)
         _mount("none", path, "", _MS_REMOUNT | _MS_BIND | _MS_RDONLY)
-    hide(f"{root}{each}" for each in _OF_THE_MACHINE)
-    hide(_heat(f"{root}{_PROCESSORS}"))
+    hide(f"{root}{each}" for each in _MASKED)
+    hide(_thermal_paths(f"{root}{_PROCESSORS}"))
 
 
-def _heat(processors: str) -> Iterable[str]:
+def _thermal_paths(processors: str) -> Iterable[str]:
     return (f"{processors}/{each}/thermal_throttle" for each in os.listdir(processors))
 
 
 def hide(paths: Iterable[str]) -> None:
-    """Mounts something empty over those that are there."""
+    """Mask each existing path with an empty directory or with /dev/null."""
     for path in filter(os.path.exists, paths):
         if os.path.isdir(path):
             _mount("tmpfs", path, "tmpfs", _MS_RDONLY | _MS_NOSUID | _MS_NODEV, "size=4k,mode=700")
@@ -153,18 +160,17 @@ def hide(paths: Iterable[str]) -> None:
             _mount("/dev/null", path, "", _MS_BIND)
 
 
-def _cover(sockets: Iterable[str]) -> None:
-    """Mounts something empty over them. Any user of the host has some, and can have another file at such a
-    path by now: that one stays."""
+def _mask_sockets(sockets: Iterable[str]) -> None:
+    """Mask each path with /dev/null if it is still a socket. Any host user may have replaced it by now."""
     for path in sockets:
         try:
             found = os.open(path, os.O_PATH | os.O_CLOEXEC)
-        except OSError:  # it is gone
+        except OSError:  # the socket is gone
             continue
         try:
             if stat.S_ISSOCK(os.fstat(found).st_mode):
                 _mount("/dev/null", f"/proc/self/fd/{found}", "", _MS_BIND)
-        except FileNotFoundError:  # it went away only now
+        except FileNotFoundError:  # removed since it was opened
             pass
         os.close(found)
 
@@ -172,7 +178,7 @@ def _cover(sockets: Iterable[str]) -> None:
 def _make_scratch() -> None:
     for name in SCRATCH:
         folder = os.path.realpath(f"/{name}")
-        if not os.path.isdir(folder):  # an image's link leads there
+        if not os.path.isdir(folder):  # a dangling symbolic link in the image
             _set_attributes("/", 0, clear=_MOUNT_ATTR_RDONLY)
             os.makedirs(folder)
             _set_attributes("/", 0, _MOUNT_ATTR_RDONLY)
@@ -180,10 +186,10 @@ def _make_scratch() -> None:
 
 
 def _make_devices(folder: str) -> None:
-    """A /dev of the task's own, with what every program may have."""
-    theirs = {name: os.open(f"/dev/{name}", os.O_PATH | os.O_CLOEXEC) for name in _DEVICES}
+    """Mount a private /dev at `folder`, with only the harmless devices."""
+    host_devices = {name: os.open(f"/dev/{name}", os.O_PATH | os.O_CLOEXEC) for name in _DEVICES}
     _mount("tmpfs", folder, "tmpfs", _MS_NOSUID, "mode=755,size=64k")
-    for name, device in theirs.items():
+    for name, device in host_devices.items():
         os.close(os.open(f"{folder}/{name}", os.O_WRONLY | os.O_CREAT, 0o666))
         _mount(f"/proc/self/fd/{device}", f"{folder}/{name}", "", _MS_BIND)
         os.close(device)
@@ -204,14 +210,14 @@ def _make_devices(folder: str) -> None:
 
 
 def close_devices() -> None:
-    """Lets only the devices in /dev be opened, whatever files the task has or makes."""
+    """Set `nodev` on all mounts except the devices in /dev, so that no other device node can be opened."""
     _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_NODEV)
     for name in (*_DEVICES, "pts"):
         _set_attributes(f"/dev/{name}", 0, clear=_MOUNT_ATTR_NODEV)
 
 
 def _set_attributes(path: str, flags: int, added: int = 0, clear: int = 0) -> None:
-    """Sets attributes of what is mounted there."""
+    """Set and clear attributes of the mount at `path` with mount_setattr(2)."""
     wanted = numbers(8, added, clear, 0, 0)
     try:
         call("syscall", _SYS_MOUNT_SETATTR, _AT_FDCWD, os.fsencode(path), flags, wanted, len(wanted))
@@ -219,7 +225,7 @@ def _set_attributes(path: str, flags: int, added: int = 0, clear: int = 0) -> No
         if error.errno != errno.ENOSYS:
             raise
         raise OSError(
-            error.errno, "this node cannot guard its files: that takes Linux 5.12 or later"
+            error.errno, "cannot make the task's mounts read-only: Linux 5.12 or later is required"
         ) from None
 
 
@@ -231,5 +237,5 @@ def _mount(source: str, target: str, kind: str, flags: int, options: str = "") -
 
 
 def call(name: str, *arguments: object) -> None:
-    """A function of the C library that answers -1 for an error."""
+    """Call a C library function by name. Raise OSError if it returns -1."""
     check(getattr(libc, name)(*arguments), name)

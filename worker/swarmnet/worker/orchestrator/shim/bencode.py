@@ -1,5 +1,6 @@
-"""Texts, numbers, lists and dictionaries as bytes, as BitTorrent has them: each text comes with its length,
-so that nothing in it can be taken for another value. For shims, which json would cost half of their start.
+"""Bencode, BitTorrent's length-prefixed encoding of strings, integers, lists and dictionaries.
+
+Shims use it because importing `json` would take half of their start-up time.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _ENCODING = "utf-8", "surrogateescape"
-"""Any path, argument or variable comes back as it was."""
+"""The encoding with which any path, argument or variable survives a round trip."""
 
 
 def encode(value: object) -> bytes:
@@ -22,19 +23,19 @@ def encode(value: object) -> bytes:
         return b"d%be" % b"".join(encode(key) + encode(value[key]) for key in sorted(value))
     if isinstance(value, list | tuple):
         return b"l%be" % b"".join(map(encode, value))
-    raise TypeError(f"neither text, number, list nor dictionary: {type(value).__name__}")
+    raise TypeError(f"cannot bencode a value of type {type(value).__name__}")
 
 
 def decode(raw: bytes) -> Any:
-    """ValueError if it is not one whole value."""
+    """Decode one value. Raise ValueError if `raw` is malformed or has trailing data."""
     value, end = _read(raw, 0)
     if end != len(raw):
-        raise ValueError("there is more than one value")
+        raise ValueError("trailing data after a bencoded value")
     return value
 
 
 def _read(raw: bytes, at: int) -> tuple[Any, int]:
-    """The value that begins there, and where it ends."""
+    """Decode the value at offset `at`. Return the value and the offset of its end."""
     kind = raw[at : at + 1]
     if kind == b"i":
         end = raw.index(b"e", at)
@@ -49,5 +50,5 @@ def _read(raw: bytes, at: int) -> tuple[Any, int]:
     start = raw.index(b":", at) + 1
     end = start + int(raw[at : start - 1])
     if not start <= end <= len(raw):
-        raise ValueError("a text is cut off")
+        raise ValueError("truncated bencoded string")
     return raw[start:end].decode(*_ENCODING), end

@@ -1,9 +1,9 @@
-"""A command inside of a task, for `swarmnet exec`: with the task's files, names, network and limits, and free
-to do no more than the task's own command.
+"""The subprocess that runs a non-interactive command in a task, with the task's namespaces, limits and
+restrictions.
 
-    python -I -S -c "... exec_in_task.run()" TASK_DIRECTORY INIT_PID COMMAND [ARG...]
+      python -I -S -c "... exec_in_task.run()" TASK_DIRECTORY INIT_PID COMMAND [ARG...]
 
-As the shim it imports little, and nothing any more once it is among the task's files.
+Like the shim, it imports little, and nothing after it has entered the task's mount namespace.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 _NAMESPACES = ("pid", "net", "ipc", "uts", "mnt")
-"""The files come last."""
+"""The namespaces to enter, in order. The mount namespace must be last."""
 _STDERR = 2
 
 
 def run() -> NoReturn:
-    """Ends with the command's exit status."""
+    """Run the command from the command line in its task, and exit with the command's exit status."""
     directory, init, *command = sys.argv[1:]
     spec = shim.Spec(directory)
     try:
@@ -40,16 +40,16 @@ def run() -> NoReturn:
 
 
 def enter(spec: shim.Spec, init: str) -> None:
-    """Goes where the task's first process is. Only children are in its pid namespace."""
+    """Join the cgroups and namespaces of the task's init. The pid namespace applies only to children."""
     shim.take_limits(spec)
     if spec.handed_over:
         spec.door = counted_calls.door(spec.directory)
     with open(f"{spec.directory}/status", "rb") as file:
-        keeper = shim.decode(file.read())["pid"][0]
+        shim_pid = shim.decode(file.read())["pid"][0]
     opened = counted_calls.namespaces(spec.directory, init, _NAMESPACES)
     with open(f"/proc/{init}/stat", "rb") as file:
         parent = file.read().rpartition(b")")[2].split()[1]
-    if parent != keeper.encode():
-        raise ProcessLookupError(errno.ESRCH, "the task has ended")  # its number is another process's by now
+    if parent != shim_pid.encode():
+        raise ProcessLookupError(errno.ESRCH, "the task has ended")  # the pid has been reused
     for each in opened:
         shim.enter_namespace(each)

@@ -1,14 +1,14 @@
-"""A command inside of a task that somebody talks with: it has input, and a terminal if that is asked for.
+"""The subprocess that runs an interactive command in a task, with stdin and optionally a terminal.
 
-    python -I -S -c "... exec_shim.run()" TASK_DIRECTORY INIT_PID SOCKET_FD
+      python -I -S -c "... exec_shim.run()" TASK_DIRECTORY INIT_PID SOCKET_FD
 
-    worker ── exec_shim (the task's namespaces; tells how the command ended)
-               └─ the command (of the task's pid namespace; the first of a session if it has a terminal)
+      worker ── exec_shim (in the task's namespaces; exits with the command's status)
+                 └─ the command (in the task's pid namespace; a session leader if it has a terminal)
 
-What to run comes on the socket, since variables may be secret. What goes back is `+`, with the other end of
-the terminal if there is one, or `-` and why there is nothing to talk with. Nobody sees what a command writes
-that is left alone: `+` comes when it runs, then, and `-` also if there is no such program. Input, output and
-terminal end with the command, and with the worker: this process keeps nothing of them.
+The request arrives on the socket, because variables may be secret. The reply is `+`, with the terminal's
+master descriptor if there is one, or `-` and an error message. The output of a detached command (request key
+`alone`) is discarded, so its reply waits for the exec and also reports a missing program. This process closes
+its copies of the standard streams and the terminal, so they end with the command or the worker.
 """
 
 from __future__ import annotations
@@ -31,40 +31,43 @@ else:
 _TIOCSCTTY = 0x540E
 _TIOCSWINSZ = 0x5414
 _STDERR = 2
-_NOWHERE = 126
-_FOR_THE_COMMAND = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}
-"""The first two cannot be ignored; without the third, nobody would know how the command ended."""
+_CANNOT_START = 126
+_COMMAND_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}
+"""The signals that this process leaves to the command. SIGCHLD is excluded because ignoring it would lose the
+command's exit status.
+"""
 
 
 def run() -> NoReturn:
-    """Ends with the command's exit status."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, _FOR_THE_COMMAND)
+    """Run the command that the worker requests, and exit with the command's exit status."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, _COMMAND_SIGNALS)
     directory, init, number = sys.argv[1:]
     os.set_inheritable(int(number), False)
     worker = _socket.socket(fileno=int(number))
     try:
-        asked = shim.decode(_read(worker))
-        spec = _changed(shim.Spec(directory), asked)
+        request = shim.decode(_read(worker))
+        spec = _apply_request(shim.Spec(directory), request)
         exec_in_task.enter(spec, init)
-        terminal = _open_terminal(worker, spec, asked["terminal"][0]) if "terminal" in asked else -1
+        terminal = _open_terminal(worker, spec, request["terminal"][0]) if "terminal" in request else -1
     except (OSError, ValueError, LookupError) as error:
         worker.send(b"-" + shim.reason(error).encode(errors="replace"))
-        os._exit(_NOWHERE)
-    alone = "alone" in asked
-    if terminal < 0 and not alone:
+        os._exit(_CANNOT_START)
+    detached = "alone" in request
+    if terminal < 0 and not detached:
         worker.send(b"+")
-    trouble, errors = os.pipe() if alone else (-1, _STDERR)
+    error_pipe, errors = os.pipe() if detached else (-1, _STDERR)
     child = os.fork()
     if child == 0:
-        _execute(spec, asked["argument"], terminal, errors)
-    for early in signal.sigpending() & _FOR_THE_COMMAND:  # later ones reach it as one of the group
+        _execute(spec, request["argument"], terminal, errors)
+    # later signals reach the command through the process group
+    for early in signal.sigpending() & _COMMAND_SIGNALS:
         os.kill(child, early)
-    if alone:
+    if detached:
         os.close(errors)
-        with open(trouble, "rb") as file:  # it ends when the command runs
-            said = file.read().rstrip()
-        worker.send(b"-" + said if said else b"+")
-    for ignored in _FOR_THE_COMMAND:
+        with open(error_pipe, "rb") as file:  # EOF once the exec has succeeded
+            message = file.read().rstrip()
+        worker.send(b"-" + message if message else b"+")
+    for ignored in _COMMAND_SIGNALS:
         signal.signal(ignored, signal.SIG_IGN)
     worker.close()
     for descriptor in {0, 1, 2, terminal} - {-1}:
@@ -79,28 +82,28 @@ def _read(worker: _socket.socket) -> bytes:
     return b"".join(parts)
 
 
-def _changed(spec: shim.Spec, asked: dict[str, list[str]]) -> shim.Spec:
-    """What the task's own command has, but for what is asked for."""
-    spec.environment.update(dict(each.split("=", 1) for each in asked.get("variable", ())))
-    if "user" in asked:
-        spec.user = tuple(int(each) for each in asked["user"][0].split(":"))
-        spec.groups = [int(each) for each in asked.get("group", ())]
-    spec.workdir = asked.get("workdir", [spec.workdir])[0]
-    if "terminal" in asked:
+def _apply_request(spec: shim.Spec, request: dict[str, list[str]]) -> shim.Spec:
+    """Apply the request's user, variables and working directory to the task's spec, and return the spec."""
+    spec.environment.update(dict(each.split("=", 1) for each in request.get("variable", ())))
+    if "user" in request:
+        spec.user = tuple(int(each) for each in request["user"][0].split(":"))
+        spec.groups = [int(each) for each in request.get("group", ())]
+    spec.workdir = request.get("workdir", [spec.workdir])[0]
+    if "terminal" in request:
         spec.environment.setdefault("TERM", "xterm")
     return spec
 
 
 def _open_terminal(worker: _socket.socket, spec: shim.Spec, size: str) -> int:
-    """One of the task's own, so that its programs find it in /dev/pts; the worker gets the other end."""
-    ours, theirs = os.openpty()
+    """Open a pseudoterminal in the task's /dev/pts, send its master to the worker and return its slave."""
+    master, slave = os.openpty()
     rows, columns = map(int, size.split(":"))
-    fcntl.ioctl(theirs, _TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
-    os.fchown(theirs, spec.user[0], -1)
-    passed = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", ours))
+    fcntl.ioctl(slave, _TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
+    os.fchown(slave, spec.user[0], -1)
+    passed = (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, struct.pack("i", master))
     worker.sendmsg([b"+"], [passed])
-    os.close(ours)
-    return theirs
+    os.close(master)
+    return slave
 
 
 def _execute(spec: shim.Spec, arguments: list[str], terminal: int, errors: int) -> NoReturn:
@@ -111,5 +114,5 @@ def _execute(spec: shim.Spec, arguments: list[str], terminal: int, errors: int) 
             os.dup2(terminal, number)
     if not os.path.isdir(spec.workdir):
         os.write(errors, f"{spec.workdir}: no such directory in the task\n".encode())
-        os._exit(_NOWHERE)
+        os._exit(_CANNOT_START)
     shim.execute(spec, arguments, errors)

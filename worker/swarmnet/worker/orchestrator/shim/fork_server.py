@@ -1,16 +1,16 @@
-"""An interpreter that has imported the shim and waits: each task's shim is a fork of it.
+"""The fork server: an idle interpreter with the shim imported, from which each task's shim is forked.
 
-    python -I -S -c "... fork_server.run()" ROOM
+      python -I -S -c "... fork_server.run()" PADDING
 
-    worker ─┬─ fork server (knows nothing but its socket to the worker, and ends with it)
-            └─ shim (the worker's own child, like one with an interpreter of its own)
+      worker ─┬─ fork server (holds only its socket to the worker, and exits when that closes)
+              └─ shim (a direct child of the worker, like a shim with its own interpreter)
 
-So the start of a task costs a fork in place of an interpreter. A message is the shim's command line, each
-word with a NUL after it, and the descriptors that it is to have from READY_FD on. The shim writes its pid to
-READY_FD; if that ends without one, there is no shim and will be none.
+Starting a task thus costs a fork instead of an interpreter start. A request is the shim's command line, with
+a NUL after each argument, and carries the descriptors from READY_FD on. The shim writes its pid to READY_FD;
+EOF without a pid means that no shim was started.
 
-The shim's command line takes the place of this one, since later workers know shims by theirs. ROOM makes this
-one long enough for it.
+The shim overwrites the server's command line with its own, because later workers identify shims by it.
+PADDING reserves the space.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import os
 
 from swarmnet.host import libc
 from swarmnet.worker.orchestrator.shim import (
-    health,  # noqa: F401 - some shims need it, and its file may change
+    health,  # noqa: F401 - preloaded, as an upgrade may replace its file
     shim,
 )
 from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
@@ -31,19 +31,19 @@ if TYPE_CHECKING:
 
 READY_FD = 3
 LOCK_FD = 4
-TROUBLE_FD = 5
-"""Where a shim writes what it has to say itself."""
+ERROR_LOG_FD = 5
+"""The descriptor that becomes the shim's own stdout and stderr."""
 SOCKET_FD = FILES_FD + 1
 _CALLS = "capset mount prctl sethostname setns setrlimit signalfd syscall umount2 unshare"
-"""What each shim calls in the C library: found here once, it is there in all of them."""
+"""The C library functions that every shim calls. The server resolves them once for all its forks."""
 _DESCRIPTORS = SOCKET_FD - READY_FD
 _INT_BYTES = 4
 _ARGUMENTS_BEGIN, _ARGUMENTS_END = 45, 46
-"""Fields of /proc/PID/stat, counted from the one after the name."""
+"""The fields arg_start and arg_end of /proc/PID/stat, counting from the field after the name."""
 
 
 def run() -> NoReturn:
-    """Ends when the worker has gone."""
+    """Fork a shim for each request, and exit when the worker closes the socket."""
     shim.close_others(SOCKET_FD)
     os.chdir("/")
     begin, end = _command_line()
@@ -53,22 +53,22 @@ def run() -> NoReturn:
     while command := worker.recvmsg(end - begin, _socket.CMSG_SPACE(_DESCRIPTORS * _INT_BYTES))[0]:
         if libc.fork_sibling() == 0:
             worker.close()
-            _be_shim(command, begin, end)
+            _become_shim(command, begin, end)
         os.closerange(READY_FD, SOCKET_FD)
     os._exit(0)
 
 
 def _command_line() -> tuple[int, int]:
-    """Where this process has it in memory."""
+    """Return the start and end addresses of this process's command line."""
     with open("/proc/self/stat", "rb") as file:
         fields = file.read().rpartition(b")")[2].split()
     return int(fields[_ARGUMENTS_BEGIN]), int(fields[_ARGUMENTS_END])
 
 
-def _be_shim(command: bytes, begin: int, end: int) -> NoReturn:
+def _become_shim(command: bytes, begin: int, end: int) -> NoReturn:
     for output in (1, 2):
-        os.dup2(TROUBLE_FD, output)
-    os.close(TROUBLE_FD)
+        os.dup2(ERROR_LOG_FD, output)
+    os.close(ERROR_LOG_FD)
     os.setsid()
     memory = os.open("/proc/self/mem", os.O_WRONLY)
     os.pwrite(memory, command.ljust(end - begin, b"\0"), begin)

@@ -1,4 +1,4 @@
-"""Hides directories from a task that runs already, as its start would have.
+"""The subprocess that masks host directories in a task that is already running.
 
 python -I -S -c "... hide_in_task.run()" TASK_DIRECTORY INIT_PID DIRECTORY...
 """
@@ -13,7 +13,7 @@ from swarmnet.worker.orchestrator.shim import exec_in_task, shim
 
 
 def run() -> None:
-    """Leaves alone what is another directory in the task, such as one of its mounts."""
+    """Mask each directory in the task, unless the task has something else, such as a mount, at its path."""
     directory, init, *paths = sys.argv[1:]
     of_host = {path: _identity(path) for path in paths}
     try:

@@ -1,19 +1,18 @@
-"""The process that holds one task, so that the task outlives its worker.
+"""The shim: the process that supervises one task, so that the task outlives its worker.
 
-    python -I -S -c "... shim.run()" TASK_DIRECTORY READY_FD LOCK_FD
+      python -I -S -c "... shim.run()" TASK_DIRECTORY READY_FD LOCK_FD
 
-    worker ── shim (the host's namespaces; keeps the status file and the log; stops the task)
-               └─ init (pid 1 of the task's namespaces; reaps, hands signals on; dies with the shim)
-                   ├─ the task's command
-                   └─ its health checks
+      worker ── shim (in the host's namespaces; writes the status file and the log; stops the task)
+                 └─ init (pid 1 of the task; reaps children and forwards signals; dies with the shim)
+                     ├─ the task's command
+                     └─ its health checks
 
-It is a fork of the worker's fork server (fork_server.py), or has an interpreter of its own. Of swarmnet only
-a few files are imported, and of the standard library only what is needed. The shim reads the task's `spec`,
-and writes its `status` each time that it changes. It closes READY_FD once the command runs and is healthy, or
-cannot be. It holds the lock on LOCK_FD for as long as anything of the task is alive: a lock that is free says
-that the task is over, whoever has its pid by then.
+A shim is forked from the fork server (fork_server.py) or has its own interpreter, and imports as little as
+possible. It reads the task's `spec` file and rewrites the `status` file on every change. It closes READY_FD
+once the command is running and healthy, or has failed. It holds the lock on LOCK_FD while any process of the
+task is alive, so a free lock proves that the task has ended even if its pid was reused.
 
-SIGTERM: the task gets it too, and SIGKILL when its grace period is over.
+On SIGTERM, the task gets its stop signal, and SIGKILL after its grace period.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from swarmnet.worker.orchestrator.sandbox.rootfs import call
 from swarmnet.worker.orchestrator.shim import bencode, supervision, tasklog
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:  # typing, collections and enum would cost a third of the interpreter's own start
+if TYPE_CHECKING:  # importing typing, collections and enum would add a third to the start-up time
     import _socket
     import signal
     from collections.abc import Iterable
@@ -49,14 +48,16 @@ _CLONE_NEWPID = 0x20000000
 _PR_SET_PDEATHSIG = 1
 _S_IFMT, _S_IFIFO = 0o170000, 0o010000
 _WAITED_FOR = supervision.WAITED_FOR
-_OF_THE_TASKS_OWN = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
-"""What a worker ignores of these, its tasks would, and a shell could not trap it."""
+_RESET_SIGNALS = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
+"""The signals to reset before exec. A task would inherit those that the worker ignores, and a shell cannot
+trap an ignored signal.
+"""
 NOT_STARTED = 125
 """The init's exit status when the command was never run."""
 
 
 def encode(fields: Iterable[tuple[str, str]]) -> bytes:
-    """What `decode` reads. A name may come more than once."""
+    """Encode (name, value) pairs for a spec or status file. A name may repeat."""
     entries: dict[str, list[str]] = {}
     for name, value in fields:
         entries.setdefault(name, []).append(value)
@@ -64,7 +65,7 @@ def encode(fields: Iterable[tuple[str, str]]) -> bytes:
 
 
 def decode(raw: bytes) -> dict[str, list[str]]:
-    """ValueError for what is damaged."""
+    """Decode a spec or status file into lists of values by name. Raise ValueError if it is corrupt."""
     if raw[:1] == b"d":
         found: dict[str, list[str]] = bencode.decode(raw)
         return found
@@ -76,7 +77,7 @@ def decode(raw: bytes) -> dict[str, list[str]]:
 
 
 class Spec:
-    """What to run, from the file `spec`: see Launch.encode in the worker's taskdir.py."""
+    """The parsed `spec` file of a task; see Launch.encode in process/taskdir.py."""
 
     def __init__(self, directory: str) -> None:
         with open(f"{directory}/spec", "rb") as file:
@@ -101,10 +102,10 @@ class Spec:
         self.added = [int(each) for each in fields.get("added", ())]
         self.may_gain = "may_gain" in fields
         calls = fields.get("calls")
-        self.calls = bytes.fromhex(calls[0]) if calls else _usual_calls(self.capabilities)
+        self.calls = bytes.fromhex(calls[0]) if calls else _default_filter(self.capabilities)
         self.handed_over = bytes.fromhex(fields.get("handed_over", [""])[0])
         self.directory = directory
-        self.door: _socket.socket | None = None  # to the task's init: see counted_calls.py
+        self.door: _socket.socket | None = None  # see counted_calls.py
         self.ulimits = [[int(part) for part in each.split(":")] for each in fields.get("ulimit", ())]
         self.sysctls = [each.split("=", 1) for each in fields.get("sysctl", ())]
         self.oom_score_adj = fields.get("oom_score_adj", [""])[0]
@@ -114,15 +115,15 @@ class Spec:
         self.check_retries = int(fields.get("check_retries", ["0"])[0])
 
 
-def _usual_calls(capabilities: list[int]) -> bytes:
-    """The filter for a 0.1.0 worker, which passes none, and whose files were upgraded while it ran."""
+def _default_filter(capabilities: list[int]) -> bytes:
+    """Build the seccomp filter for `exec` in a task that release 0.1.0 started, whose spec has none."""
     from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for
 
     return filter_for(tuple(capabilities))
 
 
 def main(directory: str, ready: int, lock: int) -> NoReturn:
-    """Run the task to its end."""
+    """Start the task, supervise it until it ends, write its final status and exit."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _WAITED_FOR)
     os.umask(0o022)
     os.chdir("/")
@@ -133,36 +134,40 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
     try:
         spec = Spec(directory)
         out, err, reports = os.pipe(), os.pipe(), os.pipe()
-        init, trouble = start_init(spec, ready, (out[1], err[1], reports[1]))
+        init, failure = start_init(spec, ready, (out[1], err[1], reports[1]))
 
-        def run_well() -> None:
+        def mark_running() -> None:
             write_status(directory, state="running", init=init)
             os.close(ready)
 
         pipes = {out[0]: "o", err[0]: "e", reports[0]: supervision.REPORTS}
-        watch = supervision.Supervision(
-            init, spec.grace_s, tasklog.Writer(directory, *spec.log), pipes, run_well
+        supervisor = supervision.Supervision(
+            init, spec.grace_s, tasklog.Writer(directory, *spec.log), pipes, mark_running
         )
-        if not trouble and not spec.check:
-            run_well()
-        ended = {"code": watch.run(), "stopped": int(watch.stopped), "unhealthy": watch.trouble}
+        if not failure and not spec.check:
+            mark_running()
+        ended = {
+            "code": supervisor.run(),
+            "stopped": int(supervisor.stopped),
+            "unhealthy": supervisor.unhealthy,
+        }
     except (OSError, ValueError, LookupError) as error:
-        trouble = reason(error)
-    write_status(directory, synced=True, state="ended", trouble=trouble, **ended)
+        failure = reason(error)
+    write_status(directory, synced=True, state="ended", trouble=failure, **ended)
     os._exit(0)
 
 
 def reason(error: Exception) -> str:
-    """What went wrong, for people, and with which file."""
+    """Return a readable message for an error, including the file name if there is one."""
     if not isinstance(error, OSError) or not error.strerror:
         return repr(error)
     return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
 
 
 def write_status(directory: str, *, synced: bool = False, **fields: object) -> None:
-    """Replace the file as a whole. It always says who the shim is.
+    """Atomically replace the status file with `fields` and the shim's pid.
 
-    How a task ended is asked for after a power cut, too: that is `synced`, the names after the content.
+    With `synced`, also flush the file and then its directories, so that the status survives a power failure.
     """
     raw = encode([("pid", str(os.getpid())), *((name, str(value)) for name, value in fields.items())])
     with open(f"{directory}/status.new", "wb") as file:
@@ -178,9 +183,10 @@ def write_status(directory: str, *, synced: bool = False, **fields: object) -> N
 
 
 def start_init(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[int, str]:
-    """Starts the task's first process: its pid, once the command runs; or why it does not run.
+    """Fork the task's init and wait until it has started the command. Return init's pid and an error message,
+    which is empty on success.
 
-    `pipes` are for what the task writes to stdout and stderr, and for what its health checks say.
+    `pipes` are the write ends for the task's stdout, its stderr and its health reports.
     """
     call("unshare", _CLONE_NEWPID)
     receive, send = os.pipe()
@@ -189,8 +195,8 @@ def start_init(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[int
     if init == 0:
         os.close(receive)
         os.close(ready)
-        for theirs, number in zip(pipes, (1, 2), strict=False):
-            os.dup2(theirs, number)
+        for write_end, number in zip(pipes, (1, 2), strict=False):
+            os.dup2(write_end, number)
         run_init(spec, shim, send, pipes[2])
     for each in (send, *pipes):
         os.close(each)
@@ -199,15 +205,15 @@ def start_init(spec: Spec, ready: int, pipes: tuple[int, int, int]) -> tuple[int
 
 
 def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
-    """Be pid 1 of the task."""
+    """Run as pid 1 of the task: enter the sandbox, start the command and supervise it."""
     try:
         libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if not os.path.exists(f"/proc/{shim}"):
             os._exit(NOT_STARTED)
-        if spec.check:  # it cost every task's start, and among an image's files it is not to be found
+        if spec.check:  # import now: the module is not reachable from an image's root
             import swarmnet.worker.orchestrator.shim.health  # noqa: F401
-        answers = _answers(spec, shim)
-        _enter(spec, answers)
+        server = _syscall_server(spec, shim)
+        _enter(spec, server)
         task = os.fork()
         if task == 0:
             execute(spec, spec.arguments, errors)
@@ -215,13 +221,13 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
         os.write(errors, reason(error).encode(errors="replace"))
         os._exit(NOT_STARTED)
     os.close(errors)
-    _look_after(spec, task, _checks(spec, reports), answers)
+    _init_loop(spec, task, _checks(spec, reports), server)
 
 
-def _look_after(spec: Spec, task: int, checks: Checks | None, answers: Answers | None) -> NoReturn:
-    """What init does until the task's command ends."""
+def _init_loop(spec: Spec, task: int, checks: Checks | None, server: Answers | None) -> NoReturn:
+    """Run init's main loop: reap children, forward signals and run health checks until the command exits."""
     while True:
-        caught = _next_signal(checks.deadline() if checks is not None else None, answers)
+        caught = _next_signal(checks.deadline() if checks is not None else None, server)
         if caught is None and checks is not None:
             checks.on_time()
         elif caught == signal.SIGCHLD:
@@ -237,43 +243,45 @@ def _look_after(spec: Spec, task: int, checks: Checks | None, answers: Answers |
             os.kill(task, spec.stop_signal if caught == signal.SIGTERM else caught)
 
 
-def _answers(spec: Spec, shim: int) -> Answers | None:
-    """None: the programs of the task make these calls as the users that they are."""
+def _syscall_server(spec: Spec, shim: int) -> Answers | None:
+    """Return init's seccomp notification handler, or None if the task runs without per-task accounting."""
     if not spec.handed_over:
         return None
     try:
-        answers = counted_calls.Answers(spec.directory, shim, supervision.signals())
-    except OSError:  # not every file system has sockets
+        server = counted_calls.Answers(spec.directory, shim, supervision.signals())
+    except OSError:  # some file systems do not support sockets
         return None
     spec.door = counted_calls.door(spec.directory)
-    return answers
+    return server
 
 
 def _checks(spec: Spec, reports: int) -> Checks | None:
-    """The task's health checks, if it has any; without them nobody reports."""
+    """Return the task's health check runner. If it has no check, close `reports` and return None."""
     if not spec.check:
         os.close(reports)
         return None
     from swarmnet.worker.orchestrator.shim.health import Checks, Health
 
     health = Health(spec.check_times, spec.check_retries, time.monotonic())
-    return Checks(health, lambda output: _check(spec, output), lambda text: _tell(reports, text))
+    return Checks(health, lambda output: _run_check(spec, output), lambda text: _report(reports, text))
 
 
-def _check(spec: Spec, output: int) -> NoReturn:
+def _run_check(spec: Spec, output: int) -> NoReturn:
     os.dup2(output, 1)
     os.dup2(output, 2)
     execute(spec, spec.check, output)
 
 
-def _tell(descriptor: int, text: bytes) -> None:
+def _report(descriptor: int, text: bytes) -> None:
     os.write(descriptor, text)
 
 
-def _next_signal(deadline: float | None, answers: Answers | None) -> int | None:
-    """None: the deadline (monotonic) has passed, however many signals come."""
-    if answers is not None:
-        answers.serve(deadline)
+def _next_signal(deadline: float | None, server: Answers | None) -> int | None:
+    """Wait for a signal and return it. Return None once the monotonic `deadline` has passed, even if signals
+    keep arriving.
+    """
+    if server is not None:
+        server.serve(deadline)
     if deadline is None:
         return signal.sigwaitinfo(_WAITED_FOR).si_signo
     left_s = deadline - time.monotonic()
@@ -289,10 +297,10 @@ def _reap() -> tuple[int, int] | None:
     return (pid, status) if pid else None
 
 
-def _enter(spec: Spec, answers: Answers | None) -> None:
-    """Leave the host's namespaces, its files last."""
+def _enter(spec: Spec, server: Answers | None) -> None:
+    """Move this process into the task's cgroups and namespaces, and then set up its file system."""
     take_limits(spec)
-    belongings = _belongings(spec)
+    mounts = _task_mounts(spec)
     enter_namespace(os.open(spec.namespace, os.O_RDONLY | os.O_CLOEXEC))
     call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWIPC)
     for setting, value in spec.sysctls:
@@ -300,26 +308,27 @@ def _enter(spec: Spec, answers: Answers | None) -> None:
     name = spec.hostname.encode()
     call("sethostname", name, len(name))
     rootfs.part()
-    if belongings is not None:
-        belongings.open()
+    if mounts is not None:
+        mounts.open()
     if spec.root == "/":
         rootfs.stay_on_host(spec.hidden, spec.sockets, spec.resolv_conf)
     else:
         rootfs.move_to(spec.root, spec.resolv_conf)
     rootfs.close_devices()
-    if belongings is not None:
-        belongings.place(on_host=spec.root == "/")
-    if answers is not None:
-        answers.keep_names()
+    if mounts is not None:
+        mounts.place(on_host=spec.root == "/")
+    if server is not None:
+        server.keep_names()
 
 
 def take_limits(spec: Spec) -> None:
-    """Joins the task's cgroups, and tells the kernel how soon to end this process when memory runs out."""
+    """Join the task's cgroups and set this process's OOM score adjustment."""
     for group in spec.cgroups:
         with open(f"{group}/cgroup.procs", "wb") as file:
             file.write(b"0")
     with open("/proc/self/oom_score_adj", "r+") as file:
-        if spec.oom_score_adj or file.read().startswith("-"):  # whoever protects a worker means no tasks
+        # tasks must not inherit the worker's OOM protection
+        if spec.oom_score_adj or file.read().startswith("-"):
             file.write(spec.oom_score_adj or "0")
 
 
@@ -329,7 +338,7 @@ def enter_namespace(descriptor: int) -> None:
 
 
 def _set_sysctl(setting: str, value: str) -> None:
-    """Sets a sysctl of the namespaces that this process is in by now."""
+    """Set a sysctl in this process's current namespaces."""
     try:
         with open(f"/proc/sys/{setting}", "wb") as file:
             file.write(value.encode())
@@ -337,8 +346,8 @@ def _set_sysctl(setting: str, value: str) -> None:
         raise OSError(error.errno, f"cannot set {setting.replace('/', '.')}: {error.strerror}") from None
 
 
-def _belongings(spec: Spec) -> Belongings | None:
-    """The task's mounts, secrets and configs, before it loses sight of where they come from."""
+def _task_mounts(spec: Spec) -> Belongings | None:
+    """Prepare the task's mounts, secrets and configs while still in the host's namespaces, if it has any."""
     if not spec.mounts and not spec.files:
         return None
     from swarmnet.worker.orchestrator.shim.taskfiles import Belongings  # most tasks have none
@@ -347,61 +356,70 @@ def _belongings(spec: Spec) -> Belongings | None:
 
 
 def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
-    """Become a command; the only way back is an error."""
+    """Apply the task's limits, user and restrictions, then exec `arguments`. On failure, write the error to
+    `errors` and exit with 127.
+    """
     program = arguments[0]
     try:
         if spec.door is not None:
             counted_calls.hand_over(spec.handed_over, spec.door)
         for number, soft, hard in spec.ulimits:
-            _limit(number, soft, hard)
+            _set_rlimit(number, soft, hard)
         restrain(spec.capabilities, spec.calls, may_gain=spec.may_gain)
         os.setgroups(spec.groups)
         if spec.user != (0, 0):
-            _give_output(spec.user[0])
+            _chown_output(spec.user[0])
             os.setgid(spec.user[1])
             if spec.user[0]:
                 become(spec.user[0], spec.added)
         os.umask(0o022)
-        _go_to(spec.workdir)
-        for number in _OF_THE_TASKS_OWN:
+        _change_directory(spec.workdir)
+        for number in _RESET_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
-        _search(program, arguments, spec.environment)
+        _exec_from_path(program, arguments, spec.environment)
     except OSError as error:
         os.write(errors, f"{program}: {error.strerror}\n".encode())
     os._exit(127)
 
 
-def _go_to(folder: str) -> None:
+def _change_directory(folder: str) -> None:
     try:
         os.chdir(folder)
     except OSError as error:
-        why = f"cannot begin in {folder}: {error.strerror}; name another folder with --workdir, or mount one"
-        raise OSError(error.errno, why) from None
+        message = (
+            f"cannot change to {folder}: {error.strerror}; choose another --workdir, or mount a volume there"
+        )
+        raise OSError(error.errno, message) from None
 
 
-def _limit(number: int, soft: int, hard: int) -> None:
+def _set_rlimit(number: int, soft: int, hard: int) -> None:
     try:
         call("setrlimit", number, numbers(8, soft, hard))
     except PermissionError as error:
-        with open("/proc/self/limits") as file:  # a title, then the limits by their numbers
+        with open("/proc/self/limits") as file:  # a header, then one line per limit in numeric order
             line = file.readlines()[1 + number]
-        name, most = line[:26].strip().lower(), line[47:68].strip()
+        name, current = line[:26].strip().lower(), line[47:68].strip()
         wanted = f"{name} {'unlimited' if hard < 0 else hard}"
-        why = f"{wanted}: more than this node's worker may give, whose own limit is {most}"
-        raise PermissionError(error.errno, f"{why}; ask for less, or raise that limit") from None
+        message = f"cannot set {wanted}: the limit of this node's worker is {current}"
+        raise PermissionError(
+            error.errno, f"{message}; lower the ulimit, or raise the worker's limit"
+        ) from None
 
 
-def _give_output(user: int) -> None:
-    """Lets the user open /dev/stdout and /dev/stderr, which are pipes."""
+def _chown_output(user: int) -> None:
+    """Give the stdout and stderr pipes to `user`, so that it can open /dev/stdout and /dev/stderr."""
     for descriptor in (1, 2):
         if os.fstat(descriptor).st_mode & _S_IFMT == _S_IFIFO:
             os.fchown(descriptor, user, -1)
 
 
-def _search(program: str, arguments: list[str], environment: dict[str, str]) -> None:
-    """Runs the program as execvpe does, which would import modules that an image's root does not have.
-    OSError if it is nowhere; one that is there and may not be run says so."""
+def _exec_from_path(program: str, arguments: list[str], environment: dict[str, str]) -> None:
+    """Exec `program`, searching the task's PATH, or raise OSError. Any other error takes priority over
+    ENOENT.
+
+    `os.execvpe` is not usable here: it imports modules, which an image's root does not have.
+    """
     folders = (
         [""] if "/" in program else [f"{each}/" for each in environment.get("PATH", "").split(":") if each]
     )
@@ -421,8 +439,7 @@ def exit_code(status: int) -> int:
 
 
 def close_others(last: int) -> None:
-    """Closes what is above this descriptor: whoever started the worker may have left some open for all
-    programs, and no task is to have them."""
+    """Close all descriptors above `last`, so that tasks do not inherit those leaked to the worker."""
     os.closerange(last + 1, os.sysconf("SC_OPEN_MAX"))
 
 

@@ -1,4 +1,4 @@
-"""What a shim does while its task runs: it writes down its output, hears of its health, and stops it."""
+"""The shim's main loop, which logs a task's output, receives its health reports and stops it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from swarmnet.worker.orchestrator.shim.tasklog import Writer
 else:
-    import _signal as signal  # as shim.py has it
+    import _signal as signal  # avoids importing enum; see shim.py
 
 WAITED_FOR = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGIO)
 HEALTHY = b"healthy"
@@ -23,16 +23,16 @@ REPORTS = "reports"
 _CHUNK = 64 * 1024
 _SFD_CLOEXEC = 0o2000000
 _IDLE_MS = 100
-"""After that the beginning of a line, such as a prompt, is written though its end has not come."""
-_LONGEST_MS = 3_600_000
-"""poll(2) counts to 24 days, and a grace period may be longer."""
+"""The idle time after which an incomplete line, such as a prompt, is written to the log."""
+_MAX_POLL_MS = 3_600_000
+"""The cap on one poll(2) timeout. The call accepts at most 24 days, and a grace period may be longer."""
 
 
 class Supervision:
-    """Watches the process `init`, from a process that has the signals above blocked.
+    """The supervisor of a task's `init` process. The caller must have blocked the WAITED_FOR signals.
 
-    `pipes` bring what the task writes, and are named as the log has it, or REPORTS: what its health checks
-    say. `healthy` is called at the first good one.
+    `pipes` maps descriptors to log stream names, or to REPORTS for the health reports. `healthy` is called
+    after the first successful health check.
     """
 
     def __init__(
@@ -46,35 +46,37 @@ class Supervision:
         for each in (*pipes, self._signals):
             self._poll.register(each, select.POLLIN)
         self.stopped = False
-        """It was asked to end."""
-        self.trouble = ""
-        """Why it was made to."""
+        """True if the shim was signalled to stop the task."""
+        self.unhealthy = ""
+        """The health check failure for which the task was stopped, if any."""
 
     def run(self) -> int:
-        """The exit status of the task: 128 + its signal, if one ended it."""
+        """Supervise the task until it exits. Return its exit status, which is 128 + N after signal N."""
         while True:
-            ready = self._poll.poll(self._patience_ms())
+            ready = self._poll.poll(self._timeout_ms())
             if not ready:
                 self._log.flush(time.time_ns())
             for descriptor, _ in ready:
                 if descriptor in self._pipes:
                     self._read(descriptor)
-                elif (code := self._react()) is not None:
+                elif (code := self._handle_signal()) is not None:
                     self._drain()
                     return code
             if self._kill_at is not None and time.monotonic() >= self._kill_at:
                 os.kill(self._init, signal.SIGKILL)
                 self._kill_at = None
 
-    def _patience_ms(self) -> float | None:
+    def _timeout_ms(self) -> float | None:
         if self._log.waits:
             return self._left_ms(_IDLE_MS)
-        return None if self._kill_at is None else self._left_ms(_LONGEST_MS)
+        return None if self._kill_at is None else self._left_ms(_MAX_POLL_MS)
 
-    def _left_ms(self, most: float) -> float:
-        """Until the task is killed, if that is before."""
+    def _left_ms(self, maximum: float) -> float:
+        """Return `maximum`, or the milliseconds until the task must be killed if that is sooner."""
         return (
-            most if self._kill_at is None else min(max(self._kill_at - time.monotonic(), 0) * 1000 + 1, most)
+            maximum
+            if self._kill_at is None
+            else min(max(self._kill_at - time.monotonic(), 0) * 1000 + 1, maximum)
         )
 
     def _read(self, descriptor: int) -> None:
@@ -84,14 +86,14 @@ class Supervision:
         elif data == HEALTHY:
             self._healthy()
         elif data:
-            self.trouble = data.decode(errors="replace")
+            self.unhealthy = data.decode(errors="replace")
             self._stop()
         if not data:
             self._poll.unregister(descriptor)
             del self._pipes[descriptor]
 
-    def _react(self) -> int | None:
-        """Reacts to a signal; returns the exit status once the task has ended."""
+    def _handle_signal(self) -> int | None:
+        """Handle one pending signal. Return the task's exit status if it has exited, and otherwise None."""
         info = signal.sigtimedwait(WAITED_FOR, 0)
         if info is not None and info.si_signo == signal.SIGCHLD:
             pid, status = os.waitpid(self._init, os.WNOHANG)
@@ -109,7 +111,7 @@ class Supervision:
             self._kill_at = time.monotonic() + self._grace_s
 
     def _drain(self) -> None:
-        """What the task wrote last. If somebody else has its pipes, that is no longer its output."""
+        """Log the output left in the pipes. Do not wait for EOF, as another process may hold them open."""
         for descriptor in list(self._pipes):
             os.set_blocking(descriptor, False)
             try:
@@ -121,6 +123,6 @@ class Supervision:
 
 
 def signals() -> int:
-    """A descriptor that is readable while one of them is pending."""
+    """Return a signalfd that is readable while one of the WAITED_FOR signals is pending."""
     mask = sum(1 << (number - 1) for number in WAITED_FOR).to_bytes(128, "little")
     return check(libc.signalfd(-1, mask, _SFD_CLOEXEC), "signalfd")

@@ -1,8 +1,8 @@
-"""A task's mounts, and its secrets and configs as files on a tmpfs of its own: for shims.
+"""Setup of a task's mounts, and of its secrets and configs as files on private tmpfs mounts.
 
-Sources are opened before the task has left the host's files, targets are resolved after that, inside of the
-task's root: no link in an image leads to anything of the host. What secrets hold goes from the worker's
-memory file to the tmpfs inside of the kernel; this process never reads it.
+Sources are opened before the task leaves the host's root, and targets are resolved afterwards inside the
+task's root, so a symbolic link in an image cannot lead to the host. The kernel copies secrets from the
+worker's memfd to the tmpfs; this process never reads them.
 """
 
 from __future__ import annotations
@@ -47,20 +47,23 @@ _ATTRIBUTES = {
     "defaults": 0,
     "rw": 0,
 }
-"""Options of mount(8) that are none of the file system's."""
+"""The options of mount(8) that are mount attributes rather than file system parameters."""
 _MS_PRIVATE, _MS_SLAVE = 1 << 18, 1 << 19
 
-_SHELF = b"/proc"
-"""This folder is there in every task, and not needed for a moment."""
+_STAGING = b"/proc"
+"""A temporary mount point. It exists in every task and is not in use during setup."""
 
 FILES_FD = 6
-"""The memory file with what secrets and configs hold, one after the other."""
+"""The memfd that holds the concatenated data of the task's secrets and configs."""
 
 
 def encode_mount(
     kind: str, source: str, target: str, *, read_only: bool, options: str = "", exact: bool = False
 ) -> str:
-    """`exact`: somebody looked at what the source is, and no link that comes there later is followed."""
+    """Encode a `mount` field of the shim's spec.
+
+    `exact` means that the worker has resolved and checked the source, so no symbolic link in it is followed.
+    """
     return _encode(kind, source, target, int(read_only), options, int(exact))
 
 
@@ -80,10 +83,10 @@ def _decode(text: str) -> list[Any]:
 
 
 class Belongings:
-    """All mounts and files of a task: opened on the host's files, placed where the task will be.
+    """A task's mounts, secrets and configs: opened on the host, then attached in the task's root.
 
-    It is made in the host's network, over which file systems of other hosts come, and while what the host
-    mounts can still be followed.
+    Create this object in the host's namespaces. Network file systems need the host's network, and propagating
+    mounts need the host's mount peer groups.
     """
 
     def __init__(self, mounts: Sequence[str], files: Sequence[str]) -> None:
@@ -91,7 +94,7 @@ class Belongings:
         self._files = [File(*_decode(each)) for each in files]
 
     def open(self) -> None:
-        """All others, once nothing that is mounted later comes along."""
+        """Open the remaining sources, the plain bind mounts, after mount propagation has been turned off."""
         for mount in self._mounts:
             mount.open()
 
@@ -105,8 +108,11 @@ class Belongings:
 
 
 class Mount:
-    """`kind` is bind, follow for one with what is mounted there later, or that of a file system, which alone
-    has `options`: `size=...,mode=...`. `exact`: see `encode_mount`; release 0.1.0 omits it."""
+    """One mount of a task.
+
+    `kind` is "bind", "follow" for a bind mount that receives the host's later mounts, or a file system type.
+    Only a file system has `options`, such as `size=...,mode=...`. For `exact`, see `encode_mount`.
+    """
 
     def __init__(
         self, kind: str, source: str, target: str, read_only: int | str, options: str, *exact: int
@@ -120,7 +126,7 @@ class Mount:
             self.open()
 
     def open(self) -> None:
-        """Again is harmless."""
+        """Open the source as a detached mount. Repeated calls do nothing."""
         if self._tree >= 0:
             return
         if self._kind in ("bind", "follow"):
@@ -131,13 +137,13 @@ class Mount:
         _set_attributes(self._tree, self._attributes, _MS_SLAVE if self._kind == "follow" else _MS_PRIVATE)
 
     def place(self, make: Callable[[str, bool], None]) -> None:
-        """`make` sees to it that there is something to mount it on: (path, whether it is a folder)."""
+        """Attach the mount at its target, after `make(path, is_directory)` has created the mount point."""
         make(self.target, self._is_folder)
         _move(self._tree, self.target)
 
 
 class File:
-    """One of the files in the memory file, where they follow each other."""
+    """A secret or config file, whose data is the next `size` bytes of the memfd."""
 
     def __init__(self, target: str, size: int, mode: int, uid: int, gid: int) -> None:
         self.target, self.size, self.mode = target, int(size), int(mode)
@@ -147,15 +153,16 @@ class File:
 def place_files(
     files: Sequence[File], memory: int, make: Callable[[str, bool], None], mounted: Sequence[str] = ()
 ) -> None:
-    """A folder that is not there yet, or is below /run, becomes a tmpfs with its files.
+    """Copy secrets and configs from the memfd `memory` to read-only tmpfs mounts at their targets.
 
-    Elsewhere each file is put in its place by itself, as it is where a tmpfs would hide what is `mounted`.
+    A directory that is missing or is under /run becomes one tmpfs with all its files. Elsewhere, or if the
+    tmpfs would overlap a path in `mounted`, each file is mounted individually.
     """
     folders: dict[str, list[tuple[File, int]]] = {}
     offset = 0
     for file in files:
         folder = os.path.realpath(os.path.dirname(file.target))  # else /var/run/secrets covers /run/secrets
-        own = folder.startswith("/run/") and not any(_meet(folder, each) for each in mounted)
+        own = folder.startswith("/run/") and not any(_overlaps(folder, each) for each in mounted)
         together = own or not os.path.isdir(folder)
         folders.setdefault(folder if together else file.target, []).append((file, offset))
         offset += file.size
@@ -168,23 +175,23 @@ def place_files(
         _set_attributes(tree, _RDONLY | _NOSUID | _NODEV | _NOEXEC)
         alone = target == inside[0][0].target
         make(target, not alone)
-        _move(_one_of(tree, os.path.basename(target)) if alone else os.dup(tree), target)
+        _move(_clone_file(tree, os.path.basename(target)) if alone else os.dup(tree), target)
         os.close(tree)
 
 
-def _meet(folder: str, mounted: str) -> bool:
-    """Whether one of these is the other one, or in it. A task's whole /run is no reason to share folders."""
+def _overlaps(folder: str, mounted: str) -> bool:
+    """Report whether one path equals or contains the other. A mount of /run itself does not count."""
     one, other = f"{folder}/", f"{mounted}/"
     return mounted != "/run" and (one.startswith(other) or other.startswith(one))
 
 
-def _one_of(tree: int, name: str) -> int:
-    """A mount of one file. Kernels before 6.15 make it only of a tree that is mounted somewhere itself."""
-    _call(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, _SHELF, _MOVE_MOUNT_F_EMPTY_PATH)
+def _clone_file(tree: int, name: str) -> int:
+    """Return a detached mount of one file in `tree`. Before Linux 6.15, this needs an attached tree."""
+    _call(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, _STAGING, _MOVE_MOUNT_F_EMPTY_PATH)
     try:
         return _open_tree(tree, name)
     finally:
-        check(libc.umount2(_SHELF, MNT_DETACH), "umount2")
+        check(libc.umount2(_STAGING, MNT_DETACH), "umount2")
 
 
 def _write(folder: int, file: File, memory: int, offset: int) -> None:
@@ -194,7 +201,7 @@ def _write(folder: int, file: File, memory: int, offset: int) -> None:
     while left:
         sent = os.sendfile(target, memory, offset + file.size - left, left)
         if not sent:
-            raise OSError(5, f"{file.target}: its content ended too soon")
+            raise OSError(5, f"{file.target}: the data is truncated")
         left -= sent
     os.fchown(target, *file.owner)
     os.fchmod(target, file.mode)
@@ -202,7 +209,7 @@ def _write(folder: int, file: File, memory: int, offset: int) -> None:
 
 
 def _make_folders(tree: int, path: str) -> None:
-    """Makes folders for what is mounted in a tree that is read-only by then."""
+    """Create the mount points at `path` in `tree`, before the tree becomes read-only."""
     folder = ""
     for part in path.split("/"):
         folder = os.path.join(folder, part)
@@ -215,7 +222,7 @@ def _tmpfs(options: str) -> int:
 
 
 def _file_system(kind: str, source: str, options: str) -> int:
-    """A file system that is mounted nowhere yet. OSError with the kernel's own words, where it has some."""
+    """Create a detached mount of a new file system. Raise OSError with the kernel's message, if any."""
     context, attributes = -1, _NOSUID | _NODEV
     try:
         context = _call(_SYS_FSOPEN, kind.encode(), 1)
@@ -232,20 +239,24 @@ def _file_system(kind: str, source: str, options: str) -> int:
         return _call(_SYS_FSMOUNT, context, 1, attributes)
     except OSError as error:
         unknown = context < 0 and error.errno == errno.ENODEV
-        why = f"the node's kernel has no file system {kind}" if unknown else _said(context) or error.strerror
-        raise OSError(error.errno, f"cannot mount {kind} {source}: {why}") from None
+        reason = (
+            f"the node's kernel has no file system {kind}"
+            if unknown
+            else _kernel_message(context) or error.strerror
+        )
+        raise OSError(error.errno, f"cannot mount {kind} {source}: {reason}") from None
     finally:
         if context >= 0:
             os.close(context)
 
 
-def _said(context: int) -> str:
-    """What the kernel said last of what went wrong."""
+def _kernel_message(context: int) -> str:
+    """Return the last message that the kernel logged on an fsopen(2) context, or an empty string."""
     lines = []
     try:
         while context >= 0:
             lines.append(os.read(context, 1024).decode(errors="replace")[2:].strip())
-    except OSError:  # no more
+    except OSError:  # no more messages
         pass
     return lines[-1] if lines else ""
 
@@ -257,13 +268,13 @@ def _open_with_links(path: str) -> int:
 def _open_exactly(path: str) -> int:
     how = numbers(8, os.O_PATH | _O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)
     try:
-        try:  # what is mounted when somebody looks comes only by a path that goes on
+        try:  # the trailing /. triggers automounts
             found = _call(_SYS_OPENAT2, _AT_FDCWD, os.fsencode(f"{path}/."), how, len(how))
         except NotADirectoryError:
             found = _call(_SYS_OPENAT2, _AT_FDCWD, os.fsencode(path), how, len(how))
     except OSError as error:
-        why = "a link came there meanwhile" if error.errno == errno.ELOOP else error.strerror
-        raise OSError(error.errno, f"cannot mount {path}: {why}") from None
+        reason = "the path was replaced by a symbolic link" if error.errno == errno.ELOOP else error.strerror
+        raise OSError(error.errno, f"cannot mount {path}: {reason}") from None
     try:
         return _open_tree(found, "", _AT_EMPTY_PATH | _AT_RECURSIVE)
     finally:
@@ -278,13 +289,13 @@ def _open_tree(folder: int, path: str, flags: int = 0) -> int:
 
 
 def _set_attributes(tree: int, attributes: int, propagation: int = 0) -> None:
-    """Sets attributes of what is mounted there, and of what is mounted below it."""
+    """Set attributes and propagation on a detached mount and all its submounts."""
     wanted = numbers(8, attributes, 0, propagation, 0)
     _call(_SYS_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, wanted, len(wanted))
 
 
 def _move(tree: int, target: str) -> None:
-    """Mounts the tree where the target leads: /var/run is a link in most images."""
+    """Attach a detached mount at `target`, following symbolic links: /var/run is one in most images."""
     flags = _MOVE_MOUNT_F_EMPTY_PATH | _MOVE_MOUNT_T_SYMLINKS
     try:
         _call(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), flags)
@@ -294,7 +305,7 @@ def _move(tree: int, target: str) -> None:
 
 
 def make_in_image(path: str, is_folder: bool) -> None:
-    """Something to mount on, in the root of this process, which is read-only but for this moment."""
+    """Create a missing mount point in an image's root, which is made writable only for this step."""
     if os.path.exists(path):
         return
     _change_root(clear=_RDONLY)
@@ -305,12 +316,14 @@ def make_in_image(path: str, is_folder: bool) -> None:
 
 
 def make_on_host(path: str, is_folder: bool) -> None:
-    """Makes it only in the folders that are the task's own: /var/run is one of them on most hosts."""
+    """Create a missing mount point for a task on the host's root. Raise OSError unless it resolves to the
+    task's private /run or /tmp, as /var/run usually does.
+    """
     if os.path.exists(path):
         return
     real = os.path.realpath(path)
-    if not real.startswith(("/run/", "/tmp/")):  # noqa: S108 - nobody else has it
-        raise OSError(2, f"cannot mount at {path}: the host has none, and gets none; use a target below /run")
+    if not real.startswith(("/run/", "/tmp/")):  # noqa: S108 - private to the task
+        raise OSError(2, f"cannot mount at {path}: no such path on the host; use a target below /run")
     _make(real, is_folder)
 
 

@@ -1,11 +1,10 @@
-"""What a task writes, line by line with the time: written by its shim, read by its worker.
+"""A task's log of timestamped lines, written by its shim and read by its worker.
 
-    log.00000000000000000000   1766000000123456789 o. a line
-    log.00000000000008388608   1766000000123456790 e+ part of a line that goes on in the next
+      log.00000000000000000000   1766000000123456789 o. a line
+      log.00000000000008388608   1766000000123456790 e+ part of a line that continues in the next record
 
-A segment's name is the position of its first byte in all that was ever written, so that a reader who knows a
-position finds the place. A full segment is followed by a new one, and the oldest goes: a task cannot fill
-the disk.
+A segment is named after the offset of its first byte in the whole log, so a position identifies its segment.
+When a segment is full, a new one starts and the oldest is deleted, so a task cannot fill the disk.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ if TYPE_CHECKING:
 SEGMENT_BYTES = 8 * 1024 * 1024
 KEPT_SEGMENTS = 2
 LONGEST_LINE = 16 * 1024
-"""A longer one is cut, as docker does it."""
+"""The length at which a line is split into several records, as in docker."""
 _PREFIX = "log."
 _CHUNK = 1024 * 1024
 _BLOCK = 64 * 1024
 
 
 def segments(directory: str) -> list[int]:
-    """The positions at which the segments start, the oldest first."""
+    """Return the start positions of the log's segments, oldest first."""
     names = (name for name in os.listdir(directory) if name.startswith(_PREFIX))
     return sorted(int(name.removeprefix(_PREFIX)) for name in names)
 
@@ -36,11 +35,14 @@ def _path(directory: str, start: int) -> str:
 
 
 class Writer:
-    """Writes the log of one task, from its start on. A full disk costs lines, never the task. 0: as usual."""
+    """The writer of one task's log. A full disk loses lines but never fails the task.
+
+    A size or count of 0 selects the default.
+    """
 
     def __init__(self, directory: str, segment_bytes: int = 0, kept_segments: int = 0) -> None:
         self._directory = directory
-        self._most = segment_bytes or SEGMENT_BYTES
+        self._segment_bytes = segment_bytes or SEGMENT_BYTES
         self._kept = kept_segments or KEPT_SEGMENTS
         self._start = self._size = 0
         self._rest = {"o": b"", "e": b""}
@@ -51,7 +53,7 @@ class Writer:
         return os.open(_path(self._directory, self._start), flags, 0o600)
 
     def feed(self, stream: str, data: bytes, now_ns: int) -> None:
-        """What came from stdout (o) or stderr (e); none: nothing more will come."""
+        """Log data from stdout ("o") or stderr ("e"). Empty data means EOF and flushes incomplete lines."""
         *lines, rest = (self._rest[stream] + data).split(b"\n")
         out = [record for line in lines for record in _records(line, stream, now_ns)]
         while len(rest) >= LONGEST_LINE:
@@ -64,24 +66,24 @@ class Writer:
 
     @property
     def waits(self) -> bool:
-        """Whether there is the beginning of a line that is not written yet."""
+        """True if an incomplete line is buffered."""
         return any(self._rest.values())
 
     def flush(self, now_ns: int) -> None:
-        """Write it as a line that goes on."""
+        """Write each buffered incomplete line as a record marked as continued."""
         for stream, rest in self._rest.items():
             if rest:
                 self._write(_record(rest, stream, "+", now_ns))
                 self._rest[stream] = b""
 
     def _write_all(self, records: Sequence[bytes]) -> None:
-        """A segment ends with the record that fills it."""
+        """Write records in batches, starting a new segment after the record that fills the current one."""
         piece: list[bytes] = []
         size = self._size
         for record in records:
             piece.append(record)
             size += len(record)
-            if size >= self._most:
+            if size >= self._segment_bytes:
                 self._write(b"".join(piece))
                 piece, size = [], self._size
         if piece:
@@ -90,16 +92,16 @@ class Writer:
     def _write(self, data: bytes) -> None:
         try:
             written = os.write(self._file, data)
-            if written < len(data):  # what was begun would be taken for the beginning of the next line
+            if written < len(data):  # a partial record would corrupt the next one
                 os.truncate(self._file, self._size)
                 written = 0
             self._size += written
-            if self._size >= self._most:
-                self._turn()
+            if self._size >= self._segment_bytes:
+                self._rotate()
         except OSError:
             return
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         os.close(self._file)
         self._start, self._size = self._start + self._size, 0
         self._file = self._open()
@@ -119,7 +121,7 @@ def _record(line: bytes, stream: str, end: str, now_ns: int) -> bytes:
 
 
 class Line:
-    """`at_ns` since 1970. The next one goes on with a `continued` one."""
+    """One log record. `at_ns` is Unix time. If `continued` is set, the line goes on in the next record."""
 
     __slots__ = ("at_ns", "continued", "data", "error")
 
@@ -129,14 +131,14 @@ class Line:
 
 
 class Reader:
-    """Reads a log as it is written, from its beginning to its end though its task is forgotten meanwhile."""
+    """A reader that follows a log from its start. It can finish the open segment after the log is deleted."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._file, self._position, self._rest = -1, 0, b""
 
     def read(self) -> bytes:
-        """What the task wrote since the last time, to either stream."""
+        """Return the output of both streams since the previous call."""
         written = b""
         while data := self._next():
             *records, self._rest = (self._rest + data).split(b"\n")
@@ -144,7 +146,7 @@ class Reader:
         return written
 
     def _next(self) -> bytes:
-        """What comes next in this segment, or in the one that begins where it ends."""
+        """Return the next chunk of the current segment, or of the following segment at its end."""
         data = os.read(self._file, _CHUNK) if self._file >= 0 else b""
         if not data:
             try:
@@ -163,23 +165,26 @@ class Reader:
             self._file = -1
 
 
-def read(directory: str, position: int, most: int = _CHUNK) -> tuple[list[Line], int]:
-    """Whole lines from a position on, some `most` bytes, and where to go on; what is gone is skipped."""
+def read(directory: str, position: int, max_bytes: int = _CHUNK) -> tuple[list[Line], int]:
+    """Return about `max_bytes` of complete lines from `position` on, and the position after them.
+
+    Segments that have been deleted are skipped.
+    """
     starts = segments(directory)
     if not starts:
         return [], position
     position = max(position, starts[0])
     start = max(each for each in starts if each <= position)
-    raw = _bytes(directory, start, position - start, most + 2 * LONGEST_LINE)
+    raw = _read_segment(directory, start, position - start, max_bytes + 2 * LONGEST_LINE)
     end = raw.rfind(b"\n") + 1
     if not end:
         later = [each for each in starts if each > start]
-        return read(directory, later[0], most) if later else ([], position)
+        return read(directory, later[0], max_bytes) if later else ([], position)
     return list(_lines(raw[: end - 1].split(b"\n"))), position + end
 
 
 def _lines(records: Iterable[bytes]) -> Iterator[Line]:
-    """The lines of the records, without those that a power cut has damaged."""
+    """Parse records, skipping those corrupted by a power failure."""
     for record in records:
         try:
             yield Line(record)
@@ -188,9 +193,9 @@ def _lines(records: Iterable[bytes]) -> Iterator[Line]:
 
 
 def tail(directory: str, lines: int) -> int:
-    """The position from which on there are so many lines, or fewer if there are no more."""
+    """Return the position of the log's last `lines` lines, or its start if it has fewer."""
     starts = segments(directory)
-    left = lines + 1  # with the end of the line before them
+    left = lines + 1  # including the newline that precedes them
     for start in reversed(starts):
         for offset, block in _backwards(directory, start):
             at = len(block)
@@ -202,22 +207,22 @@ def tail(directory: str, lines: int) -> int:
 
 
 def _backwards(directory: str, start: int) -> Iterator[tuple[int, bytes]]:
-    """A segment in pieces, the last one first, each with its place; none if it has just been removed."""
+    """Yield (offset, block) pairs of a segment from last to first, or nothing if it has been deleted."""
     try:
         end = os.stat(_path(directory, start)).st_size
     except FileNotFoundError:
         return
     while end:
         offset = max(end - _BLOCK, 0)
-        yield offset, _bytes(directory, start, offset, end - offset)
+        yield offset, _read_segment(directory, start, offset, end - offset)
         end = offset
 
 
-def _bytes(directory: str, start: int, offset: int, most: int) -> bytes:
-    """A part of a segment; nothing of one that has just been removed."""
+def _read_segment(directory: str, start: int, offset: int, max_bytes: int) -> bytes:
+    """Read part of a segment. Return b"" if the segment has been deleted."""
     try:
         with open(_path(directory, start), "rb") as file:
             file.seek(offset)
-            return file.read(most)
+            return file.read(max_bytes)
     except FileNotFoundError:
         return b""
