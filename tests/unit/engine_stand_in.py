@@ -1,6 +1,6 @@
-"""A stand-in for a Docker engine, with logs of any size and an API of any version.
+"""A fake Docker engine with logs of any size and a configurable API version.
 
-What a real one does is in tests/engine.
+Tests against a real engine are in tests/engine.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from aiohttp import web
 
 
 def frame(at_ns: int, text: bytes, *, error: bool = False) -> bytes:
-    """One line of a log, or a part of one without an end, as an engine sends it."""
+    """Encode a log line, or a partial line, as the engine's log frame."""
     seconds, fraction = divmod(at_ns, 10**9)
     time = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:09}Z "
     written = time.encode() + text
@@ -26,7 +26,11 @@ def frame(at_ns: int, text: bytes, *, error: bool = False) -> bytes:
 
 
 class StandIn:
-    """`lines` are what the container wrote: times and frames. `versions`: the oldest and newest API."""
+    """A fake Docker engine with one container.
+
+    `lines` is the container's log as (time, frame) pairs, and `versions` the oldest and newest supported API
+    version.
+    """
 
     def __init__(self, socket: Path) -> None:
         self.url = f"unix://{socket}"
@@ -45,7 +49,7 @@ class StandIn:
         self.pulls: list[str] = []
         self.hangs = False
         self.unreadable = False
-        """It answers, and cannot tell anything of a container."""
+        """If true, the engine responds but fails all container requests except deletion."""
 
     def write(self, at_ns: int, text: bytes, *, error: bool = False) -> None:
         self.lines.append((at_ns, frame(at_ns, text, error=error)))
@@ -114,8 +118,8 @@ class StandIn:
         await response.prepare(request)
         self.open += 1
         try:
-            told = len(self.lines) if tail == "all" else min(int(tail), len(self.lines))
-            at = len(self.lines) - told
+            count = len(self.lines) if tail == "all" else min(int(tail), len(self.lines))
+            at = len(self.lines) - count
             while True:
                 self.written.clear()
                 for when, line in islice(self.lines, at, None):

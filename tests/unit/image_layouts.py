@@ -1,4 +1,4 @@
-"""Images in the making: layers, and OCI layouts of them."""
+"""Builders of image layers and OCI layouts for tests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def packed(entries: Layer) -> bytes:
 
 
 class Layout:
-    """An OCI image layout in the making."""
+    """A builder of an OCI image layout at `path`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

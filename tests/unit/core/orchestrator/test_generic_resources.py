@@ -1,4 +1,4 @@
-"""Generic resources: what a node has, what its tasks took, and what they are told."""
+"""Tests of parsing and assigning generic resources."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.core.orchestrator.generic_resources import (
 )
 
 
-def test_each_task_gets_its_own_until_none_is_left() -> None:
+def test_tasks_get_distinct_resources_until_none_are_left() -> None:
     owned = parse_owned(["gpu=a", "gpu=b", "gpu=c", "ssd=3"])
     taken = list(choose(left(owned, []), parse_wanted(["gpu=2", "ssd=2"])))
     assert list(variables(taken)) == ["DOCKER_RESOURCE_GPU=a,b", "DOCKER_RESOURCE_SSD=2"]
@@ -27,7 +27,7 @@ def test_each_task_gets_its_own_until_none_is_left() -> None:
 @pytest.mark.parametrize(
     ("before", "after"), [(["gpu=a", "gpu=b"], ["gpu=3"]), (["gpu=2"], ["gpu=c", "gpu=d", "gpu=e"])]
 )
-def test_what_was_taken_stays_taken_when_a_node_tells_it_otherwise(
+def test_reservations_persist_when_node_switches_between_names_and_counts(
     before: list[str], after: list[str]
 ) -> None:
     taken = list(choose(left(parse_owned(before), []), {"gpu": 2}))
@@ -38,12 +38,12 @@ def test_what_was_taken_stays_taken_when_a_node_tells_it_otherwise(
     "texts",
     [["gpu"], ["gpu="], ["=a"], ["gpu=a,b"], ["gpu=a", "gpu=a"], ["gpu=a", "gpu=1"], ["gpu=1", "gpu=a"]],
 )
-def test_what_a_node_cannot_have(texts: list[str]) -> None:
+def test_invalid_node_resources_are_rejected(texts: list[str]) -> None:
     with pytest.raises(InvalidArgument):
         parse_owned(texts)
 
 
 @pytest.mark.parametrize("text", ["gpu", "gpu=0", "gpu=a", "gpu=-1", f"gpu={1 << 32}", "gpu=" + "9" * 5000])
-def test_what_nobody_can_reserve(text: str) -> None:
+def test_invalid_reservations_are_rejected(text: str) -> None:
     with pytest.raises(InvalidArgument):
         parse_wanted([text])

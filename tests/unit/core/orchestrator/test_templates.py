@@ -1,4 +1,4 @@
-"""Placeholders of services: docker's documented ones mean what they mean there, all others are refused."""
+"""Tests that docker's documented placeholders expand as in docker, and that all others are rejected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def task(**fields: object) -> types.Task:
     return types.Task(meta=types.Meta(id="t1"), service_id="s1", node_id="n1", spec=spec, **fields)  # type: ignore[arg-type]
 
 
-def subject() -> Subject:
+def context() -> Subject:
     return subject_of(task(slot=3), NODE)
 
 
@@ -41,8 +41,8 @@ def subject() -> Subject:
         ("no placeholder }}", "no placeholder }}"),
     ],
 )
-def test_each_is_what_docker_documents(text: str, filled: str) -> None:
-    assert fill(text, subject()) == filled
+def test_placeholders_expand_as_docker_documents(text: str, filled: str) -> None:
+    assert fill(text, context()) == filled
 
 
 def test_the_slot_of_a_global_service_is_its_node() -> None:
@@ -56,59 +56,59 @@ def test_the_slot_of_a_global_service_is_its_node() -> None:
         ("{{.Node.Labels.zone}}", "{{.Node.Labels.zone}}"),
         ("{{if .Task.Slot}}x{{end}}", "{{if .Task.Slot}}"),
         ("{{.Task.Slot | printf}}", "{{.Task.Slot | printf}}"),
-        ('{{secret "password"}}', '{{secret "password"}}'),  # of files alone
+        ('{{secret "password"}}', '{{secret "password"}}'),  # only valid in secrets and configs
         ("{{.Task.Slot", "{{.Task.Slot"),
         ("{{}}", "{{}}"),
         (r'{{"\x41"}}', r'{{"\x41"}}'),
         ("{{.Service.Labels.none}}", "'none'"),
     ],
 )
-def test_all_else_is_refused_by_name(text: str, named: str) -> None:
+def test_unsupported_placeholder_is_named_in_error(text: str, named: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        fill(text, subject())
+        fill(text, context())
     assert named in refused.value.message
 
 
-def test_a_text_of_openings_takes_no_longer_than_it_is_long() -> None:
+def test_malformed_templates_are_parsed_in_linear_time() -> None:
     begun = time.process_time()
     for text in ("{{" * 200_000, '{{"' + "\\a" * 200_000, "{{" + '"a"' * 100_000, "{{`" + " " * 400_000):
         with pytest.raises(InvalidArgument):
-            fill(text, subject())
+            fill(text, context())
     assert time.process_time() - begun < 5
 
 
-def test_a_spec_has_them_in_its_environment_hostname_and_mounts() -> None:
+def test_env_hostname_and_mounts_are_expanded() -> None:
     spec = types.ServiceSpec(
         hostname="{{.Service.Name}}-{{.Task.Slot}}",
         env=["SLOT={{.Task.Slot}}", "FORMAT={{.Message}}"],
         mounts=[types.Mount(source="data-{{.Task.Slot}}", target="/data/{{.Node.Hostname}}")],
         command=["echo", "{{.Task.Slot}}"],
     )
-    fill_spec(spec, subject())
+    fill_spec(spec, context())
     assert (spec.hostname, list(spec.env)) == ("web-3", ["SLOT=3", "FORMAT={{.Message}}"])
     assert (spec.mounts[0].source, spec.mounts[0].target) == ("data-3", "/data/w1")
     assert list(spec.command) == ["echo", "{{.Task.Slot}}"]
 
 
-def test_files_ask_for_the_environment_and_for_other_files() -> None:
+def test_file_templates_can_read_env_secrets_and_configs() -> None:
     spec = types.ServiceSpec(env=["PORT=80"])
-    inside = of_files(subject(), spec, lambda kind, path: f"<{kind} {path}>".encode())
+    inside = of_files(context(), spec, lambda kind, path: f"<{kind} {path}>".encode())
     text = '{{env "PORT"}} {{env "NONE"}} {{secret "key"}} {{secret "/etc/key"}} {{config "site.conf"}}'
     assert fill(text, inside) == "80  <secret /run/secrets/key> <secret /etc/key> <config /site.conf>"
 
 
-def test_options_and_labels_of_volumes_have_them_too() -> None:
+def test_volume_options_and_labels_are_expanded() -> None:
     options, labels = {"device": ":/data/{{.Task.Slot}}"}, {"of": "{{.Service.Name}}"}
     spec = types.ServiceSpec(mounts=[types.Mount(volume_options=options, volume_labels=labels)])
-    fill_spec(spec, subject())
+    fill_spec(spec, context())
     assert (dict(spec.mounts[0].volume_options), dict(spec.mounts[0].volume_labels)) == (
         {"device": ":/data/3"},
         {"of": "web"},
     )
 
 
-def test_a_spec_gets_no_longer_than_its_limit_by_them() -> None:
-    """All entries together: each may be short."""
+def test_expanded_spec_has_a_size_limit() -> None:
+    """The limit applies to the sum of all entries."""
     long = Subject({".Service.Labels": "x" * (MAX_FILLED_BYTES // 4)}, {})
     spec = types.ServiceSpec(env=["{{.Service.Labels}}"] * 9)
     fill_spec(spec, long)

@@ -99,7 +99,7 @@ async def test_a_network_that_is_left_stays_until_then(api: Control, swarm: Stor
         await api.RemoveNetwork(named("front"), NO_CONTEXT)
     over(swarm)
     await api.RemoveNetwork(named("front"), NO_CONTEXT)
-    with pytest.raises(FailedPrecondition, match=r"web cannot go back .* network net-front was removed"):
+    with pytest.raises(FailedPrecondition, match=r"cannot roll back service web: network net-front was removed"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
@@ -137,7 +137,7 @@ async def test_a_rollback_to_what_is_gone_touches_no_task(api: Control, swarm: S
     over(swarm)
     await api.RemoveSecret(named("old"), NO_CONTEXT)
     before = web(swarm.state).SerializeToString(deterministic=True)
-    with pytest.raises(FailedPrecondition, match="web cannot go back to what it was: secret old was removed"):
+    with pytest.raises(FailedPrecondition, match="cannot roll back service web: secret old was removed"):
         await api.RollbackService(named("web"), NO_CONTEXT)
     assert web(swarm.state).SerializeToString(deterministic=True) == before
 
@@ -162,7 +162,7 @@ async def test_an_image_that_no_node_has_any_more_does_not_come_back(api: Contro
     await change(api, lambda spec: setattr(spec, "image", "host"))
     over(swarm)
     images("host")
-    with pytest.raises(FailedPrecondition, match=r"web cannot go back .* no node has the image web:1"):
+    with pytest.raises(FailedPrecondition, match=r"cannot roll back service web: no node has the image web:1"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
@@ -237,7 +237,7 @@ async def test_an_update_that_cannot_go_back_is_paused_and_says_why(api: Control
     assert state_of(swarm) == "PAUSED"
     assert "update paused due to failure or early termination of task" in message
     assert (
-        "service web cannot go back to what it was: port '8080' is already in use by service 'other'"
+        "cannot roll back service web: port '8080' is already in use by service 'other'"
         in message
     )
     local.remove(swarm.state, types.Service, "svc-other")

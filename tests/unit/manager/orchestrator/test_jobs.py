@@ -1,4 +1,4 @@
-"""Jobs: as many tasks complete as were asked for, each once, and a change runs all of it anew."""
+"""Tests of replicated and global jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COMPLETE, FAILED = types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED
 
 
 def swarm(mode: str, **fields: object) -> State:
-    """Three workers, and a job; all loops have come to rest."""
+    """Return a settled swarm with three workers and one job."""
     job = local.service("job", 0)
     job.spec.MergeFrom(types.ServiceSpec(mode=types.ServiceMode.Value(f"SERVICE_MODE_{mode}_JOB"), **fields))  # type: ignore[arg-type]
     job.spec.restart.condition = types.RESTART_CONDITION_ON_FAILURE
@@ -33,7 +33,7 @@ def swarm(mode: str, **fields: object) -> State:
 
 
 def running(state: State) -> dict[int | str, types.Task]:
-    """By slot or node, those that are on a node and are to run."""
+    """Return the job's unfinished tasks that should run, by slot or node."""
     tasks = (task for task in local.tasks(state) if task.desired_state == types.TASK_STATE_RUNNING)
     return {
         task.slot or task.node_id: task for task in tasks if task.state < COMPLETE and task.spec.name != "web"
@@ -41,13 +41,13 @@ def running(state: State) -> dict[int | str, types.Task]:
 
 
 def end(
-    state: State, place: int | str, how: types.TaskState.ValueType = COMPLETE, now: float = local.NOW
+    state: State, slot: int | str, how: types.TaskState.ValueType = COMPLETE, now: float = local.NOW
 ) -> None:
-    local.report(state, running(state)[place].meta.id, how)
+    local.report(state, running(state)[slot].meta.id, how)
     local.settle(state, *ALL, now=now)
 
 
-def test_a_replicated_job_has_so_many_at_a_time_until_all_have_completed() -> None:
+def test_replicated_job_respects_max_concurrent_until_all_complete() -> None:
     state = swarm("REPLICATED", replicas=3, max_concurrent=2)
     assert sorted(running(state)) == [1, 2]
     end(state, 2)
@@ -57,10 +57,10 @@ def test_a_replicated_job_has_so_many_at_a_time_until_all_have_completed() -> No
     assert running(state) == {}
     local.edit(state, types.Node, "node-w1", lambda node: setattr(node, "state", types.NODE_STATE_DOWN))
     local.settle(state, *ALL)
-    assert running(state) == {}  # what was done on a node that is lost is done
+    assert running(state) == {}  # completions on a lost node still count
 
 
-def test_a_task_that_fails_keeps_its_seat_until_it_is_given_up() -> None:
+def test_failing_slot_stays_active_until_restarts_are_exhausted() -> None:
     policy = types.RestartPolicy(max_attempts=1, delay=duration(0))
     state = swarm("REPLICATED", replicas=2, max_concurrent=1, restart=policy)
     end(state, 1, FAILED)
@@ -71,7 +71,7 @@ def test_a_task_that_fails_keeps_its_seat_until_it_is_given_up() -> None:
     assert running(state) == {}
 
 
-def test_a_global_job_completes_once_on_each_node_also_on_those_that_come_later() -> None:
+def test_global_job_completes_once_per_node_including_new_nodes() -> None:
     state = swarm("GLOBAL", constraints=["node.hostname!=w3"])
     assert sorted(map(str, running(state))) == ["node-w1", "node-w2"]
     end(state, "node-w1")
@@ -104,7 +104,7 @@ async def counts(api: Control) -> tuple[int, int, int]:
     return view.running, view.desired, view.completed
 
 
-async def test_an_update_runs_it_anew(api: Control, store: Store) -> None:
+async def test_update_reruns_the_job(api: Control, store: Store) -> None:
     await create_service(mode=JOB, replicas=3, max_concurrent=1)(api)
     local.settle(store.state, *ALL)
     end(store.state, 1)
@@ -112,7 +112,7 @@ async def test_an_update_runs_it_anew(api: Control, store: Store) -> None:
     service = (await api.GetService(control.GetRequest(ref="new"), NO_CONTEXT)).service
     assert service.run_at.seconds
     await api.UpdateService(control.UpdateServiceRequest(ref="new", spec=service.spec), NO_CONTEXT)
-    assert await counts(api) == (0, 1, 1)  # nothing was asked for
+    assert await counts(api) == (0, 1, 1)  # the spec did not change
     service.spec.force_update += 1
     await api.UpdateService(control.UpdateServiceRequest(ref="new", spec=service.spec), NO_CONTEXT)
     local.settle(store.state, *ALL)
@@ -128,10 +128,10 @@ async def test_an_update_runs_it_anew(api: Control, store: Store) -> None:
 @pytest.mark.parametrize(
     ("mode", "fields"), [(JOB, {"replicas": 1}), (types.SERVICE_MODE_GLOBAL_JOB, {"replicas": 0})]
 )
-async def test_what_completes_while_it_is_to_stop_is_done(
+async def test_task_that_completes_while_stopping_counts_as_done(
     api: Control, store: Store, mode: types.ServiceMode.ValueType, fields: dict[str, int]
 ) -> None:
-    """Its node is drained, and does not hear of it in time. Whoever waits for its end does not begin."""
+    """The task completes before its drained node sees the stop request, so its replacement must not start."""
     await create_service(mode=mode, **fields)(api)
     local.settle(store.state, *ALL)
     task = next(iter(running(store.state).values()))
@@ -144,16 +144,14 @@ async def test_what_completes_while_it_is_to_stop_is_done(
             lambda node, a=availability: setattr(node, "availability", a),  # type: ignore[misc]
         )
         local.settle(store.state, *ALL)
-    assert len(running(store.state)) == before  # the next one waits, too
+    assert len(running(store.state)) == before  # includes the waiting replacement
     local.report(store.state, task.meta.id, COMPLETE)
     local.settle(store.state, *ALL)
     assert len(running(store.state)) == before - 1
     assert await counts(api) == (0, before - 1, 1)
 
 
-async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
-    api: Control, store: Store
-) -> None:
+async def test_features_unknown_to_an_older_manager_are_refused(api: Control, store: Store) -> None:
     local.edit(store.state, types.Node, "node-m2", lambda node: node.ClearField("key_derivation"))
     await create_service(name="plain")(api)
     with pytest.raises(FailedPrecondition, match=r"manager m2 .* does not support jobs"):
@@ -162,19 +160,19 @@ async def test_nothing_is_made_that_a_manager_would_take_for_something_else(
         with pytest.raises(FailedPrecondition, match=f"does not support constraints by {key}"):
             await create_service(constraints=["node.role==worker", f"{key}==x"])(api)
     await create_service(constraints=["node.labels.disk==x"])(api)
-    said = types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")
+    subnet = types.Subnet(cidr="10.9.0.0/24", gateway="10.9.0.1")
     await api.CreateNetwork(
-        control.CreateNetworkRequest(name="usual", subnets=[said.cidr, "fd00:9::/64"], details=[said]),
+        control.CreateNetworkRequest(name="usual", subnets=[subnet.cidr, "fd00:9::/64"], details=[subnet]),
         NO_CONTEXT,
     )
-    said = types.Subnet(cidr="10.8.0.0/24", aux_addresses={"printer": "10.8.0.9"})
+    subnet = types.Subnet(cidr="10.8.0.0/24", aux_addresses={"printer": "10.8.0.9"})
     with pytest.raises(FailedPrecondition, match="does not support reserved addresses"):
         await api.CreateNetwork(
-            control.CreateNetworkRequest(name="new", subnets=[said.cidr], details=[said]), NO_CONTEXT
+            control.CreateNetworkRequest(name="new", subnets=[subnet.cidr], details=[subnet]), NO_CONTEXT
         )
 
 
-async def test_what_a_job_has_no_use_for_is_refused(api: Control) -> None:
+async def test_options_that_do_not_apply_to_the_mode_are_refused(api: Control) -> None:
     with pytest.raises(InvalidArgument, match="a job has no update policy"):
         await create_service(mode=JOB, update=types.UpdatePolicy(parallelism=2))(api)
     with pytest.raises(InvalidArgument, match="max-concurrent can only be used with replicated-job"):

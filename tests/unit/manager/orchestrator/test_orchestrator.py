@@ -1,4 +1,4 @@
-"""The orchestrator and the reaper: as many tasks as wanted, successors, and nothing left over."""
+"""Tests of the orchestrator and the reaper."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.loops.loop import AGAIN, BATCH
 from swarmnet.manager.orchestrator import allocator, orchestrator, reaper, scheduler
-from swarmnet.manager.orchestrator.orchestrator import _CHANGED_AT_ONCE, Orchestrator
+from swarmnet.manager.orchestrator.orchestrator import _MAX_CHANGED, Orchestrator
 
 ALL = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan, reaper.Reaper().plan)
 
 
 def swarm(*objects: object, workers: int = 3) -> State:
-    """All loops have come to rest."""
+    """Return a settled swarm with the given objects."""
     state = new_state()
     nodes = [local.node(f"w{n}", n) for n in range(1, workers + 1)]
     local.fill(state, *nodes, local.network("net"), *objects)
@@ -31,7 +31,7 @@ def swarm(*objects: object, workers: int = 3) -> State:
 
 
 def by_slot(state: State) -> dict[int, types.Task]:
-    """The wanted task of each slot."""
+    """Return the task that should run in each slot."""
     return {t.slot: t for t in local.tasks(state) if t.desired_state == types.TASK_STATE_RUNNING}
 
 
@@ -44,14 +44,14 @@ def restart_policy(condition: types.RestartCondition.ValueType, attempts: int = 
     return types.RestartPolicy(condition=condition, delay=duration(2), max_attempts=attempts)
 
 
-def test_a_service_of_three_has_a_task_in_each_slot_on_a_node_of_its_own() -> None:
+def test_three_replicas_fill_three_slots_on_three_nodes() -> None:
     state = swarm(local.service("web", 3, ["net-net"]))
     assert sorted(by_slot(state)) == [1, 2, 3]
     assert {t.node_id for t in local.tasks(state)} == {"node-w1", "node-w2", "node-w3"}
     assert all(t.state == types.TASK_STATE_ASSIGNED for t in local.tasks(state))
 
 
-def test_it_is_three_commands_from_service_to_assignment() -> None:
+def test_service_is_assigned_in_three_raft_commands() -> None:
     state = swarm(workers=3)
     before = state.index
     local.put(state, local.service("web", 3, ["net-net"]))
@@ -59,7 +59,7 @@ def test_it_is_three_commands_from_service_to_assignment() -> None:
     assert state.index - before == 1 + 3
 
 
-def test_scaling_down_takes_the_highest_slots_and_forgets_them_when_they_have_stopped() -> None:
+def test_scale_down_removes_highest_slots_after_they_stop() -> None:
     state = swarm(local.service("web", 3))
     scale(state, 1)
     leaving = [t for t in local.tasks(state) if t.desired_state == types.TASK_STATE_REMOVE]
@@ -70,7 +70,7 @@ def test_scaling_down_takes_the_highest_slots_and_forgets_them_when_they_have_st
     assert [t.slot for t in local.tasks(state, ended=True)] == [1]
 
 
-def test_a_removed_services_tasks_go_with_it() -> None:
+def test_removing_a_service_removes_its_tasks() -> None:
     state = swarm(local.service("web", 2))
     local.remove(state, types.Service, "svc-web")
     local.settle(state, *ALL)
@@ -81,11 +81,11 @@ def test_a_removed_services_tasks_go_with_it() -> None:
     assert local.tasks(state, ended=True) == []
 
 
-def test_a_large_service_is_made_in_batches() -> None:
+def test_large_service_is_created_in_batches() -> None:
     state = new_state()
     local.fill(state, local.service("web", 2 * BATCH + 50))
     local.commit(state, lambda t: Orchestrator().plan(t, local.NOW))
-    assert len(local.tasks(state)) == _CHANGED_AT_ONCE
+    assert len(local.tasks(state)) == _MAX_CHANGED
     local.settle(state, Orchestrator().plan)
     assert len(local.tasks(state)) == 2 * BATCH + 50
 
@@ -101,7 +101,7 @@ def test_a_large_service_is_made_in_batches() -> None:
         (types.RESTART_CONDITION_NONE, types.TASK_STATE_ORPHANED, True),
     ],
 )
-def test_what_is_restarted_when(
+def test_restart_condition_decides_on_replacement(
     condition: types.RestartCondition.ValueType, ended_as: types.TaskState.ValueType, restarts: bool
 ) -> None:
     state = swarm(local.service("web", restart=restart_policy(condition)))
@@ -134,7 +134,7 @@ def test_attempts_are_limited() -> None:
     assert len(local.tasks(state, ended=True)) == 3
 
 
-def test_a_places_history_is_limited_and_keeps_the_newest() -> None:
+def test_slot_history_keeps_only_the_newest_tasks() -> None:
     state = swarm(local.service("web"))
     made = []
     now = local.NOW
@@ -149,7 +149,7 @@ def test_a_places_history_is_limited_and_keeps_the_newest() -> None:
     assert ended == made[-TASK_HISTORY:]
 
 
-def test_specs_of_any_size_fit_the_commands() -> None:
+def test_large_specs_fit_in_raft_commands() -> None:
     large = ["X=" + "x" * 60_000]
     state = swarm(local.service("web", 30, ["net-net"], env=large))
     assert len({t.slot for t in by_slot(state).values() if t.state == types.TASK_STATE_ASSIGNED}) == 30
@@ -166,17 +166,17 @@ def node_state(state: State, node_id: str, to: types.NodeState.ValueType) -> Non
     local.settle(state, *ALL)
 
 
-def test_a_down_nodes_tasks_are_replaced_at_once_and_its_networks_rekeyed() -> None:
+def test_down_node_has_tasks_replaced_and_networks_rekeyed() -> None:
     state = swarm(local.service("web", 3, ["net-net"]), local.network("other", "10.0.2.0/24", 2))
     node_state(state, "node-w2", types.NODE_STATE_DOWN)
     orphans = [t for t in local.tasks(state, ended=True) if t.state == types.TASK_STATE_ORPHANED]
     assert [(t.node_id, t.message) for t in orphans] == [("node-w2", "node w2 is down")]
     assert Counter(t.node_id for t in local.tasks(state)) == {"node-w1": 2, "node-w3": 1}
-    asked = {s.meta.id: s.reason for s in state.all(types.KeyScope) if s.again}
-    assert asked == {"net-net": "node down"}
+    requested = {s.meta.id: s.reason for s in state.all(types.KeyScope) if s.again}
+    assert requested == {"net-net": "node down"}
 
 
-def test_a_fenced_nodes_tasks_are_replaced_and_rekeyed_by_who_fenced_it() -> None:
+def test_fenced_node_has_tasks_replaced_without_second_rotation() -> None:
     state = swarm(local.service("web", 3, ["net-net"]))
     local.edit(state, types.Node, "node-w2", lambda n: setattr(n, "fenced", True))
     local.settle(state, *ALL)
@@ -184,7 +184,7 @@ def test_a_fenced_nodes_tasks_are_replaced_and_rekeyed_by_who_fenced_it() -> Non
     assert not any(scope.again for scope in state.all(types.KeyScope))
 
 
-def test_a_place_that_has_two_tasks_keeps_the_one_that_runs() -> None:
+def test_slot_with_duplicate_tasks_keeps_the_running_one() -> None:
     state = swarm(local.service("web"))
     (task,) = local.tasks(state)
     for name, reached in (("a-twin", types.TASK_STATE_FAILED), ("b-twin", types.TASK_STATE_RUNNING)):
@@ -200,7 +200,7 @@ def test_a_place_that_has_two_tasks_keeps_the_one_that_runs() -> None:
     assert [t.meta.id for t in wanted] == ["b-twin"]
 
 
-def test_a_removed_services_pending_tasks_are_forgotten_at_once() -> None:
+def test_pending_tasks_of_removed_service_are_deleted_immediately() -> None:
     state = swarm(local.service("web", 2), workers=0)
     assert len(local.tasks(state)) == 2
     local.remove(state, types.Service, "svc-web")
@@ -214,7 +214,7 @@ def test_a_node_of_unknown_state_keeps_its_tasks() -> None:
     assert len({t.node_id for t in local.tasks(state)}) == 3
 
 
-def test_a_removed_nodes_tasks_are_forgotten_or_replaced() -> None:
+def test_tasks_of_removed_node_are_replaced() -> None:
     state = swarm(local.service("web", 2))
     local.remove(state, types.Node, "node-w1")
     local.settle(state, *ALL)
@@ -222,7 +222,7 @@ def test_a_removed_nodes_tasks_are_forgotten_or_replaced() -> None:
     assert "node-w1" not in {t.node_id for t in local.tasks(state)}
 
 
-def test_a_drained_nodes_tasks_stop_and_get_successors() -> None:
+def test_tasks_of_drained_node_are_stopped_and_replaced() -> None:
     state = swarm(local.service("web", 3))
     local.edit(state, types.Node, "node-w1", lambda n: setattr(n, "availability", types.AVAILABILITY_DRAIN))
     local.settle(state, *ALL)
@@ -232,7 +232,7 @@ def test_a_drained_nodes_tasks_stop_and_get_successors() -> None:
     assert len(by_slot(state)) == 3
 
 
-def test_a_node_drained_by_force_has_lost_its_tasks_whatever_it_says() -> None:
+def test_force_drain_orphans_the_nodes_tasks() -> None:
     state = swarm(local.service("web", 3, ["net-net"]))
     (lost,) = [t.meta.id for t in local.tasks(state) if t.node_id == "node-w1"]
 
@@ -248,14 +248,14 @@ def test_a_node_drained_by_force_has_lost_its_tasks_whatever_it_says() -> None:
     assert len(by_slot(state)) == 3
     scope = state.get(types.KeyScope, "net-net")
     assert scope is not None
-    assert not scope.again  # who forces it asks for the rotation, once
+    assert not scope.again  # the force-drain request triggers the rotation itself
 
 
 def global_service(*constraints: str) -> types.Service:
     return local.service("web", mode=types.SERVICE_MODE_GLOBAL, constraints=constraints)
 
 
-def test_a_global_service_has_a_task_on_every_fitting_node() -> None:
+def test_global_service_has_a_task_on_every_eligible_node() -> None:
     state = swarm(global_service("node.hostname!=w3"))
     assert sorted(t.node_id for t in local.tasks(state)) == ["node-w1", "node-w2"]
     local.put(state, local.node("w4", 4))
@@ -263,7 +263,7 @@ def test_a_global_service_has_a_task_on_every_fitting_node() -> None:
     assert sorted(t.node_id for t in local.tasks(state)) == ["node-w1", "node-w2", "node-w4"]
 
 
-def test_a_global_service_leaves_drained_nodes_and_comes_back_to_returned_ones() -> None:
+def test_global_service_leaves_down_node_and_returns_with_it() -> None:
     state = swarm(global_service())
     node_state(state, "node-w1", types.NODE_STATE_DOWN)
     assert sorted(t.node_id for t in local.tasks(state)) == ["node-w2", "node-w3"]
@@ -272,7 +272,7 @@ def test_a_global_service_leaves_drained_nodes_and_comes_back_to_returned_ones()
 
 
 @pytest.mark.parametrize("availability", [types.AVAILABILITY_DRAIN, types.AVAILABILITY_PAUSE])
-def test_published_ports_are_answered_by_nodes_that_take_no_tasks(availability: int) -> None:
+def test_routing_mesh_stays_on_drained_and_paused_nodes(availability: int) -> None:
     state = swarm(local.service("ingress", mode=types.SERVICE_MODE_GLOBAL, mesh=True))
     local.edit(state, types.Node, "node-w1", lambda node: setattr(node, "availability", availability))
     local.settle(state, *ALL)
@@ -285,7 +285,7 @@ def test_published_ports_are_answered_by_nodes_that_take_no_tasks(availability: 
     assert successor.state == types.TASK_STATE_ASSIGNED
 
 
-def test_a_worker_that_is_to_be_a_manager_gives_up_its_tasks() -> None:
+def test_worker_being_promoted_loses_its_tasks() -> None:
     everywhere = local.service("agent", mode=types.SERVICE_MODE_GLOBAL)
     state = swarm(local.service("web", 3), everywhere)
     local.edit(state, types.Node, "node-w1", lambda n: setattr(n, "desired_role", types.ROLE_MANAGER))
@@ -296,7 +296,7 @@ def test_a_worker_that_is_to_be_a_manager_gives_up_its_tasks() -> None:
     assert sorted(by_slot(state)) == [0, 1, 2, 3]
 
 
-def test_a_manager_has_no_tasks_whatever_it_had_as_a_worker() -> None:
+def test_promoted_manager_has_no_tasks() -> None:
     state = swarm(local.service("web", 3))
     local.edit(state, types.Node, "node-w1", lambda n: setattr(n, "role", types.ROLE_MANAGER))
     local.settle(state, *ALL)
@@ -304,8 +304,8 @@ def test_a_manager_has_no_tasks_whatever_it_had_as_a_worker() -> None:
     assert sorted(by_slot(state)) == [1, 2, 3]
 
 
-class Looks:
-    """Ids of the services that each pass looks at."""
+class PassRecorder:
+    """A recorder of the service ids that orchestrator passes examine."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.seen: list[str] = []
@@ -323,8 +323,8 @@ class Looks:
 _PASS = orchestrator._Pass
 
 
-def test_a_pass_looks_at_the_services_that_something_happened_to(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks = Looks(monkeypatch)
+def test_pass_examines_only_affected_services(monkeypatch: pytest.MonkeyPatch) -> None:
+    recorder = PassRecorder(monkeypatch)
     plans = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().plan)
     state = new_state()
     pinned = local.service("pinned", constraints=["node.labels.zone==a"])
@@ -332,31 +332,31 @@ def test_a_pass_looks_at_the_services_that_something_happened_to(monkeypatch: py
     others = [local.service(f"s{number}") for number in range(20)]
     local.fill(state, *(local.node(f"w{n}", n) for n in range(1, 11)), pinned, everywhere, *others)
     local.settle(state, *plans)
-    looks.take()
+    recorder.take()
     local.put(state, local.network("unrelated"))
     local.settle(state, *plans)
-    assert looks.take() == set()
+    assert recorder.take() == set()
     (task,) = state.get_index(Placement).tasks_of("svc-s7").values()
     local.report(state, task.meta.id, types.TASK_STATE_RUNNING)
     local.settle(state, *plans)
-    assert looks.take() == {"svc-s7"}
-    local.edit(state, types.Node, task.node_id, lambda node: setattr(node, "message", "of no account"))
+    assert recorder.take() == {"svc-s7"}
+    local.edit(state, types.Node, task.node_id, lambda node: setattr(node, "message", "irrelevant"))
     local.settle(state, *plans)
-    assert looks.take() == set()
+    assert recorder.take() == set()
     here = {each.service_id for each in state.get_index(Placement).tasks_on(task.node_id).values()}
     local.edit(
         state, types.Node, task.node_id, lambda node: setattr(node, "availability", types.AVAILABILITY_DRAIN)
     )
     local.commit(state, lambda t: plans[0](t, local.NOW))
-    assert looks.take() == here | {"svc-pinned", "svc-everywhere"}
+    assert recorder.take() == here | {"svc-pinned", "svc-everywhere"}
 
 
-def test_much_that_happened_at_once_is_looked_at_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(orchestrator, "_TASKS_AT_ONCE", 10)
-    looks, plan = Looks(monkeypatch), Orchestrator().plan
+def test_many_changes_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(orchestrator, "_MAX_EXAMINED", 10)
+    recorder, plan = PassRecorder(monkeypatch), Orchestrator().plan
     state = new_state()
     local.fill(state, *(local.service(f"s{number}", 0) for number in range(35)))
     passes = []
     while plan(Transaction(state), local.NOW) == AGAIN:
-        passes.append(len(looks.take()))
-    assert (passes, len(looks.take())) == ([10, 10, 10], 5)
+        passes.append(len(recorder.take()))
+    assert (passes, len(recorder.take())) == ([10, 10, 10], 5)

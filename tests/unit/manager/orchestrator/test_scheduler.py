@@ -1,4 +1,4 @@
-"""The scheduler spreads, signs, and explains what it cannot do."""
+"""Tests of the scheduler's spreading, endpoint signing, filters and explanations."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def only_message(state: State) -> str:
     return task.message
 
 
-def test_tasks_of_a_service_are_spread_first_then_tasks_in_all() -> None:
+def test_tasks_are_spread_by_service_then_by_total_count() -> None:
     nodes = [local.node(f"w{n}", n) for n in (1, 2, 3)]
     state = swarm(*nodes, local.service("one", 4), local.service("two", 2))
     of_one = Counter(t.node_id for t in local.tasks(state) if t.service_id == "svc-one")
@@ -60,7 +60,7 @@ def test_the_managers_sign_each_attachment_for_its_node() -> None:
     assert verify(public_key(SecretBytes(bytes(range(32)))), endpoint, attachment.signature)
 
 
-def test_those_of_a_network_that_are_placed_together_are_signed_together() -> None:
+def test_endpoints_placed_together_share_a_signature_per_network() -> None:
     networks = local.network("one"), local.network("two")
     services = local.service("a", 3, ["net-one", "net-two"]), local.service("b", 2, ["net-two"])
     state = swarm(local.node("w1", 1), *networks, *services)
@@ -87,7 +87,7 @@ def test_an_encrypted_network_needs_nodes_with_esp() -> None:
     assert only_message(state) == f"no suitable node ({reason})"
 
 
-def test_what_earlier_releases_would_pass_over_needs_a_worker_that_knows_it() -> None:
+def test_newer_mount_options_need_an_upgraded_worker() -> None:
     web = local.service("web", 1)
     web.spec.mounts.add(type=types.MOUNT_TYPE_BIND, source="/", target="/x", bind_propagation="rslave")
     web.spec.mounts.add(source="data", target="/y", volume_labels={"a": "b"})
@@ -99,7 +99,7 @@ def test_what_earlier_releases_would_pass_over_needs_a_worker_that_knows_it() ->
     assert [task.node_id for task in local.tasks(state)] == ["node-w1"]
 
 
-def test_a_plain_network_needs_none() -> None:
+def test_unencrypted_network_does_not_need_esp() -> None:
     state = swarm(
         plain_node("w1", 1), local.network("net", encrypted=False), local.service("web", 1, ["net-net"])
     )
@@ -124,7 +124,7 @@ def test_services_scheduled_together_are_filtered_by_their_own_needs(needs: dict
     assert nodes == {"svc-modest": "node-w1", "svc-demanding": ""}
 
 
-def test_every_filter_says_what_it_kept_away() -> None:
+def test_each_filter_explains_its_rejections() -> None:
     fenced = local.node("w1", 1, fenced=True, message="fenced: no acknowledgement")
     down = local.node("w2", 2, message="no heartbeat for 15 s")
     down.state = types.NODE_STATE_DOWN
@@ -134,10 +134,10 @@ def test_every_filter_says_what_it_kept_away() -> None:
     service = local.service("web", 1, ["net-net"], constraints=["node.labels.zone==a"])
     service.spec.image = "nginx"
     elsewhere = local.node("w4", 4)
-    blind = plain_node("w5", 5)
-    blind.labels["zone"] = "a"
+    without_esp = plain_node("w5", 5)
+    without_esp.labels["zone"] = "a"
     bare = local.node("w6", 6, labels={"zone": "a"})
-    state = swarm(fenced, down, drained, manager, elsewhere, blind, bare, local.network("net"), service)
+    state = swarm(fenced, down, drained, manager, elsewhere, without_esp, bare, local.network("net"), service)
     assert only_message(state) == (
         "no suitable node (1 node fenced: w1: fenced: no acknowledgement; "
         "1 node not ready: w2: no heartbeat for 15 s; 1 node paused or drained: w3; "
@@ -152,13 +152,13 @@ def test_many_nodes_are_counted_and_a_few_named() -> None:
     assert only_message(state) == "no suitable node (5 nodes paused or drained: w1, w2, w3, ...)"
 
 
-def test_a_node_that_is_to_be_a_manager_gets_no_task() -> None:
+def test_node_being_promoted_gets_no_task() -> None:
     becoming = local.node("w1", 1, desired_role=types.ROLE_MANAGER)
     state = swarm(becoming, local.service("web"))
     assert only_message(state) == "no suitable node (1 node becoming a manager: w1)"
 
 
-def test_a_node_that_changes_meanwhile_gets_no_task_by_an_old_decision() -> None:
+def test_assignment_is_rejected_if_node_changed_concurrently() -> None:
     state = new_state()
     local.fill(state, local.node("w1", 1), local.service("web"))
     local.settle(state, Orchestrator().plan, allocator.Allocator().plan)
@@ -170,7 +170,7 @@ def test_a_node_that_changes_meanwhile_gets_no_task_by_an_old_decision() -> None
     assert state.apply(state.index + 1, command.SerializeToString()) == Rejected("node", "node-w1")
 
 
-def test_a_pending_task_is_placed_as_soon_as_a_node_fits_and_no_reason_is_left() -> None:
+def test_pending_task_is_placed_and_reason_cleared_when_a_node_fits() -> None:
     state = swarm(local.service("web"))
     assert only_message(state) == "no suitable node (the swarm has no workers)"
     local.put(state, local.node("w1", 1))
@@ -179,19 +179,19 @@ def test_a_pending_task_is_placed_as_soon_as_a_node_fits_and_no_reason_is_left()
     assert (task.node_id, task.message, task.state) == ("node-w1", "", types.TASK_STATE_ASSIGNED)
 
 
-def test_a_node_that_keeps_failing_a_service_comes_last() -> None:
+def test_node_with_repeated_failures_is_ranked_last() -> None:
     state = swarm(local.node("w1", 1), local.node("w2", 2), local.service("web"))
     now = local.NOW
-    places = []
+    node_ids = []
     for _ in range(5):
         (task,) = local.tasks(state)
-        places.append(task.node_id)
+        node_ids.append(task.node_id)
         local.report(state, task.meta.id, types.TASK_STATE_REJECTED)
         now += 5
         local.settle(state, *ALL, now=now)
         now += 5
         local.settle(state, *ALL, now=now)
-    assert places == ["node-w1"] * 3 + ["node-w2"] * 2
+    assert node_ids == ["node-w1"] * 3 + ["node-w2"] * 2
 
 
 @pytest.mark.parametrize(
@@ -231,19 +231,19 @@ def test_constraints(text: str, fits: bool) -> None:
         ("node.role != worker", False, True),
     ],
 )
-def test_a_worker_beside_a_manager_counts_as_one(text: str, alone: bool, beside_a_manager: bool) -> None:
+def test_worker_on_manager_host_matches_both_roles(text: str, alone: bool, beside_a_manager: bool) -> None:
     constraint, w1 = parse_constraint(text), local.node("w1", 1)
     assert constraint.allows(w1) is alone
     w1.host_manager_id = "node-m1"
     assert constraint.allows(w1) is beside_a_manager
 
 
-def test_a_role_that_no_node_can_have_is_not_explained_as_the_managers() -> None:
+def test_unknown_role_gets_no_hint_about_managers() -> None:
     state = swarm(local.node("w1", 1), local.service("web", constraints=["node.role==leader"]))
     assert only_message(state) == "no suitable node (constraint node.role==leader not met by 1 node)"
 
 
-def test_tasks_for_managers_wait_for_a_worker_beside_one_and_leave_with_the_manager() -> None:
+def test_manager_constraint_follows_worker_on_manager_host() -> None:
     service = local.service("web", constraints=["node.role==manager"])
     state = swarm(local.node("w1", 1), local.node("w2", 2), service)
     assert only_message(state) == (
@@ -261,13 +261,13 @@ def test_tasks_for_managers_wait_for_a_worker_beside_one_and_leave_with_the_mana
 
 
 @pytest.mark.parametrize("text", ["", "zone=a", "node.labels.==a", "node.memory==4", "node.id==", "==a"])
-def test_a_bad_constraint_is_refused_with_the_right_form(text: str) -> None:
+def test_invalid_constraint_error_shows_the_syntax(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid constraint") as raised:
         parse_constraint(text)
     assert "node." in raised.value.hint
 
 
-def test_tasks_of_no_service_are_each_looked_at() -> None:
+def test_tasks_without_service_are_scheduled_individually() -> None:
     networks = local.network("open", encrypted=False), local.network("secret")
     tasks = [
         types.Task(

@@ -1,4 +1,4 @@
-"""Reservations, limits for each node, and spreading over groups of nodes."""
+"""Tests of reservations, per-node replica limits and placement preferences."""
 
 from __future__ import annotations
 
@@ -37,28 +37,28 @@ def pending(state: State) -> list[str]:
     return [task.message for task in local.tasks(state) if not task.node_id]
 
 
-def test_reservations_are_held_against_what_is_left() -> None:
-    asked = types.Resources(nano_cpus=10**9, memory_bytes=3 * GIB)
-    state = swarm(node("w1", 1), node("w2", 2), local.service("web", 3, reservations=asked))
+def test_reservations_must_fit_unreserved_resources() -> None:
+    reserved = types.Resources(nano_cpus=10**9, memory_bytes=3 * GIB)
+    state = swarm(node("w1", 1), node("w2", 2), local.service("web", 3, reservations=reserved))
     assert Counter(task.node_id for task in local.tasks(state)) == {"node-w1": 1, "node-w2": 1, "": 1}
     left = "1024 of 4096 MiB memory left"
     why = f"insufficient resources on 2 nodes: w1, w2: {left}"
     assert pending(state) == [f"no suitable node ({why})"]
 
 
-def test_generic_resources_are_given_out_and_come_back() -> None:
+def test_generic_resources_are_assigned_and_released() -> None:
     has = types.NodeCapabilities(generic_resources=parse_owned(["gpu=a", "gpu=b"]))
     gpus = local.node("w1", 1, capabilities=has)
-    asked = types.Resources(generic={"gpu": 1})
-    state = swarm(gpus, node("w2", 2), local.service("web", 3, reservations=asked))
+    reserved = types.Resources(generic={"gpu": 1})
+    state = swarm(gpus, node("w2", 2), local.service("web", 3, reservations=reserved))
     placed = {each.names[0]: task for task in local.tasks(state) for each in task.generic_resources}
     assert (sorted(placed), {task.node_id for task in placed.values()}) == (["a", "b"], {"node-w1"})
     why = "insufficient resources on 2 nodes: w1: 0 of 2 gpu left, w2: 0 of 0 gpu left"
     assert pending(state) == [f"no suitable node ({why})"]
     worker = state.get(types.Node, "node-w1")
     assert worker is not None
-    told = Assignments(state, ()).of(worker).base.tasks
-    assert sorted(each.task.spec.env[0] for each in told) == [
+    assigned = Assignments(state, ()).of(worker).base.tasks
+    assert sorted(each.task.spec.env[0] for each in assigned) == [
         "DOCKER_RESOURCE_GPU=a",
         "DOCKER_RESOURCE_GPU=b",
     ]
@@ -68,12 +68,12 @@ def test_generic_resources_are_given_out_and_come_back() -> None:
     assert sorted(task.generic_resources[0].names[0] for task in running) == ["a", "b"]
 
 
-def test_at_most_so_many_on_a_node() -> None:
+def test_max_replicas_per_node_is_enforced() -> None:
     state = swarm(node("w1", 1), local.service("web", 3, max_replicas_per_node=2))
     assert pending(state) == ["no suitable node (max replicas per node limit of 2 reached on 1 node)"]
 
 
-def test_tasks_are_spread_over_groups_first_and_groups_within_them() -> None:
+def test_placement_preferences_spread_hierarchically() -> None:
     nodes = [
         node("w1", 1, zone="a", rack="1"),
         node("w2", 2, zone="a", rack="1"),

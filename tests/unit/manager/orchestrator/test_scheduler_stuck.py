@@ -1,4 +1,4 @@
-"""Tasks that fit nowhere: they cost next to nothing, keep no other task waiting, and say why."""
+"""Tests that unschedulable tasks are cheap, do not delay other tasks, and report a reason."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def node(number: int, cpus: int = 4) -> types.Node:
 
 
 class Swarm:
-    """All loops but the one under test have come to rest."""
+    """A swarm in which all control loops except the scheduler are settled after each change."""
 
     def __init__(self, *objects: object) -> None:
         self.state = new_state()
@@ -46,14 +46,14 @@ class Swarm:
 
 
 @pytest.fixture
-def looks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Nodes that were held against a task, by hostname."""
+def evaluated(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the hostname of each node that the scheduler evaluates."""
     hostnames: list[str] = []
     ready = scheduler_filters.READY.passes
 
-    def passes(ask: Any, each: types.Node) -> bool:
+    def passes(needs: Any, each: types.Node) -> bool:
         hostnames.append(each.hostname)
-        return ready(ask, each)
+        return ready(needs, each)
 
     watched = scheduler_filters.Filter(passes, scheduler_filters.READY.explain)
     standing = tuple(watched if each is scheduler_filters.READY else each for each in scheduler_filters.FIXED)
@@ -62,19 +62,19 @@ def looks(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return hostnames
 
 
-def test_a_pass_looks_at_the_nodes_that_something_happened_to(looks: list[str]) -> None:
+def test_pass_evaluates_only_changed_nodes(evaluated: list[str]) -> None:
     swarm = Swarm(*map(node, range(1, 51)), local.service("large", 300, reservations=LARGE))
-    assert len(looks) == 50  # for 300 tasks
-    looks.clear()
+    assert len(evaluated) == 50  # for 300 tasks
+    evaluated.clear()
     swarm.put(local.network("unrelated"))
     swarm.settle()
-    assert looks == []
+    assert evaluated == []
     local.edit(swarm.state, types.Node, "node-w7", lambda each: each.labels.update(zone="a"))
     local.commit(swarm.state, lambda t: swarm.scheduler.plan(t, local.NOW))
-    assert looks[:1] == ["w7"]
+    assert evaluated[:1] == ["w7"]
 
 
-def test_what_fits_is_placed_before_anything_is_said_of_what_does_not() -> None:
+def test_placement_has_priority_over_writing_reasons() -> None:
     swarm = Swarm(*map(node, range(1, 5)))
     swarm.put(local.service("large", 500, reservations=LARGE), local.service("small", 4))
     local.commit(swarm.state, lambda t: swarm.scheduler.plan(t, local.NOW))
@@ -83,19 +83,19 @@ def test_what_fits_is_placed_before_anything_is_said_of_what_does_not() -> None:
     assert {task.message[:16] for task in swarm.of("large")} == {"no suitable node"}
 
 
-def test_many_different_ones_are_looked_at_in_portions(looks: list[str]) -> None:
+def test_many_task_groups_are_evaluated_in_batches(evaluated: list[str]) -> None:
     swarm = Swarm(*map(node, range(1, 301)))
     swarm.put(
         *(local.service(f"s{n}", reservations=LARGE, constraints=[f"node.hostname!={n}"]) for n in range(100))
     )
     local.commit(swarm.state, lambda t: swarm.scheduler.plan(t, local.NOW))
-    assert 0 < len(looks) <= 5_600
+    assert 0 < len(evaluated) <= 5_600
     swarm.settle()
-    assert len(looks) == 100 * 300
+    assert len(evaluated) == 100 * 300
 
 
 @pytest.mark.parametrize("by", ["a new node", "a task that ends", "a smaller reservation"])
-def test_a_stuck_task_is_placed_as_soon_as_it_fits(by: str) -> None:
+def test_unschedulable_task_is_placed_as_soon_as_it_fits(by: str) -> None:
     half = types.Resources(nano_cpus=3 * 10**9)
     swarm = Swarm(node(1), local.service("first", reservations=half), local.service("web", reservations=half))
     stuck = "web" if swarm.of("first")[0].node_id else "first"
@@ -119,7 +119,7 @@ def test_a_stuck_task_is_placed_as_soon_as_it_fits(by: str) -> None:
     assert [bool(task.node_id) for task in swarm.of(stuck) if task.desired_state <= 4] == [True]
 
 
-def test_the_reason_is_that_of_now() -> None:
+def test_reason_is_updated_when_nodes_change() -> None:
     swarm = Swarm(node(1), local.service("web", 3, reservations=LARGE))
     assert {task.message for task in swarm.of("web")} == {
         "no suitable node (insufficient resources on 1 node: w1: 4 of 4 CPUs left)"
@@ -129,12 +129,12 @@ def test_the_reason_is_that_of_now() -> None:
     assert {task.message for task in swarm.of("web")} == {"no suitable node (1 node paused or drained: w1)"}
 
 
-def test_the_reason_of_many_tasks_is_left_for_a_while() -> None:
+def test_reason_of_a_large_group_is_updated_after_a_delay() -> None:
     swarm = Swarm(node(1), local.service("web", 400, reservations=LARGE))
-    before, told = swarm.state.index, swarm.of("web")[0].message
+    before, message = swarm.state.index, swarm.of("web")[0].message
     local.put(swarm.state, node(2))
     due = swarm.settle()
-    assert (swarm.state.index, swarm.of("web")[0].message) == (before + 1, told)
+    assert (swarm.state.index, swarm.of("web")[0].message) == (before + 1, message)
     assert due is not None
     swarm.settle(now=due + 10)
     assert {task.message for task in swarm.of("web")} == {
@@ -143,7 +143,7 @@ def test_the_reason_of_many_tasks_is_left_for_a_while() -> None:
 
 
 def restarting(state: State) -> None:
-    """A task that waits five seconds for its restart."""
+    """Add a task with a restart delay of five seconds."""
     local.put(
         state,
         types.Task(
@@ -158,7 +158,7 @@ def restarting(state: State) -> None:
 
 
 @pytest.mark.parametrize("set_by_s", [-3600.0, -2.0, 0.0])
-def test_a_restart_is_late_by_no_clock_that_is_set_back(set_by_s: float) -> None:
+def test_restart_is_not_delayed_by_clock_set_back(set_by_s: float) -> None:
     state, plan = new_state(), Scheduler().plan
     local.fill(state, node(1))
     restarting(state)
@@ -176,7 +176,7 @@ def test_a_restart_is_late_by_no_clock_that_is_set_back(set_by_s: float) -> None
     assert placed(5)
 
 
-def test_another_leader_whose_clock_is_behind_waits_no_longer() -> None:
+def test_new_leader_with_slow_clock_keeps_restart_delay() -> None:
     state, plan = new_state(), Scheduler().plan
     local.fill(state, node(1))
     restarting(state)
@@ -188,7 +188,7 @@ def test_another_leader_whose_clock_is_behind_waits_no_longer() -> None:
     ("ago_s", "version", "places"),
     [(10, 1, {"node-w2", "node-w3"}), (600, 1, {"node-w1"}), (10, 2, {"node-w1"})],
 )
-def test_failures_count_against_a_node_for_minutes_and_for_one_spec(
+def test_only_recent_failures_of_same_spec_count_against_node(
     ago_s: float, version: int, places: set[str]
 ) -> None:
     state = new_state()

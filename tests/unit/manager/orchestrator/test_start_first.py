@@ -1,4 +1,4 @@
-"""Start-first updates whose new tasks find room only where the old ones are."""
+"""Tests of start-first updates whose new tasks fit only where the old ones run."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ NEEDS: dict[str, dict[str, Any]] = {
     "named": {"reservations": types.Resources(generic={"gpu": 1})},
     "counted": {"reservations": types.Resources(generic={"ssd": 2})},
 }
-"""What each node has only once."""
+"""Service options that let only one task fit on each node."""
 
 
 def swarm(replicas: int, nodes: int = 3, **spec: Any) -> State:
-    """Its service runs already."""
+    """Return a swarm with a running service."""
     state = new_state()
     has = types.NodeCapabilities(
         nano_cpus=3, memory_bytes=1000, generic_resources=parse_owned(["gpu=a", "ssd=3"])
@@ -41,7 +41,7 @@ def swarm(replicas: int, nodes: int = 3, **spec: Any) -> State:
 
 
 def follow(state: State) -> list[int]:
-    """How many tasks run, after each step of all workers, until the update is over."""
+    """Run the update to its end, and return the number of running tasks after each step."""
     seen, now = [], NOW
     while web(state).update_status.state == types.UPDATE_STATE_UPDATING:
         due = local.settle(state, *LOOPS, now=now)
@@ -79,7 +79,7 @@ def test_each_task_of_a_global_service_makes_room_on_its_node() -> None:
     assert [task.spec.env for task in local.tasks(state)] == [NEW] * 3
 
 
-def test_who_waits_says_for_whom() -> None:
+def test_waiting_task_names_its_predecessor() -> None:
     state = swarm(1, 1, **NEEDS["port"])
     (old,) = local.tasks(state)
     update(state, NOW)
@@ -92,8 +92,8 @@ def test_who_waits_says_for_whom() -> None:
     assert (new.node_id, new.message) == ("node-w1", "")
 
 
-def test_an_old_task_stays_whose_end_would_not_help() -> None:
-    """The new one also needs a label that no node has."""
+def test_old_task_keeps_running_if_stopping_it_would_not_help() -> None:
+    """The new task also needs a label that no node has."""
     state = swarm(3, **NEEDS["port"])
 
     def change(service: types.Service) -> None:

@@ -1,4 +1,4 @@
-"""Rolling updates by the orchestrator, with workers that do as they are told."""
+"""Tests of rolling updates, with simulated workers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OLD, NEW = ["X=old"], ["X=new"]
 
 
 def swarm(replicas: int = 3, **spec: object) -> State:
-    """Its service runs already."""
+    """Return a swarm with a running service."""
     state = new_state()
     fields: Any = {"env": OLD, "update": policy(), "rollback": policy(), **spec}
     nodes = [local.node(f"w{n}", n, labels={"zone": "ab"[n % 2]}) for n in (1, 2, 3)]
@@ -35,7 +35,7 @@ def status(state: State) -> str:
     return types.UpdateState.Name(web(state).update_status.state).removeprefix("UPDATE_STATE_")
 
 
-def test_one_place_after_the_other_with_the_delay_between() -> None:
+def test_slots_are_updated_in_turn_with_the_delay() -> None:
     state = swarm(update=policy(delay=duration(10)))
     update(state, NOW)
     seen, now = [], NOW
@@ -47,12 +47,12 @@ def test_one_place_after_the_other_with_the_delay_between() -> None:
 
 
 @pytest.mark.parametrize(("parallelism", "at_once"), [(1, 1), (2, 2), (0, 5)])
-def test_so_many_places_at_once(parallelism: int, at_once: int) -> None:
+def test_parallelism_limits_concurrent_replacements(parallelism: int, concurrent: int) -> None:
     state = swarm(5, update=policy(parallelism=parallelism, delay=duration(1)))
     update(state, NOW)
     local.settle(state, *LOOPS)
     stopping = [t for t in local.tasks(state) if t.desired_state == types.TASK_STATE_SHUTDOWN]
-    assert len(stopping) == at_once
+    assert len(stopping) == concurrent
 
 
 def test_stop_first_waits_until_the_old_task_has_ended() -> None:
@@ -78,7 +78,7 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs() -> None:
     assert running(state) == {1: NEW}
 
 
-def test_a_new_task_that_fails_pauses_the_update_and_the_next_one_goes_on() -> None:
+def test_failure_pauses_update_and_next_update_resumes() -> None:
     state = swarm()
     update(state, NOW, [BAD])
     rest(state, NOW)
@@ -92,8 +92,8 @@ def test_a_new_task_that_fails_pauses_the_update_and_the_next_one_goes_on() -> N
 
 
 @pytest.mark.parametrize("starts_first", [False, True])
-def test_an_old_task_is_told_whether_its_successor_runs(starts_first: bool) -> None:
-    """By the order of this update, whichever the task itself was made with."""
+def test_old_task_is_superseded_only_in_start_first_update(starts_first: bool) -> None:
+    """The order of the current update decides, not that of the task's own spec."""
     orders = types.UPDATE_ORDER_STOP_FIRST, types.UPDATE_ORDER_START_FIRST
     state = swarm(1, update=policy(order=orders[not starts_first]))
     (old,) = local.tasks(state)
@@ -137,7 +137,7 @@ def test_a_rollback_that_fails_pauses_and_is_not_rolled_back() -> None:
     assert status(state) == "ROLLBACK_PAUSED"
 
 
-def test_failures_up_to_the_ratio_are_borne() -> None:
+def test_failures_up_to_max_ratio_are_tolerated() -> None:
     state = swarm(4, update=policy(parallelism=0, max_failure_ratio=0.25))
     update(state, NOW)
     local.settle(state, *LOOPS)
@@ -168,7 +168,7 @@ def test_a_task_that_fails_after_the_monitor_time_is_only_restarted() -> None:
     assert (status(state), web(state).update_status.failures) == ("UPDATING", 0)
 
 
-def test_what_only_moves_tasks_leaves_those_that_may_stay() -> None:
+def test_placement_change_keeps_tasks_that_still_fit() -> None:
     state = swarm(3)
     before = {t.node_id: t.meta.id for t in local.tasks(state)}
 
@@ -183,7 +183,7 @@ def test_what_only_moves_tasks_leaves_those_that_may_stay() -> None:
     assert {before["node-w1"], before["node-w3"]} < after.keys()
 
 
-def test_a_label_that_goes_takes_the_tasks_along_that_need_it() -> None:
+def test_removing_a_node_label_moves_constrained_tasks() -> None:
     state = swarm(2, constraints=["node.labels.zone==b"])
     assert {t.node_id for t in local.tasks(state)} == {"node-w1", "node-w3"}
     local.edit(state, types.Node, "node-w1", lambda n: n.labels.update(zone="c"))
@@ -216,11 +216,11 @@ def availability(state: State, node_id: str, to: types.Availability.ValueType) -
 
 
 def on_nodes(state: State) -> dict[str, str]:
-    """What runs on each node."""
+    """Return the running task's variable on each node."""
     return {t.node_id: t.spec.env[0] for t in local.tasks(state) if t.state == types.TASK_STATE_RUNNING}
 
 
-def test_nodes_that_were_paused_catch_up_with_an_update_one_after_the_other() -> None:
+def test_paused_nodes_catch_up_one_at_a_time() -> None:
     state = swarm(0, mode=types.SERVICE_MODE_GLOBAL, update=policy(delay=duration(10)))
     for node_id in ("node-w1", "node-w2"):
         availability(state, node_id, types.AVAILABILITY_PAUSE)
@@ -254,7 +254,7 @@ def wanted(state: State) -> dict[int, str]:
 
 @pytest.mark.parametrize("ran", [False, True])
 @pytest.mark.parametrize("how", ["down", "drained"])
-def test_the_next_place_waits_for_the_successor_of_a_task_that_lost_its_node(how: str, ran: bool) -> None:
+def test_update_waits_for_replacement_of_task_that_lost_its_node(how: str, ran: bool) -> None:
     state = swarm(max_replicas_per_node=1)
     update(state, NOW)
     while not (new := [t for t in local.tasks(state) if list(t.spec.env) == NEW and t.node_id]):
@@ -268,25 +268,25 @@ def test_the_next_place_waits_for_the_successor_of_a_task_that_lost_its_node(how
         availability(state, new[0].node_id, types.AVAILABILITY_DRAIN)
     rest(state, NOW)
     rest(state, NOW + 60)
-    assert sorted(running(state).values()) == [OLD, OLD]  # its successor has no room
+    assert sorted(running(state).values()) == [OLD, OLD]  # the replacement fits on no node
     assert sorted(wanted(state).values()) == ["X=new", "X=old", "X=old"]
     local.put(state, local.node("w4", 4))
     finish(state, NOW + 60)
     assert (status(state), list(running(state).values())) == ("COMPLETED", [NEW] * 3)
 
 
-def test_a_clock_that_is_set_back_holds_an_update_up_for_its_own_delay_and_no_longer() -> None:
+def test_clock_set_back_does_not_prolong_update_delay() -> None:
     state = swarm(update=policy(delay=duration(10)))
     update(state, NOW)
     rest(state, NOW)
     back = NOW - 3600
     assert rest(state, back) == back + 10
     assert sorted(running(state).values()) == [NEW, OLD, OLD]
-    assert finish(state, back) == back + 25  # two delays, and the last new task is watched for five seconds
+    assert finish(state, back) == back + 25  # two delays and one monitor period
     assert (status(state), list(running(state).values())) == ("COMPLETED", [NEW] * 3)
 
 
-def test_an_update_that_failed_is_no_place_to_go_back_to() -> None:
+def test_rollback_skips_a_failed_update() -> None:
     state = swarm(update=policy(failure_action=types.FAILURE_ACTION_PAUSE))
     for env, action in ((BAD, types.FAILURE_ACTION_PAUSE), (HOPELESS, types.FAILURE_ACTION_ROLLBACK)):
         spec = types.ServiceSpec()
@@ -310,7 +310,7 @@ def test_a_rollback_keeps_the_replicas_that_were_added_during_the_update() -> No
     assert (status(state), list(running(state).values())) == ("ROLLBACK_COMPLETED", [OLD] * 6)
 
 
-def test_attempts_that_a_clock_ahead_wrote_do_not_count_for_ever() -> None:
+def test_restart_attempts_with_future_times_are_not_counted() -> None:
     policy_ = types.RestartPolicy(max_attempts=1, window=duration(60))
     ends = [
         types.Task(state=types.TASK_STATE_FAILED, state_at=stamp(at))
@@ -320,7 +320,7 @@ def test_attempts_that_a_clock_ahead_wrote_do_not_count_for_ever() -> None:
     assert may_restart(ends[2], ends, policy_)
 
 
-def test_attempts_are_counted_anew_with_another_restart_policy() -> None:
+def test_new_restart_policy_resets_attempts() -> None:
     state = swarm(1)
     now = NOW
 
@@ -328,7 +328,7 @@ def test_attempts_are_counted_anew_with_another_restart_policy() -> None:
         nonlocal now
         (task,) = local.tasks(state)
         local.report(state, task.meta.id, types.TASK_STATE_FAILED)
-        for _ in range(2):  # its successor waits for a moment
+        for _ in range(2):  # the replacement waits for its restart delay
             now += 60
             rest(state, now)
 
@@ -340,7 +340,7 @@ def test_attempts_are_counted_anew_with_another_restart_policy() -> None:
     spec.restart.max_attempts = 2
     local.edit(state, types.Service, "svc-web", lambda each: _change(each, spec, now))
     rest(state, now)
-    assert {task.meta.id for task in local.tasks(state)} == before, "none is replaced for it"
+    assert {task.meta.id for task in local.tasks(state)} == before, "no task is replaced"
     fail()
     fail()
     assert running(state)
@@ -348,7 +348,7 @@ def test_attempts_are_counted_anew_with_another_restart_policy() -> None:
     assert not running(state)
 
 
-def test_the_form_in_which_a_spec_was_sent_replaces_no_task_and_is_in_none() -> None:
+def test_as_given_field_replaces_no_task_and_is_not_copied_to_tasks() -> None:
     state = swarm()
     before = {task.meta.id for task in local.tasks(state)}
     local.edit(state, types.Service, "svc-web", lambda each: _change(each, with_form(each.spec), NOW))

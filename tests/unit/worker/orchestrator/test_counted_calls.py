@@ -1,4 +1,4 @@
-"""Programs of a task have epoll and asynchronous I/O as they ask for them: on this host's kernel."""
+"""Tests that epoll and asynchronous I/O work normally under per-task accounting, on the real kernel."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ poll = select.epoll()
 print("up", flush=True)
 signal.pause()
 """
-_FOR_EVER = """
+_FOREVER = """
 import select
 print("up", flush=True)
 while True:
@@ -70,32 +70,32 @@ while True:
 """
 
 
-async def test_epoll_is_as_the_program_asked_for_it(bench: Bench) -> None:
+async def test_epoll_flags_and_errors_are_preserved(bench: Bench) -> None:
     bench.start(_PYTHON, "-c", _EPOLL)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().splitlines() == ["False EINVAL", "False True EINVAL", "True", "EMFILE"]
 
 
-async def test_a_task_without_room_for_a_process_has_epoll(bench: Bench) -> None:
+async def test_epoll_works_at_the_pids_limit(bench: Bench) -> None:
     bench.start(_PYTHON, "-c", _AT_ITS_LIMIT, limits=types.Resources(pids=5))
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "True\n")
 
 
-async def test_a_program_has_asynchronous_io(bench: Bench) -> None:
+async def test_io_setup_works(bench: Bench) -> None:
     bench.start(_PYTHON, "-c", _REQUESTS)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().splitlines() == ["0 True 0", "-1 False 22"]
 
 
-def test_commands_get_into_a_task_that_always_makes_epolls(tmp_path: Path, namespace: Path) -> None:
-    """Also by a worker that systemd started: it has no CAP_SYS_PTRACE, and neither does what it starts."""
+def test_exec_works_while_task_keeps_creating_epolls(tmp_path: Path, namespace: Path) -> None:
+    """Run without CAP_SYS_PTRACE, like a worker under systemd."""
     child = os.fork()
     if child == 0:
         code = 1
         try:
             libc.check(libc.libc.prctl(_PR_CAPBSET_DROP, _CAP_SYS_PTRACE, 0, 0, 0), "prctl")
-            asyncio.run(_get_in(Bench(tmp_path, namespace)))
+            asyncio.run(_exec_repeatedly(Bench(tmp_path, namespace)))
             code = 0
         except BaseException:
             traceback.print_exc()
@@ -104,8 +104,8 @@ def test_commands_get_into_a_task_that_always_makes_epolls(tmp_path: Path, names
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-async def _get_in(bench: Bench) -> None:
-    bench.start(_PYTHON, "-c", _FOR_EVER)
+async def _exec_repeatedly(bench: Bench) -> None:
+    bench.start(_PYTHON, "-c", _FOREVER)
     try:
         await bench.reached(types.TASK_STATE_RUNNING)
         await _written(bench, "up\n")
@@ -116,9 +116,9 @@ async def _get_in(bench: Bench) -> None:
         await bench.executor.close()
 
 
-@pytest.mark.parametrize("program", [_ONCE, _FOR_EVER], ids=["once", "always"])
-async def test_a_task_with_epoll_ends_with_its_shim(bench: Bench, program: str) -> None:
-    """A process whose user changes no longer gets the signal for that."""
+@pytest.mark.parametrize("program", [_ONCE, _FOREVER], ids=["once", "always"])
+async def test_task_with_epoll_dies_with_its_shim(bench: Bench, program: str) -> None:
+    """Changing the user id clears init's parent-death signal, which must be restored."""
     bench.start(_PYTHON, "-c", program)
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "up\n")
@@ -127,22 +127,21 @@ async def test_a_task_with_epoll_ends_with_its_shim(bench: Bench, program: str) 
     await _until_dead(directory)
 
 
-async def test_commands_wait_while_init_has_another_user(bench: Bench) -> None:
-    """And init waits while a command looks for its namespaces."""
-    bench.start(_PYTHON, "-c", _FOR_EVER)
+async def test_exec_and_init_both_wait_for_the_directory_lock(bench: Bench) -> None:
+    bench.start(_PYTHON, "-c", _FOREVER)
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "up\n")
     folder = os.open(taskdir.directory(bench.state_dir, TASK).path, os.O_RDONLY)
     fcntl.flock(folder, fcntl.LOCK_EX)
     command = asyncio.create_task(bench.executor.execute(TASK, ["echo", "in"]))
     async with asyncio.timeout(TIMEOUT_S):
-        while _waiting(os.fstat(folder).st_ino) < 2:  # noqa: ASYNC110 - the kernel tells nobody
+        while _waiting(os.fstat(folder).st_ino) < 2:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     os.close(folder)
     assert (await command).out == b"in\n"
 
 
 def _waiting(inode: int) -> int:
-    """How many processes wait for the lock of a file."""
+    """Count the processes that wait for a file's lock."""
     lines = Path("/proc/locks").read_text().splitlines()
     return sum("-> FLOCK" in line and f":{inode} " in line for line in lines)

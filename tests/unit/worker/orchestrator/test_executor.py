@@ -1,4 +1,4 @@
-"""The process executor on this host's kernel, with real namespaces: root only."""
+"""Tests of the process executor with real namespaces. They need root."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ _CLONE_NEWNET = 0x40000000
 _MS_BIND = 0x1000
 _libc = ctypes.CDLL(None, use_errno=True)
 TASK = f"task{os.getpid():021}"
-"""Control groups are the host's, where other tests may run."""
+"""A task id unique to this test process, because cgroups are shared with other test runs."""
 
 
 @pytest.fixture(scope="module")
 def namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """An empty network namespace, bound to a file, as the data path leaves one for each task."""
+    """Create an empty network namespace bound to a file, as the data path does for each task."""
     path = tmp_path_factory.mktemp("netns") / "t-task"
     path.touch()
     child = os.fork()
@@ -52,7 +52,7 @@ def namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 class Bench:
-    """An executor, and ways to wait for what it does."""
+    """A process executor with helpers to start one task and wait for its status."""
 
     def __init__(self, state_dir: Path, namespace: Path) -> None:
         self.state_dir = state_dir
@@ -71,12 +71,12 @@ class Bench:
         grace_s: float = 5,
         env: tuple[str, ...] = (),
         blobs: Mapping[str, bytes] | None = None,
-        **asked: Any,
+        **options: Any,
     ) -> None:
         spec = TaskSpec(TASK, "web.1", "web.1", "web", image, command, env, grace_s, self.namespace)
-        hostname = asked.get("hostname", spec.hostname)
-        asking = types.ServiceSpec(**asked)
-        self.executor.start(replace(spec, hostname=hostname, asked=asking, blobs=blobs or {}))
+        hostname = options.get("hostname", spec.hostname)
+        service = types.ServiceSpec(**options)
+        self.executor.start(replace(spec, hostname=hostname, asked=service, blobs=blobs or {}))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_S):
@@ -93,7 +93,7 @@ class Bench:
         return self.executor.statuses()[TASK]
 
     def log(self) -> str:
-        """Its output so far, but for a line that has no end yet."""
+        """Return the task's complete log lines so far."""
         folder = str(taskdir.directory(self.state_dir, TASK).path)
         return "".join(f"{line.data.decode()}\n" for line in tasklog.read(folder, 0)[0])
 
@@ -112,13 +112,13 @@ async def test_a_command_that_ends_is_complete_and_its_output_is_kept(bench: Ben
     assert bench.log() == "out\nerr\n"
 
 
-async def test_a_command_that_fails_tells_its_exit_status(bench: Bench) -> None:
+async def test_failed_command_reports_its_exit_status(bench: Bench) -> None:
     bench.start("sh", "-c", "exit 7")
     status = await bench.reached(types.TASK_STATE_FAILED)
     assert (status.exit_code, status.message) == (7, "the command ended with 7")
 
 
-async def test_a_command_that_a_signal_kills_has_128_and_its_number(bench: Bench) -> None:
+async def test_command_killed_by_signal_exits_with_128_plus_signal(bench: Bench) -> None:
     bench.start("sh", "-c", "kill -9 $$")
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 128 + signal.SIGKILL
 
@@ -140,7 +140,7 @@ async def test_a_task_has_neither_net_admin_nor_sys_admin(bench: Bench) -> None:
     assert int(bench.log().split()[1], 16) & (1 << 12 | 1 << 21) == 0
 
 
-async def test_stop_lets_the_task_end_by_itself(bench: Bench) -> None:
+async def test_stop_lets_the_task_exit_gracefully(bench: Bench) -> None:
     bench.start("sh", "-c", "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "up\n")
@@ -157,7 +157,7 @@ async def test_a_task_that_ignores_the_signal_is_killed_after_its_grace_period(b
     assert (await bench.reached(types.TASK_STATE_SHUTDOWN)).exit_code == 128 + signal.SIGKILL
 
 
-async def test_a_task_may_take_months_to_end(bench: Bench) -> None:
+async def test_grace_period_can_be_months(bench: Bench) -> None:
     script = "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done"
     bench.start("sh", "-c", script, grace_s=60 * 24 * 3600)
     await bench.reached(types.TASK_STATE_RUNNING)
@@ -190,14 +190,14 @@ async def test_a_stop_before_the_task_runs_still_stops_it(bench: Bench) -> None:
         ("host", (), "image host has no command of its own"),
     ],
 )
-async def test_what_cannot_start_is_rejected_with_the_reason(
+async def test_task_that_cannot_start_is_rejected_with_the_reason(
     bench: Bench, image: str, command: tuple[str, ...], message: str
 ) -> None:
     bench.start(*command, image=image)
     assert (await bench.reached(types.TASK_STATE_REJECTED)).message == message
 
 
-async def test_an_image_that_is_not_there_is_rejected_with_a_way_to_get_it(bench: Bench) -> None:
+async def test_missing_image_is_rejected_with_advice(bench: Bench) -> None:
     bench.start(image="nginx")
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
     assert message.startswith("no such image on this node: nginx. ")
@@ -223,7 +223,7 @@ async def test_another_worker_adopts_a_running_task_and_stops_it(bench: Bench) -
     await bench.reached(types.TASK_STATE_SHUTDOWN)
 
 
-async def test_the_end_of_a_task_between_two_workers_is_not_lost(bench: Bench) -> None:
+async def test_exit_status_survives_worker_restart(bench: Bench) -> None:
     bench.start("sh", "-c", "read x <&0; sleep 0.1; exit 9")
     await bench.reached(types.TASK_STATE_RUNNING)
     pidfd = libc.pidfd_open(taskdir.directory(bench.state_dir, TASK).status().pid)
@@ -235,7 +235,7 @@ async def test_the_end_of_a_task_between_two_workers_is_not_lost(bench: Bench) -
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 9
 
 
-async def test_death_of_the_shim_is_death_of_the_task(bench: Bench) -> None:
+async def test_task_dies_with_its_shim(bench: Bench) -> None:
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)
     directory = taskdir.directory(bench.state_dir, TASK)
@@ -244,14 +244,14 @@ async def test_death_of_the_shim_is_death_of_the_task(bench: Bench) -> None:
     await _until_dead(directory)
 
 
-async def test_a_pid_that_somebody_else_has_by_now_is_left_alone(bench: Bench) -> None:
+async def test_reused_shim_pid_is_not_adopted(bench: Bench) -> None:
     directory = taskdir.directory(bench.state_dir, TASK)
     directory.path.mkdir(parents=True)
     (directory.path / "status").write_bytes(b"pid=%d\0state=running\0" % os.getpid())
     os.close(directory.lock())
     await bench.executor.adopt()
     status = await bench.reached(types.TASK_STATE_FAILED)
-    assert "while nobody watched" in status.message
+    assert "exit status was lost" in status.message
 
 
 async def test_forgetting_stops_the_task_and_removes_its_files(bench: Bench) -> None:
@@ -264,7 +264,7 @@ async def test_forgetting_stops_the_task_and_removes_its_files(bench: Bench) -> 
 
 @pytest.fixture
 def mini(bench: Bench) -> Path:
-    """An image of a few programs of this host, copied with the libraries that they need."""
+    """Create an image from a few host programs and their libraries."""
     root = bench.state_dir / "store/mini/rootfs"
     programs = [found for name in ("sh", "ls", "touch") if (found := shutil.which(name))]
     listed = subprocess.run(["ldd", *programs], check=True, capture_output=True, text=True).stdout
@@ -289,7 +289,7 @@ async def test_an_image_is_read_only_and_sees_nothing_of_the_host(bench: Bench, 
     ("user", "env", "home"),
     [("", (), "/root"), ("7", (), "/"), ("web", (), "/srv"), ("", ("HOME=/x",), "/x")],
 )
-async def test_a_program_finds_what_its_user_has_at_home(
+async def test_home_comes_from_passwd_unless_overridden(
     bench: Bench, mini: Path, user: str, env: tuple[str, ...], home: str
 ) -> None:
     (mini / "etc").mkdir(exist_ok=True)
@@ -310,13 +310,13 @@ async def test_an_image_may_have_a_link_for_tmp(bench: Bench, mini: Path, to: st
 
 async def _written(bench: Bench, text: str) -> None:
     async with asyncio.timeout(TIMEOUT_S):
-        while bench.log() != text:  # noqa: ASYNC110 - a file says nothing
+        while bench.log() != text:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
 
 
 async def _until_dead(directory: taskdir.TaskDirectory) -> None:
     async with asyncio.timeout(TIMEOUT_S):
-        while directory.is_alive():  # noqa: ASYNC110 - nor does a lock
+        while directory.is_alive():  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
 
 
@@ -336,18 +336,18 @@ async def test_secrets_and_configs_are_files_in_memory_and_nowhere_else(
     script += "; touch /run/secrets/x || echo kept"
     bench.start("sh", "-c", script, image=image, blobs=BLOBS, user="0", **FILES)
     await bench.reached(types.TASK_STATE_COMPLETE)
-    said = bench.log()
-    assert f"-r-------- 1 0 0 {len(PASSWORD)} " in said
-    assert "-r--r--r-- 1 7 8" in said
-    assert f"\n{len(PASSWORD)}\n" in said
-    assert "\nkept\n" in said
+    output = bench.log()
+    assert f"-r-------- 1 0 0 {len(PASSWORD)} " in output
+    assert "-r--r--r-- 1 7 8" in output
+    assert f"\n{len(PASSWORD)}\n" in output
+    assert "\nkept\n" in output
     left = [
         each for each in bench.state_dir.rglob("*") if each.is_file() and PASSWORD[:26] in each.read_bytes()
     ]
     assert left == []
 
 
-async def test_a_file_among_those_of_an_image(bench: Bench, mini: Path) -> None:
+async def test_config_can_be_placed_in_an_image_but_not_on_the_host_root(bench: Bench, mini: Path) -> None:
     config = types.FileReference(id="c", name="site", target="/usr/site.conf")
     bench.start("sh", "-c", "read x </usr/site.conf; echo $x", image="mini", blobs=BLOBS, configs=[config])
     await bench.reached(types.TASK_STATE_COMPLETE)
@@ -357,12 +357,10 @@ async def test_a_file_among_those_of_an_image(bench: Bench, mini: Path) -> None:
     await bench.until(lambda: TASK not in bench.executor.statuses())
     bench.start("true", blobs=BLOBS, configs=[config])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
-    assert message.endswith(
-        "cannot mount at /nope.conf: the host has none, and gets none; use a target below /run"
-    )
+    assert message.endswith("cannot mount at /nope.conf: no such path on the host; use a target below /run")
 
 
-async def test_what_is_in_the_way_of_a_mount_is_named(bench: Bench, mini: Path) -> None:
+async def test_mount_error_names_the_blocking_path(bench: Bench, mini: Path) -> None:
     (mini / "data").touch()
     bench.start("true", image="mini", mounts=[types.Mount(source="data", target="/data/below")])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
@@ -370,17 +368,17 @@ async def test_what_is_in_the_way_of_a_mount_is_named(bench: Bench, mini: Path) 
 
 
 @pytest.mark.parametrize("folder", ["/run", "/var/run"])
-async def test_a_file_right_below_run(bench: Bench, folder: str) -> None:
-    """As stacks mount docker's socket, too."""
+async def test_config_directly_under_run(bench: Bench, folder: str) -> None:
+    """Stack files mount docker's socket there too."""
     config = types.FileReference(id="c", name="site", target=f"{folder}/swarmnet-test.conf")
     bench.start("cat", config.target, blobs=BLOBS, configs=[config])
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == "config\n"
-    assert Path(config.target).name not in os.listdir("/run"), "the host has none"
+    assert Path(config.target).name not in os.listdir("/run"), "the file is not created on the host"
 
 
-async def test_files_of_one_folder_hide_none_of_each_other(bench: Bench) -> None:
-    """/var/run is /run, and a folder of files may have another one in it."""
+async def test_configs_in_nested_directories_do_not_hide_each_other(bench: Bench) -> None:
+    """/var/run is a link to /run, and one target directory contains another."""
     targets = ("/run/secrets/a", "/var/run/secrets/b", "/run/secrets/more/c")
     configs = [types.FileReference(id="c", name="site", target=each) for each in targets]
     bench.start("cat", *targets, blobs=BLOBS, configs=configs)
@@ -389,7 +387,7 @@ async def test_files_of_one_folder_hide_none_of_each_other(bench: Bench) -> None
 
 
 @pytest.mark.parametrize("target", ["/run/app", "/run/app/data"])
-async def test_a_file_hides_no_mount_beside_it(bench: Bench, target: str) -> None:
+async def test_config_does_not_hide_a_neighbouring_mount(bench: Bench, target: str) -> None:
     config = types.FileReference(id="c", name="site", target="/var/run/app/site.conf")
     script = f"echo x >{target}/kept; cat /run/app/site.conf"
     mounts = [types.Mount(source="data", target=target)]
@@ -421,7 +419,7 @@ async def test_mounts(bench: Bench, mini: Path, tmp_path_factory: pytest.TempPat
     assert (bench.state_dir / "volumes/data/kept").exists()
 
 
-async def test_a_named_volume_stays_until_it_is_removed_and_nobody_has_it(bench: Bench) -> None:
+async def test_named_volume_outlives_task_and_cannot_be_removed_while_in_use(bench: Bench) -> None:
     mounts = [types.Mount(source="data", target="/run/data"), types.Mount(target="/run/own")]
     bench.start("sh", "-c", "mkdir -p /run/data/x; sleep 100", mounts=mounts, image="host")
     await bench.reached(types.TASK_STATE_RUNNING)
@@ -440,9 +438,10 @@ async def test_a_named_volume_stays_until_it_is_removed_and_nobody_has_it(bench:
 
 
 @pytest.mark.parametrize(
-    ("source", "more"), [("/nope", ""), ("/nope/docker.sock", "; `swarmnet docker-api` serves the swarm's")]
+    ("source", "more"),
+    [("/nope", ""), ("/nope/docker.sock", "; run `swarmnet docker-api` to serve the swarm's Docker API")],
 )
-async def test_a_mount_of_nothing_is_refused(bench: Bench, source: str, more: str) -> None:
+async def test_missing_bind_source_is_refused(bench: Bench, source: str, more: str) -> None:
     mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/mnt")
     bench.start("true", mounts=[mount])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
@@ -453,7 +452,7 @@ def _threads_max() -> int:
     return int(Path("/proc/sys/kernel/threads-max").read_text())
 
 
-async def test_no_task_takes_all_processes_of_its_host(bench: Bench) -> None:
+async def test_task_has_a_default_pids_limit(bench: Bench) -> None:
     bench.start("sleep", "60")
     await bench.reached(types.TASK_STATE_RUNNING)
     (group,) = cgroups._groups(TASK, cgroups.ROOT)
@@ -462,18 +461,18 @@ async def test_no_task_takes_all_processes_of_its_host(bench: Bench) -> None:
     assert int((group / "pids.current").read_text()) > 1
 
 
-async def test_limits_hold(bench: Bench) -> None:
+async def test_memory_limit_is_enforced(bench: Bench) -> None:
     eat = "import os; os.fork(); x = bytearray(200 << 20)"
     limits = types.Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=20)
     bench.start("python3", "-c", eat, limits=limits)
     message = (await bench.reached(types.TASK_STATE_FAILED)).message
-    assert message == "it was killed: out of the memory that its limit allows"
+    assert message == "killed: the task exceeded its memory limit"
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
     assert list(cgroups._groups(TASK, cgroups.ROOT)) == []
 
 
-async def test_who_a_task_is_and_how_it_is_stopped(bench: Bench) -> None:
+async def test_hostname_user_workdir_and_stop_signal_are_applied(bench: Bench) -> None:
     script = "hostname; id -u; id -G; pwd; trap 'echo bye; exit 0' INT; echo up; while :; do sleep 0.05; done"
     who: dict[str, Any] = {"hostname": "here", "user": "nobody:audio", "groups": ["users", "7"]}
     bench.start("sh", "-c", script, workdir="/usr", stop_signal="int", **who)
@@ -484,7 +483,7 @@ async def test_who_a_task_is_and_how_it_is_stopped(bench: Bench) -> None:
     assert bench.log().endswith("bye\n")
 
 
-async def test_what_a_task_may_do(bench: Bench) -> None:
+async def test_capabilities_ulimits_and_sysctls_are_applied(bench: Bench) -> None:
     script = "grep CapBnd /proc/self/status; ulimit -n; ulimit -Hn; cat /proc/sys/net/core/somaxconn"
     bench.start(
         *("-c", script),
@@ -498,14 +497,14 @@ async def test_what_a_task_may_do(bench: Bench) -> None:
     assert bench.log().split() == ["CapBnd:", f"{1 << 14:016x}", "100", "200", "77"]
 
 
-async def test_a_limit_that_the_worker_may_not_give(bench: Bench) -> None:
+async def test_ulimit_above_the_workers_is_rejected(bench: Bench) -> None:
     bench.start("true", ulimits=[types.Ulimit(name="nofile", soft=100, hard=1 << 40)])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
-    assert message.startswith(f"cannot start: true: max open files {1 << 40}: more than this node's worker")
-    assert message.endswith("ask for less, or raise that limit")
+    assert message.startswith(f"cannot start: true: cannot set max open files {1 << 40}: the limit of")
+    assert message.endswith("lower the ulimit, or raise the worker's limit")
 
 
-async def test_a_command_inside_of_a_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.start("sleep", "60", hostname="here", user="nobody", env=("A=b",), cap_drop=["ALL"])
     await bench.reached(types.TASK_STATE_RUNNING)
     look = "hostname; id -u; echo $A; readlink /proc/1/exe || echo hidden; grep CapBnd /proc/self/status"
@@ -522,11 +521,11 @@ async def test_a_command_inside_of_a_task(bench: Bench, monkeypatch: pytest.Monk
     assert await left.wait() == 1
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
-    with pytest.raises(FailedPrecondition, match="does not run"):
+    with pytest.raises(FailedPrecondition, match="is not running"):
         await bench.executor.execute(TASK, ["true"])
 
 
-async def test_what_a_task_uses(bench: Bench) -> None:
+async def test_usage_is_read_for_a_real_task(bench: Bench) -> None:
     bench.start("python3", "-c", "x = bytearray(50 << 20); import signal; print(flush=True); signal.pause()")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "\n")
@@ -542,7 +541,7 @@ def health(command: str, **more: float) -> types.HealthCheck:
 
 
 class Flag:
-    """A file that is there or not, for `check` in tasks with `mounts`."""
+    """A file whose existence decides the health check `check` in tasks with `mounts`."""
 
     check = "test -e /run/flags/flag"
 
@@ -564,9 +563,7 @@ def flag(tmp_path_factory: pytest.TempPathFactory) -> Flag:
     return Flag(folder)
 
 
-async def test_a_task_runs_once_it_is_healthy_and_is_stopped_when_it_no_longer_is(
-    bench: Bench, flag: Flag
-) -> None:
+async def test_task_runs_once_healthy_and_fails_when_unhealthy(bench: Bench, flag: Flag) -> None:
     check = health(f"echo it is ill; {flag.check}", interval=0.3)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
     await bench.until(lambda: bool(bench.status().state))
@@ -577,30 +574,30 @@ async def test_a_task_runs_once_it_is_healthy_and_is_stopped_when_it_no_longer_i
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
 
 
-async def test_a_task_in_an_image_is_checked_among_its_files(bench: Bench, mini: Path) -> None:
+async def test_health_check_runs_in_the_images_root(bench: Bench, mini: Path) -> None:
     check = types.HealthCheck(test=["CMD", "sh", "-c", "test ! -e /etc/passwd"], retries=2)
     bench.start("sh", "-c", "while :; do :; done", image="mini", health=check)
     await bench.reached(types.TASK_STATE_RUNNING)
 
 
-async def test_a_check_that_hangs_is_a_failed_one(bench: Bench) -> None:
+async def test_hanging_health_check_fails(bench: Bench) -> None:
     bench.start("sleep", "100", health=health("sleep 50", interval=0.1, timeout=0.1))
-    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: the check timed out"
 
 
-async def test_what_a_check_writes_takes_no_memory(bench: Bench) -> None:
+async def test_health_check_output_is_not_buffered(bench: Bench) -> None:
     check = health("echo it is ill; head -c 300000000 /dev/zero | tr '\\0' ' '; exit 1", interval=0.1)
     check.retries = 1
     bench.start("sleep", "100", health=check, limits=types.Resources(memory_bytes=64 << 20))
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it is ill"
 
 
-async def test_a_check_that_writes_without_end_is_given_up_in_time(bench: Bench) -> None:
+async def test_health_check_with_endless_output_times_out(bench: Bench) -> None:
     bench.start("sleep", "100", health=health("yes", interval=0.1, timeout=0.1))
-    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: it took too long"
+    assert (await bench.reached(types.TASK_STATE_FAILED)).message == "unhealthy: the check timed out"
 
 
-async def test_another_worker_waits_for_the_health_of_what_it_adopts(bench: Bench, flag: Flag) -> None:
+async def test_adopted_task_is_preparing_until_healthy(bench: Bench, flag: Flag) -> None:
     check = health(flag.check, start_interval=0.1)
     bench.start("sleep", "100", health=check, mounts=flag.mounts)
     async with asyncio.timeout(TIMEOUT_S):

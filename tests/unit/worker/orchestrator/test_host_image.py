@@ -1,4 +1,4 @@
-"""Tasks of image `host` have the programs of their host, and nothing else of it."""
+"""Tests that tasks of the image `host` can run the host's programs but not change the host."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ for path in ('/proc/sys/kernel/core_pattern', '/proc/sysrq-trigger', '/etc/passw
 
 
 @pytest.mark.parametrize("user", ["", "root"])
-async def test_a_task_writes_nothing_of_its_host(bench: Bench, user: str) -> None:
+async def test_task_cannot_write_to_the_host(bench: Bench, user: str) -> None:
     bench.start("python3", "-c", _TRY, user=user)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == ""
 
 
-async def test_a_task_is_nobody_and_has_run_and_tmp_for_itself(
+async def test_task_runs_as_nobody_with_private_run_and_tmp(
     bench: Bench, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     shown = tmp_path_factory.mktemp("of the host")
@@ -60,13 +60,13 @@ async def test_a_task_is_nobody_and_has_run_and_tmp_for_itself(
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Of the host, where a task sees it."""
+    """Create a host directory that tasks can see."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as path:
         os.chown(path, 65534, 65534)
         yield Path(path)
 
 
-async def test_a_task_writes_where_its_service_says(bench: Bench, folder: Path) -> None:
+async def test_task_can_write_to_its_mounts(bench: Bench, folder: Path) -> None:
     mounts = [
         types.Mount(type=types.MOUNT_TYPE_BIND, source=str(folder), target=str(folder)),
         types.Mount(source="data", target="/srv"),
@@ -79,8 +79,8 @@ async def test_a_task_writes_where_its_service_says(bench: Bench, folder: Path) 
 
 
 @pytest.fixture
-def of_a_process(folder: Path) -> Iterator[Path]:
-    """The host's files as a process of nobody sees them, where the host has a folder for chroot."""
+def process_root(folder: Path) -> Iterator[Path]:
+    """Return the root of a host process of the user nobody, reached through a second mount of proc."""
     (folder / "proc").mkdir()
     subprocess.run(["mount", "-t", "proc", "proc", folder / "proc"], check=True)
     with subprocess.Popen(["sleep", "infinity"], user=65534, group=65534, extra_groups=[]) as process:
@@ -89,22 +89,22 @@ def of_a_process(folder: Path) -> Iterator[Path]:
     subprocess.run(["umount", folder / "proc"], check=True)
 
 
-async def test_nor_by_way_of_a_process_that_has_its_user(
-    bench: Bench, folder: Path, of_a_process: Path
+async def test_task_cannot_write_through_another_proc_mount(
+    bench: Bench, folder: Path, process_root: Path
 ) -> None:
-    bench.start("touch", f"{of_a_process}{folder}/kept")
+    bench.start("touch", f"{process_root}{folder}/kept")
     await bench.reached(types.TASK_STATE_FAILED)
     assert os.listdir(folder) == ["proc"]
 
 
-async def test_an_empty_volume_is_for_whoever_has_it_next(bench: Bench) -> None:
-    """Its worker may have been killed when it had just made the folder."""
+async def test_empty_volume_is_given_to_the_tasks_user(bench: Bench) -> None:
+    """The worker may have been killed just after creating the directory."""
     (bench.state_dir / "volumes/data").mkdir(parents=True)
     bench.start("touch", "/srv/kept", mounts=[types.Mount(source="data", target="/srv")])
     await bench.reached(types.TASK_STATE_COMPLETE)
 
 
-async def test_a_command_inside_of_a_task_writes_nothing_of_its_host_either(bench: Bench) -> None:
+async def test_exec_cannot_write_to_the_host(bench: Bench) -> None:
     bench.start("sleep", "100", user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
     done = await bench.executor.execute(TASK, ["python3", "-c", _TRY])
@@ -134,7 +134,7 @@ _REMOVE: Final = "rm etc/resolv.conf; ln -s ../run/elsewhere/resolv.conf etc"
 
 
 @pytest.mark.parametrize("replace", ["mv new etc/resolv.conf", _REMOVE])
-def test_names_stay_the_tasks_when_its_host_replaces_resolv_conf(tmp_path: Path, replace: str) -> None:
+def test_task_keeps_its_resolv_conf_when_host_replaces_it(tmp_path: Path, replace: str) -> None:
     (tmp_path / "etc").mkdir()
     for name in ("own", "new", "etc/resolv.conf"):
         (tmp_path / name).write_text(name)
@@ -154,27 +154,27 @@ def test_names_stay_the_tasks_when_its_host_replaces_resolv_conf(tmp_path: Path,
             init.kill()
 
 
-async def test_a_task_sees_nothing_of_what_its_host_does(bench: Bench) -> None:
+async def test_host_activity_in_proc_is_masked(bench: Bench) -> None:
     bench.start("grep", "-c", ".", "/proc/interrupts", "/proc/timer_list", user="root")
     await bench.reached(types.TASK_STATE_FAILED)
     assert not re.search(r":[1-9]", bench.log())
 
 
-def test_a_processors_heat_is_hidden(tmp_path: Path) -> None:
+def test_thermal_counters_are_masked(tmp_path: Path) -> None:
     (tmp_path / "cpu11/thermal_throttle").mkdir(parents=True)
     (tmp_path / "online").touch()
-    found = [each for each in rootfs._heat(str(tmp_path)) if Path(each).exists()]
+    found = [each for each in rootfs._thermal_paths(str(tmp_path)) if Path(each).exists()]
     assert found == [str(tmp_path / "cpu11/thermal_throttle")]
 
 
-def test_a_kernel_that_cannot_make_mounts_read_only_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernel_without_mount_setattr_gets_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rootfs, "_SYS_MOUNT_SETATTR", 9999)
-    with pytest.raises(OSError, match=r"cannot guard its files.* Linux 5\.12"):
+    with pytest.raises(OSError, match=r"mounts read-only.* Linux 5\.12"):
         rootfs.close_devices()
 
 
-async def test_a_mount_at_a_link_is_where_that_leads(bench: Bench) -> None:
-    """And under what is mounted there, as by a stack whose program writes to /var/run."""
+async def test_mount_target_follows_symbolic_links(bench: Bench) -> None:
+    """Mounts are ordered by their resolved targets, so /var/run is mounted before /run/inside."""
     mounts = [
         types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run/inside"),
         types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/var/run"),

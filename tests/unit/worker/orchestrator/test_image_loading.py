@@ -1,4 +1,4 @@
-"""`swarmnet image load` at the node: what users save is an image there, and nothing else becomes one."""
+"""Tests of the worker's side of `swarmnet image load`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FILES = [folder("bin"), file("bin/run", b"#!/bin/sh", 0o755)]
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    """In memory: to load an image ends with a sync of its file system, which others may write to."""
+    """Use a tmpfs, because a load ends with syncfs, which is slow on a disk that others write to."""
     with TemporaryDirectory(dir="/dev/shm") as folder:
         yield Path(folder)
 
@@ -52,7 +52,7 @@ async def service(store: ImageStore) -> AsyncIterator[ImageService]:
 async def load(
     service: ImageService, archive: bytes, *, step: int = 1 << 20, name: str = "", origin: str = ""
 ) -> ImageLoad:
-    """As the command line does it."""
+    """Upload an archive in chunks, as the CLI does."""
     load_id, load = secrets.token_hex(8), ImageLoad()
     while not load.done and not load.error:
         data = archive[load.received : load.received + step]
@@ -63,7 +63,7 @@ async def load(
 
 
 def docker_archive(*tags: str, layer: Layer = FILES, architecture: str = "") -> bytes:
-    """As docker wrote it before version 25, with a layer that is there twice by a link."""
+    """Return an archive in docker's format before version 25, with one layer repeated through a link."""
     config = json.dumps(
         {"architecture": architecture or this_architecture(), "config": {"Cmd": ["/bin/run"]}}
     )
@@ -82,7 +82,7 @@ def docker_archive(*tags: str, layer: Layer = FILES, architecture: str = "") -> 
 
 
 def oci_archive(tmp_path: Path, **annotations: str) -> bytes:
-    """A tar of what skopeo copies to `oci:nginx`."""
+    """Return a tar of the layout that skopeo writes to `oci:nginx`."""
     layout = Layout(tmp_path / "nginx")
     layout.finish(layout.layer(FILES), config={"Cmd": ["/bin/run"]})
     index = json.loads((layout.path / "index.json").read_bytes())
@@ -99,10 +99,10 @@ def zstd(raw: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("around", [bytes, gzip.compress, zstd])
-async def test_what_docker_saves_runs_under_its_name(
-    service: ImageService, store: ImageStore, around: Callable[[bytes], bytes]
+async def test_docker_archive_is_loaded_under_its_tags(
+    service: ImageService, store: ImageStore, compress: Callable[[bytes], bytes]
 ) -> None:
-    archive = around(docker_archive("nginx:latest", "registry.example:5000/web/nginx:1"))
+    archive = compress(docker_archive("nginx:latest", "registry.example:5000/web/nginx:1"))
     loaded = await load(service, archive, step=700)
     assert (loaded.error, list(loaded.names)) == ("", ["nginx:latest", "registry.example:5000/web/nginx:1"])
     assert store.names() == (HOST, "nginx", "nginx:latest", "registry.example:5000/web/nginx:1")
@@ -121,7 +121,7 @@ async def test_what_docker_saves_runs_under_its_name(
         ({}, "nginx", "mine", "mine"),
     ],
 )
-async def test_what_skopeo_copies_is_named_after_what_is_known(
+async def test_oci_archive_is_named_by_option_annotation_or_origin(
     service: ImageService,
     store: ImageStore,
     tmp_path: Path,
@@ -138,22 +138,22 @@ async def test_what_skopeo_copies_is_named_after_what_is_known(
 @pytest.mark.parametrize(
     ("archive", "error"),
     [
-        (b"", "it is no archive of images"),
-        (b"no tar at all" * 100, "it is no archive of images"),
-        (gzip.compress(docker_archive("a"), mtime=0)[:-300], "it is no archive of images, or not whole"),
-        (zstd(docker_archive("a"))[:-300], "zstd is damaged or not whole"),
-        (docker_archive("a")[:-12000], "it is no archive of images, or not whole"),
+        (b"", "not an image archive"),
+        (b"no tar at all" * 100, "not an image archive"),
+        (gzip.compress(docker_archive("a"), mtime=0)[:-300], "not an image archive, or truncated"),
+        (zstd(docker_archive("a"))[:-300], "zstd data is corrupt or truncated"),
+        (docker_archive("a")[:-12000], "not an image archive, or truncated"),
         (packed(FILES), "neither a manifest.json nor an index.json"),
-        (docker_archive(), "give one with --name"),
-        (docker_archive("host"), "cannot be the name of an image: give it another one with --name"),
-        (docker_archive("../../up"), "cannot be the name of an image"),
-        (docker_archive("a", architecture="pdp11"), "it is for linux/pdp11, and this host is linux/"),
-        (packed([file("manifest.json", b"[{}]")]), "it is damaged: KeyError"),
+        (docker_archive(), "set one with --name"),
+        (docker_archive("host"), "invalid image name 'host': set another name with --name"),
+        (docker_archive("../../up"), "invalid image name"),
+        (docker_archive("a", architecture="pdp11"), "the image is for linux/pdp11, but this host is linux/"),
+        (packed([file("manifest.json", b"[{}]")]), "the archive is corrupt: KeyError"),
         (packed([file("manifest.json", b"{")]), "Expecting property name"),
-        (packed([file("manifest.json", b"[]")]), "it has no image"),
+        (packed([file("manifest.json", b"[]")]), "the archive has no image"),
     ],
 )
-async def test_anything_else_is_refused_and_leaves_nothing(
+async def test_invalid_archive_is_refused_and_leaves_no_files(
     service: ImageService, store: ImageStore, archive: bytes, error: str
 ) -> None:
     loaded = await load(service, archive)
@@ -162,7 +162,7 @@ async def test_anything_else_is_refused_and_leaves_nothing(
     assert list(store.folder.iterdir()) == []
 
 
-async def test_a_portion_that_is_sent_twice_counts_once(service: ImageService, store: ImageStore) -> None:
+async def test_repeated_chunk_is_written_once(service: ImageService, store: ImageStore) -> None:
     archive = docker_archive("web")
     first = ImagesQuestion(portion=ImagePortion(load_id="x", data=archive[:5000]))
     for _ in range(2):
@@ -171,17 +171,17 @@ async def test_a_portion_that_is_sent_twice_counts_once(service: ImageService, s
     assert (await service.manage(ImagesQuestion(portion=overlapping))).load.received == len(archive)
     last = ImagePortion(load_id="x", offset=len(archive), last=True)
     for _ in range(2):
-        while not (told := (await service.manage(ImagesQuestion(portion=last))).load).done:
-            assert not told.error  # a slow node says after some seconds that it is still at it
+        while not (progress := (await service.manage(ImagesQuestion(portion=last))).load).done:
+            assert not progress.error  # on a slow node, the reply comes before the import ends
     assert store.names() == (HOST, "web")
 
 
-async def test_a_load_that_a_worker_does_not_know_begins_anew(service: ImageService) -> None:
+async def test_unknown_upload_must_start_again(service: ImageService) -> None:
     portion = ImagePortion(load_id="y", offset=10, data=b"x")
     assert "was interrupted" in (await service.manage(ImagesQuestion(portion=portion))).load.error
 
 
-async def test_only_so_many_are_loaded_at_once(service: ImageService) -> None:
+async def test_concurrent_uploads_are_limited(service: ImageService) -> None:
     for number in range(4):
         portion = ImagePortion(load_id=str(number), data=b"x")
         assert not (await service.manage(ImagesQuestion(portion=portion))).load.error
@@ -191,21 +191,23 @@ async def test_only_so_many_are_loaded_at_once(service: ImageService) -> None:
     )
 
 
-async def test_a_closed_service_leaves_no_half_image(service: ImageService, store: ImageStore) -> None:
+async def test_closing_the_service_removes_partial_uploads(service: ImageService, store: ImageStore) -> None:
     await service.manage(ImagesQuestion(portion=ImagePortion(load_id="z", data=docker_archive("a")[:4000])))
     assert len(list(store.folder.iterdir())) == 1
     await service.close()
     assert list(store.folder.iterdir()) == []
 
 
-async def test_an_image_goes_while_another_load_ends(service: ImageService, store: ImageStore) -> None:
-    """Its folder is listed, and gone when somebody looks how old it is: as a link that leads nowhere."""
+async def test_removal_tolerates_an_upload_ending_concurrently(
+    service: ImageService, store: ImageStore
+) -> None:
+    """A dangling link simulates an upload directory that disappears between listing and stat."""
     await load(service, docker_archive("web"))
     (store.folder / ".loading-1").symlink_to("nowhere")
     assert not (await service.manage(ImagesQuestion(remove="web"))).images
 
 
-async def test_an_image_that_goes_while_all_are_listed_is_none(
+async def test_listing_skips_an_image_removed_concurrently(
     service: ImageService, store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await load(service, docker_archive("web"))
@@ -214,7 +216,7 @@ async def test_an_image_that_goes_while_all_are_listed_is_none(
     assert [each.name for each in store.stored()] == ["web"]
 
 
-async def test_an_image_tells_what_it_is_and_goes_when_nobody_uses_it(
+async def test_image_is_listed_and_removable_only_when_unused(
     service: ImageService, store: ImageStore, tmp_path: Path
 ) -> None:
     await load(service, docker_archive("web:2"))
@@ -236,15 +238,13 @@ async def test_an_image_tells_what_it_is_and_goes_when_nobody_uses_it(
         await service.manage(ImagesQuestion(remove="web:2"))
 
 
-async def test_a_new_image_takes_the_place_of_the_one_with_its_name(
-    service: ImageService, store: ImageStore
-) -> None:
+async def test_loading_replaces_the_image_of_the_same_name(service: ImageService, store: ImageStore) -> None:
     await load(service, docker_archive("web"))
     old = (await store.prepare("web", "old")).root
     await load(service, docker_archive("web", layer=[file("new")]))
     assert ((await store.prepare("web", "new")).root / "new").exists()
     await service.sweep()
-    assert (old / "bin/run").exists()  # its task runs on
+    assert (old / "bin/run").exists()  # still in use by its task
     store.release("old")
     await asyncio.gather(service.sweep())
     assert not old.exists()

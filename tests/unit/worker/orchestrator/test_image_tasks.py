@@ -1,4 +1,4 @@
-"""Tasks of images in a worker's own store: what the image says of them, and images that come and go."""
+"""Tests of tasks that run on images from the worker's store."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MAY_BIND = b"\x01\x00\x00\x02" + _NET_BIND_SERVICE.to_bytes(4, "little") + byte
 
 
 def _layer(root: Path) -> Layer:
-    """All files below a folder; a shell may use ports below 1024."""
+    """Return a layer with all files under `root`, giving `sh` the file capability NET_BIND_SERVICE."""
     entries = []
     for path in sorted(root.rglob("*")):
         name = str(path.relative_to(root))
@@ -35,9 +35,7 @@ def _layer(root: Path) -> Layer:
     return entries
 
 
-async def test_an_image_says_who_its_tasks_are_what_they_may_and_how_they_stop(
-    bench: Bench, mini: Path
-) -> None:
+async def test_image_sets_user_file_capabilities_and_stop_signal(bench: Bench, mini: Path) -> None:
     layout = Layout(bench.state_dir / "store/web")
     names = [file("etc/passwd", b"web:x:1000:50::/:\n"), file("etc/group", b"audio:x:7:web\n")]
     script = "while read -r name value; do case $name in Uid:|Groups:|CapEff:) echo $value;; esac; done"
@@ -47,15 +45,15 @@ async def test_an_image_says_who_its_tasks_are_what_they_may_and_how_they_stop(
     bench.start(image="web", cap_add=["SETUID"])
     await bench.reached(types.TASK_STATE_RUNNING)
     async with asyncio.timeout(TIMEOUT_S):
-        while not bench.log().endswith("up\n"):  # noqa: ASYNC110 - a file says nothing
+        while not bench.log().endswith("up\n"):  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     bench.executor.stop(TASK)
     await bench.reached(types.TASK_STATE_SHUTDOWN)
     assert bench.log().splitlines() == ["1000 1000 1000 1000", "7", f"{_NET_BIND_SERVICE:016x}", "up", "bye"]
 
 
-async def test_a_task_is_checked_as_its_image_says_and_its_service_changes(bench: Bench, mini: Path) -> None:
-    """Docker has it so: what the service does not name is the image's."""
+async def test_service_overrides_parts_of_the_images_health_check(bench: Bench, mini: Path) -> None:
+    """As in docker, settings that the service leaves unset come from the image."""
     layout = Layout(bench.state_dir / "store/web")
     check = {"Test": ["CMD", "sh", "-c", "echo ill; exit 1"], "Interval": 10**8, "Retries": 1}
     config = {"Cmd": ["sh", "-c", "while :; do :; done"], "Healthcheck": check}
@@ -65,9 +63,9 @@ async def test_a_task_is_checked_as_its_image_says_and_its_service_changes(bench
 
     own = ImageStore(bench.state_dir / "store", bench.state_dir / "images")
     image = await own.prepare("web", "another")
-    asked = types.HealthCheck(retries=7)
-    asked.timeout.FromMilliseconds(2500)
-    fields = fields_of(types.ServiceSpec(health=asked), (), Volumes(mini, mini), health=image.health)
+    override = types.HealthCheck(retries=7)
+    override.timeout.FromMilliseconds(2500)
+    fields = fields_of(types.ServiceSpec(health=override), (), Volumes(mini, mini), health=image.health)
     assert [value for name, value in fields if name == "check"] == ["sh", "-c", "echo ill; exit 1"]
     assert [value for name, value in fields if name == "check_times_s"] == ["0.1", "2.5", "0.0", "5.0"]
     assert ("check_retries", "7") in fields
@@ -77,7 +75,7 @@ async def test_a_task_is_checked_as_its_image_says_and_its_service_changes(bench
     ]
 
 
-async def test_the_first_tasks_of_a_new_image_all_run(bench: Bench, mini: Path) -> None:
+async def test_concurrent_first_tasks_of_an_image_all_run(bench: Bench, mini: Path) -> None:
     layout = Layout(bench.state_dir / "store/web")
     layout.finish(layout.layer(_layer(mini)), config={"Cmd": ["sh", "-c", "kill -STOP $$"]})
     ids = [f"task{number}" for number in range(6)]
@@ -91,8 +89,8 @@ async def test_the_first_tasks_of_a_new_image_all_run(bench: Bench, mini: Path) 
     assert len(os.listdir(bench.state_dir / "images")) == 1
 
 
-async def test_images_are_seen_while_the_worker_runs(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executors, "_LOOK_S", 0.01)
+async def test_store_changes_are_noticed_while_running(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executors, "_SCAN_S", 0.01)
     monkeypatch.setattr(executors, "_SWEEP_S", 0.01)
     store, unpacked = bench.state_dir / "store", bench.state_dir / "images"
     both = Executors(bench.executor, ImageStore(store, unpacked), bench.changes.set)

@@ -1,4 +1,4 @@
-"""A task that uses up root's inotify is ended, and no other one."""
+"""Tests that the inotify watchdog kills only a task that exhausts root's limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ for _ in range(6):
 os.fork() and print("up", flush=True)
 signal.pause()
 """
-"""Has 6 instances with 12 watches, each in two processes."""
+"""A program that holds 6 instances with 12 watches, shared between two processes."""
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ signal.pause()
         ({"a": 65, "b": 20}, "a"),
         ({"a": 64, "b": 64}, None),
         ({f"t{each}": 1 for each in range(128)}, None),
-        ({}, None),  # the host's own processes have them all
+        ({}, None),  # only host processes hold instances
     ],
 )
 def test_only_a_task_with_more_than_half_is_ended(held: dict[str, int], ended: str | None) -> None:
@@ -41,8 +41,8 @@ def test_only_a_task_with_more_than_half_is_ended(held: dict[str, int], ended: s
 
 
 @pytest.fixture
-def nothing_handed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a kernel that cannot: what a task has counts as its user's."""
+def no_accounting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable per-task accounting, as on an old kernel, so that instances are charged to the task's user."""
     monkeypatch.setattr(launch_fields, "handed_over", lambda: b"")
 
 
@@ -52,37 +52,37 @@ async def _hold(bench: Bench, user: str) -> None:
     await _written(bench, "up\n")
 
 
-def _is_given_up(bench: Bench) -> bool:
+def _was_killed(bench: Bench) -> bool:
     return taskdir.directory(bench.state_dir, TASK).status().unhealthy != ""
 
 
-@pytest.mark.usefixtures("nothing_handed_over")
+@pytest.mark.usefixtures("no_accounting")
 @pytest.mark.parametrize(("kind", "number"), [(INSTANCES, 6), (WATCHES, 12)])
-async def test_a_task_that_has_most_is_ended_and_says_why(bench: Bench, kind: str, number: int) -> None:
+async def test_offending_task_is_killed_with_a_reason(bench: Bench, kind: str, number: int) -> None:
     await _hold(bench, "root")
     relieve(bench.state_dir, kind, 2 * number)
-    assert not _is_given_up(bench)
+    assert not _was_killed(bench)
     relieve(bench.state_dir, kind, 2 * number - 1)
     why = f"it had {number} of the {2 * number - 1} inotify {kind} that root may have on this host"
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == why
 
 
-async def test_what_counts_as_the_tasks_own_is_not_roots(bench: Bench) -> None:
+async def test_instances_with_per_task_accounting_are_ignored(bench: Bench) -> None:
     await _hold(bench, "root")
     relieve(bench.state_dir, INSTANCES, 1)
-    assert not _is_given_up(bench)
+    assert not _was_killed(bench)
 
 
-@pytest.mark.usefixtures("nothing_handed_over")
-async def test_what_other_users_have_is_not_roots(bench: Bench) -> None:
+@pytest.mark.usefixtures("no_accounting")
+async def test_instances_of_other_users_are_ignored(bench: Bench) -> None:
     await _hold(bench, "nobody")
     relieve(bench.state_dir, INSTANCES, 1)
-    assert not _is_given_up(bench)
+    assert not _was_killed(bench)
 
 
 @pytest.mark.parametrize("kind", [INSTANCES, WATCHES])
-def test_used_up_is_what_root_can_have_no_more_of(kind: str) -> None:
-    """The limits are those of a user namespace of its own."""
+def test_exhaustion_is_detected(kind: str) -> None:
+    """The limits are lowered in a private user namespace."""
     assert used_up() == ""
     script = f'echo 0 >/proc/sys/user/max_inotify_{kind}; exec "$0" -c "$1"'
     look = "from swarmnet.worker.orchestrator.sandbox.inotify_guard import used_up; print(used_up())"

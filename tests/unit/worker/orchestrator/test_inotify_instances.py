@@ -1,4 +1,4 @@
-"""What a task has of inotify counts as its own: on this host's kernel, with real tasks."""
+"""Tests that inotify instances are accounted per task, with real tasks."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ print(take(0))
 """
 
 
-async def test_a_task_that_takes_all_takes_its_own(bench: Bench) -> None:
+async def test_exhausting_inotify_affects_only_the_task(bench: Bench) -> None:
     await takes_its_own(bench)
 
 
 async def takes_its_own(bench: Bench) -> None:
-    """Outside of the task, a program of the same user still gets one; inside of it none does."""
+    """Check that a task can exhaust its own inotify instances without affecting the same user on the host."""
     bench.start(_PYTHON, "-c", _TAKE_ALL, user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, f"{_LIMIT} EMFILE\n")
@@ -61,15 +61,15 @@ async def takes_its_own(bench: Bench) -> None:
     assert (await bench.executor.execute(TASK, [_PYTHON, "-c", _TAKE_ONE])).out == b"False\n"
 
 
-async def test_instances_are_as_the_program_asked_for_them(bench: Bench) -> None:
+async def test_inotify_flags_and_errors_are_preserved(bench: Bench) -> None:
     bench.start(_PYTHON, "-c", _KINDS)
     await bench.reached(types.TASK_STATE_COMPLETE)
     kinds = "(False, False) (False, False) (True, False) (False, True) (True, True) EINVAL"
     assert bench.log().splitlines() == [kinds, "new", "EMFILE"]
 
 
-async def test_what_a_command_leaves_in_the_task_still_gets_them(bench: Bench) -> None:
-    """It has a session of its own, or it would end with the command."""
+async def test_background_process_of_exec_can_still_use_inotify(bench: Bench) -> None:
+    """The process needs its own session, or it would be killed with the command."""
     bench.start("sh", "-c", "mkfifo /tmp/apart /tmp/go /tmp/got; echo up; cat /tmp/got; sleep 100")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "up\n")
@@ -80,7 +80,7 @@ async def test_what_a_command_leaves_in_the_task_still_gets_them(bench: Bench) -
     await _written(bench, "up\nTrue\n")
 
 
-async def test_a_task_runs_on_a_kernel_that_hands_no_calls_over(
+async def test_inotify_works_without_seccomp_notifications(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launch_fields, "handed_over", lambda: b"")

@@ -1,4 +1,4 @@
-"""Text from an image or an operator stays text: none becomes another field of what starts a task."""
+"""Tests that strings from images and operators cannot inject fields into the shim's spec."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from swarmnet.worker.orchestrator.shim.taskfiles import encode_mount
 
 __all__ = ["bench", "mini", "namespace"]
 
-_MORE = "A=1\0capabilities=21\0mount=bind\x01/etc\x01/mine\x01\x01"
+_INJECTION = "A=1\0capabilities=21\0mount=bind\x01/etc\x01/mine\x01\x01"
 
 
 @pytest.mark.parametrize(
     ("config", "what"),
     [
-        ({"Env": [_MORE]}, "environment"),
+        ({"Env": [_INJECTION]}, "environment"),
         ({"Env": ["=x"]}, "environment"),
-        ({"Cmd": ["sh", _MORE]}, "command"),
+        ({"Cmd": ["sh", _INJECTION]}, "command"),
         ({"Cmd": ["sh", 7]}, "command"),
-        ({"Entrypoint": [_MORE]}, "command"),
-        ({"WorkingDir": f"/{_MORE}"}, "working directory"),
+        ({"Entrypoint": [_INJECTION]}, "command"),
+        ({"WorkingDir": f"/{_INJECTION}"}, "working directory"),
         ({"WorkingDir": "/\ud800"}, "working directory"),
     ],
 )
-async def test_an_image_with_more_than_text_starts_nothing(
+async def test_image_with_invalid_strings_is_rejected(
     bench: Bench, mini: Path, config: dict[str, Any], what: str
 ) -> None:
     (mini.parent / "config.json").write_text(json.dumps({"config": {"Cmd": ["sh"], **config}}))
@@ -51,14 +51,14 @@ async def test_a_variable_of_an_image_without_a_value_is_empty(bench: Bench, min
     assert bench.log() == ".\n"
 
 
-async def test_a_command_inside_of_a_task_is_text_as_well(bench: Bench) -> None:
+async def test_exec_command_with_nul_is_rejected(bench: Bench) -> None:
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)
     with pytest.raises(FailedPrecondition, match="the task's command cannot be"):
         await bench.executor.execute(TASK, ["echo", "a\0b"])
 
 
-_ASKED: list[tuple[str, Callable[[types.ServiceSpec, str], object]]] = [
+_FIELDS: list[tuple[str, Callable[[types.ServiceSpec, str], object]]] = [
     ("command", lambda spec, text: spec.command.append(text)),
     ("entrypoint", lambda spec, text: spec.entrypoint.append(text)),
     ("env", lambda spec, text: spec.env.append(f"A={text}")),
@@ -74,8 +74,8 @@ _ASKED: list[tuple[str, Callable[[types.ServiceSpec, str], object]]] = [
 ]
 
 
-@pytest.mark.parametrize(("name", "put"), _ASKED, ids=[name for name, _ in _ASKED])
-def test_managers_refuse_a_nul_character_by_the_name_of_its_field(
+@pytest.mark.parametrize(("name", "put"), _FIELDS, ids=[name for name, _ in _FIELDS])
+def test_managers_reject_nul_and_name_the_field(
     name: str, put: Callable[[types.ServiceSpec, str], object]
 ) -> None:
     spec = types.ServiceSpec(name="web", image="host", replicas=1)
@@ -86,26 +86,26 @@ def test_managers_refuse_a_nul_character_by_the_name_of_its_field(
     assert refusal.value.message == f"{name} has a NUL character"
 
 
-def _value(dice: random.Random, depth: int = 3) -> object:
-    text = "".join(dice.choice("\0\x01=:,deil0123456789é\udcff") for _ in range(dice.randrange(12)))
-    kinds = [text, dice.randrange(-(10**9), 10**9)]
+def _value(rng: random.Random, depth: int = 3) -> object:
+    text = "".join(rng.choice("\0\x01=:,deil0123456789é\udcff") for _ in range(rng.randrange(12)))
+    kinds = [text, rng.randrange(-(10**9), 10**9)]
     if depth:
-        inner = [_value(dice, depth - 1) for _ in range(dice.randrange(4))]
+        inner = [_value(rng, depth - 1) for _ in range(rng.randrange(4))]
         kinds += [inner, {f"{text}{n}": each for n, each in enumerate(inner)}]
-    return dice.choice(kinds)
+    return rng.choice(kinds)
 
 
-def test_whatever_is_written_is_read_as_it_was_and_a_part_of_it_never() -> None:
-    dice = random.Random(7)
+def test_bencode_round_trips_and_rejects_truncation() -> None:
+    rng = random.Random(7)
     for _ in range(500):
-        value = _value(dice)
+        value = _value(rng)
         raw = bencode.encode(value)
         assert bencode.decode(raw) == value
         with pytest.raises(ValueError):
-            bencode.decode(raw[: dice.randrange(len(raw))])
+            bencode.decode(raw[: rng.randrange(len(raw))])
 
 
-def test_a_value_is_never_another_field() -> None:
+def test_value_cannot_inject_a_field() -> None:
     fields = [
         ("variable", "A=1\0capabilities=21"),
         ("mount", encode_mount("bind", "/a\x01", "/b", read_only=True)),
@@ -114,10 +114,8 @@ def test_a_value_is_never_another_field() -> None:
     assert decoded == {name: [value] for name, value in fields}
 
 
-async def test_a_task_of_an_earlier_release_is_adopted_with_all_that_it_has(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its files are written as that release did, by its worker and its shim."""
+async def test_task_started_by_0_1_0_is_adopted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The spec and status files are written in the format of release 0.1.0."""
 
     def encode(fields: list[tuple[str, str]]) -> bytes:
         return b"".join(f"{name}={value}\0".encode() for name, value in fields)

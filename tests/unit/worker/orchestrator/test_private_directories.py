@@ -1,4 +1,4 @@
-"""No task sees what belongs to swarmnet's daemons on its host, wherever they keep it."""
+"""Tests that tasks cannot see the directories and sockets of swarmnet's daemons."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ __all__ = ["bench", "mini", "namespace"]
 
 @pytest.fixture
 def usual(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """In place of /var/lib/swarmnet: with the state of a manager that does not run."""
+    """Create a substitute for /var/lib/swarmnet that holds the state of a stopped manager."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         Path(folder, "manager").mkdir()
         Path(folder, "manager/kek").write_text("secret")
-        monkeypatch.setattr(private, "_USUAL", (Path(folder),))
+        monkeypatch.setattr(private, "_DEFAULT_DIRECTORIES", (Path(folder),))
         yield Path(folder)
 
 
-async def test_neither_the_state_of_a_manager_nor_its_sockets_are_seen(
+async def test_manager_state_and_sockets_are_hidden(
     bench: Bench, mini: Path, usual: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    beside = Manager(tmp_path_factory.mktemp("beside"))
-    await beside.start()
+    manager = Manager(tmp_path_factory.mktemp("beside"))
+    await manager.start()
     try:
-        assert os.listdir(beside.folder / "state")
-        theirs = (usual, beside.folder / "state", beside.folder / "run", bench.state_dir)
-        bench.start("sh", "-c", f"find {' '.join(map(str, theirs))} 2>/dev/null; echo $?", user="root")
+        assert os.listdir(manager.folder / "state")
+        paths = (usual, manager.folder / "state", manager.folder / "run", bench.state_dir)
+        bench.start("sh", "-c", f"find {' '.join(map(str, paths))} 2>/dev/null; echo $?", user="root")
         await bench.reached(types.TASK_STATE_COMPLETE)
-        assert bench.log().splitlines() == [str(usual), "1"], "the others are in its host's /tmp"
+        assert bench.log().splitlines() == [str(usual), "1"], "the others are under the host's /tmp"
     finally:
-        await beside.stop()
+        await manager.stop()
 
 
-async def test_nor_those_of_a_daemon_that_comes_after_the_task(bench: Bench) -> None:
+async def test_directories_of_a_later_daemon_are_hidden(bench: Bench) -> None:
     async def seen(folder: str) -> bytes:
         return (await bench.executor.execute(TASK, ["ls", folder])).out
 
@@ -60,7 +60,7 @@ async def test_nor_those_of_a_daemon_that_comes_after_the_task(bench: Bench) -> 
     hidden = private_watch.look(bench.state_dir, (), {})
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         os.mkdir(f"{folder}/kek")
-        assert await seen(folder) == b"kek\n", "the control"
+        assert await seen(folder) == b"kek\n", "visible before the check"
         hidden = private_watch.look(bench.state_dir, [Path(folder)], hidden)
         assert await seen(folder) == b""
         assert os.listdir(folder) == ["kek"]
@@ -68,34 +68,36 @@ async def test_nor_those_of_a_daemon_that_comes_after_the_task(bench: Bench) -> 
 
 
 @pytest.mark.slow
-async def test_nor_while_a_manager_is_restarted(tmp_path: Path) -> None:
+async def test_stopped_managers_directories_stay_private(tmp_path: Path) -> None:
     manager = Manager(tmp_path)
     await manager.start()
     try:
         assert tmp_path / "state" in private.directories([])
     finally:
         await manager.stop()
-    private._locked.cache_clear()  # as a minute later
+    private._cached_lock_holder_directories.cache_clear()  # as if the cache had expired
     assert tmp_path / "state" in private.directories([])
 
 
-async def test_nor_are_they_among_bound_files(bench: Bench, mini: Path, usual: Path) -> None:
+async def test_private_directories_are_covered_inside_bind_mounts(
+    bench: Bench, mini: Path, usual: Path
+) -> None:
     mounts = [types.Mount(type=types.MOUNT_TYPE_BIND, source=str(usual.parent), target="/run/all")]
     bench.start("ls", "-A", f"/run/all/{usual.name}", image="mini", mounts=mounts)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == ""
 
 
-async def test_nor_can_they_be_bound(bench: Bench, usual: Path) -> None:
+async def test_private_directory_cannot_be_a_bind_source(bench: Bench, usual: Path) -> None:
     source = str(usual / "manager")
     bench.start("true", mounts=[types.Mount(type=types.MOUNT_TYPE_BIND, source=source, target="/run/all")])
     assert "does not exist" in (await bench.reached(types.TASK_STATE_REJECTED)).message
 
 
-async def test_nor_does_a_link_lead_there_that_comes_while_the_task_starts(
+async def test_bind_source_swapped_for_a_link_during_start_is_refused(
     bench: Bench, usual: Path, replaced: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another task may write where the source is."""
+    """Another task may have write access to the source's directory."""
     begin = bench.executor._starter.start
 
     def start_later(directory: TaskDirectory, launch: Launch, files: int) -> tuple[int, int]:
@@ -107,11 +109,11 @@ async def test_nor_does_a_link_lead_there_that_comes_while_the_task_starts(
     mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(replaced), target="/run/key")
     bench.start("cat", "/run/key", user="root", mounts=[mount])
     message = (await bench.reached(types.TASK_STATE_REJECTED)).message
-    assert message == f"cannot start: cannot mount {replaced}: a link came there meanwhile"
+    assert message == f"cannot start: cannot mount {replaced}: the path was replaced by a symbolic link"
 
 
 @pytest.mark.parametrize(("name", "reached"), [("docker-read-only.sock", True), ("manager.sock", False)])
-async def test_a_task_may_be_given_dockers_api_alone(
+async def test_only_the_docker_api_socket_can_be_mounted(
     bench: Bench, usual: Path, name: str, reached: bool
 ) -> None:
     with socket.socket(socket.AF_UNIX) as served:
@@ -123,9 +125,7 @@ async def test_a_task_may_be_given_dockers_api_alone(
         await bench.reached(state)
 
 
-def test_directories_are_those_that_links_lead_to_and_none_is_inside_of_another(
-    tmp_path: Path, usual: Path
-) -> None:
+def test_directories_are_resolved_and_not_nested(tmp_path: Path, usual: Path) -> None:
     (tmp_path / "disk/worker").mkdir(parents=True)
     (tmp_path / "link").symlink_to("disk")
     own = (tmp_path / "link", tmp_path / "link/worker", tmp_path / "absent")
@@ -145,24 +145,26 @@ def test_a_directory_is_private_wherever_it_is_mounted(tmp_path: Path, usual: Pa
         subprocess.run(["umount", place], check=True)
 
 
-async def test_a_task_that_calls_itself_a_manager_hides_nothing(bench: Bench, usual: Path) -> None:
+async def test_task_posing_as_a_manager_hides_nothing(bench: Bench, usual: Path) -> None:
     script = "import fcntl, time; held = open('/run/own', 'w'); fcntl.flock(held, fcntl.LOCK_EX)"
     script += "; print(flush=True); time.sleep(100)"
     mounts = [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/run")]
     bench.start("python3", "-c", script, "swarmnet-manager", "--state-dir=/etc", mounts=mounts)
     await bench.reached(types.TASK_STATE_RUNNING)
     async with asyncio.timeout(TIMEOUT_S):
-        while not bench.log():  # noqa: ASYNC110 - a file says nothing
+        while not bench.log():  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     assert Path("/etc") not in private.directories([])
 
 
-def test_a_workers_images_are_private_wherever_they_are() -> None:
-    assert list(private._given(["swarmnet-worker", "--image-store=/srv/images"])) == [Path("/srv/images")]
+def test_custom_image_store_is_private() -> None:
+    assert list(private._directory_options(["swarmnet-worker", "--image-store=/srv/images"])) == [
+        Path("/srv/images")
+    ]
 
 
-def test_a_command_line_that_no_daemon_would_take_stops_nobody(tmp_path: Path) -> None:
-    """Whoever has a lock may call himself a manager."""
+def test_invalid_daemon_command_line_is_ignored(tmp_path: Path) -> None:
+    """Any process that holds a lock can name itself swarmnet-manager."""
     script = "import fcntl, sys; held = open(sys.argv[-1], 'w'); fcntl.flock(held, fcntl.LOCK_EX)"
     script += "; print(flush=True); sys.stdin.read()"
     words = ["swarmnet-manager", "--state-dir", "--run-dir", str(tmp_path / "held")]
@@ -170,7 +172,7 @@ def test_a_command_line_that_no_daemon_would_take_stops_nobody(tmp_path: Path) -
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        private._locked.cache_clear()
+        private._cached_lock_holder_directories.cache_clear()
         try:
             assert tmp_path not in private.directories([])
         finally:
@@ -178,7 +180,7 @@ def test_a_command_line_that_no_daemon_would_take_stops_nobody(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("name", [b"caf\xe9", b"\rUid:\t0\t0\t0\t0"])
-def test_a_process_is_not_roots_whatever_it_calls_itself(name: bytes) -> None:
+def test_process_name_cannot_fake_root(name: bytes) -> None:
     octal = "".join(f"\\{each:03o}" for each in name)
     command = ["sh", "-c", f"printf '{octal}' > /proc/$$/comm; echo; read _"]  # this Python may be in /root
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, user=65534) as process:
@@ -190,8 +192,8 @@ def test_a_process_is_not_roots_whatever_it_calls_itself(name: bytes) -> None:
         assert seen[0] == 65534
 
 
-def test_a_daemons_clients_are_no_new_daemons(tmp_path: Path) -> None:
-    """For a new one all locks of the host are listed, which holds up the start of a task."""
+def test_client_connections_do_not_count_as_new_daemons(tmp_path: Path) -> None:
+    """A new daemon socket triggers a read of /proc/locks, which delays a task's start."""
     path = str(tmp_path / "manager.sock")
 
     def seen() -> set[str]:
@@ -213,8 +215,8 @@ def test_a_daemons_clients_are_no_new_daemons(tmp_path: Path) -> None:
         assert len(seen() - first) == 1
 
 
-def test_whatever_name_a_socket_has_tasks_start() -> None:
-    """Any user of the host chooses some."""
+def test_unusual_socket_names_cause_no_error() -> None:
+    """Any host user can choose a socket's name."""
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as here,
         closing(socket.socket(socket.AF_UNIX)) as abstract,
@@ -233,7 +235,7 @@ def test_whatever_name_a_socket_has_tasks_start() -> None:
 
 
 @pytest.mark.parametrize("name", [b"/caf\xe9", b"/\r"])
-async def test_no_task_speaks_to_a_service_whatever_that_calls_its_socket(bench: Bench, name: bytes) -> None:
+async def test_host_socket_with_unusual_name_is_masked(bench: Bench, name: bytes) -> None:
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as here,
         closing(socket.socket(socket.AF_UNIX)) as service,
@@ -248,21 +250,21 @@ async def test_no_task_speaks_to_a_service_whatever_that_calls_its_socket(bench:
 
 @pytest.fixture
 def replaced(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A file that was a socket when the worker looked. Another one is gone by now."""
+    """Make `sockets` report one path that is now a regular file, which is returned, and one that is gone."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as here:
         (file := Path(here, "file")).write_text("seen")
         monkeypatch.setattr(private, "sockets", lambda: (Path(here, "gone"), file))
         yield file
 
 
-async def test_what_has_taken_the_place_of_a_socket_stays(bench: Bench, replaced: Path) -> None:
-    """Whoever has a socket may put a link to another folder there while a task starts."""
+async def test_file_that_replaced_a_socket_is_not_masked(bench: Bench, replaced: Path) -> None:
+    """A socket's owner can replace it with a link to another directory while a task starts."""
     bench.start("cat", str(replaced), user="root")
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == "seen\n"
 
 
-def test_tasks_start_while_a_process_ends_whose_folder_names_a_socket() -> None:
+def test_socket_path_through_an_exiting_process_causes_no_error() -> None:
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as here,
         closing(socket.socket(socket.AF_UNIX)) as bound,
@@ -272,7 +274,7 @@ def test_tasks_start_while_a_process_ends_whose_folder_names_a_socket() -> None:
         bound.bind(name)
         process.kill()
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-        with pytest.raises(FileNotFoundError):  # the link is there, and leads nowhere
+        with pytest.raises(FileNotFoundError):  # the link exists but cannot be read
             Path(name).parent.readlink()
         assert not {each for each in private.sockets() if each.match("socket") and here in str(each)}
         assert Path(name) not in private.directories([Path(name)])

@@ -1,4 +1,4 @@
-"""Tasks that run while their worker's state directory is copied, moved or put back: none is forgotten."""
+"""Tests that running tasks are found after the worker's state directory is copied, moved or restored."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["bench", "namespace"]
 
 
 async def _running(bench: Bench) -> int:
-    """The shim of a task whose worker has gone."""
+    """Start a task, close its executor, and return the shim's pid."""
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)
     await bench.executor.close()
@@ -38,21 +38,19 @@ async def _until_over(bench: Bench, pid: int) -> None:
 
 
 def _copy(folder: Path, to: Path) -> None:
-    """As an operator does: `shutil` has no copies of sockets."""
+    """Copy with `cp -a`, because `shutil` cannot copy sockets."""
     subprocess.run(["cp", "-a", folder, to], check=True)
 
 
 def _copy_in_place(folder: Path) -> None:
-    """As onto a larger disk that is mounted there then."""
+    """Replace a directory with a copy of itself, as when it is moved to a larger disk."""
     _copy(folder, folder.with_name("larger"))
     shutil.rmtree(folder)
     folder.with_name("larger").rename(folder)
 
 
 @pytest.mark.parametrize(("entering", "home"), [((), Path("/tasks/t1")), (("unshare", "--net"), None)])
-def test_shims_of_other_hosts_of_this_kernel_are_none_of_ours(
-    entering: tuple[str, ...], home: Path | None
-) -> None:
+def test_shims_in_other_network_namespaces_are_ignored(entering: tuple[str, ...], home: Path | None) -> None:
     program = "import sys; print(flush=True); sys.stdin.read()"
     command = [*entering, sys.executable, "-c", program, "shim.run()", "/tasks/t1"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shim:
@@ -62,7 +60,7 @@ def test_shims_of_other_hosts_of_this_kernel_are_none_of_ours(
         assert shim_processes.by_directory().get(Path("/tasks/t1")) == (shim.pid if home else None)
 
 
-async def test_a_task_goes_on_when_its_workers_directory_is_copied(bench: Bench) -> None:
+async def test_task_is_adopted_after_state_directory_is_copied(bench: Bench) -> None:
     pid = await _running(bench)
     _copy_in_place(bench.state_dir / "tasks")
     await _next_worker(bench)
@@ -72,7 +70,7 @@ async def test_a_task_goes_on_when_its_workers_directory_is_copied(bench: Bench)
     await _until_over(bench, pid)
 
 
-async def test_a_task_goes_on_when_its_workers_directory_is_elsewhere(bench: Bench, tmp_path: Path) -> None:
+async def test_task_is_adopted_after_state_directory_is_moved(bench: Bench, tmp_path: Path) -> None:
     pid = await _running(bench)
     bench.state_dir = tmp_path / "elsewhere"
     bench.state_dir.mkdir()
@@ -84,7 +82,7 @@ async def test_a_task_goes_on_when_its_workers_directory_is_elsewhere(bench: Ben
     await _until_over(bench, pid)
 
 
-async def test_a_task_that_an_older_copy_does_not_know_is_ended(bench: Bench) -> None:
+async def test_task_missing_from_restored_state_is_killed(bench: Bench) -> None:
     pid = await _running(bench)
     shutil.rmtree(bench.state_dir / "tasks")
     await _next_worker(bench)
@@ -92,7 +90,7 @@ async def test_a_task_that_an_older_copy_does_not_know_is_ended(bench: Bench) ->
     await _until_over(bench, pid)
 
 
-async def test_a_copy_with_a_torn_status_does_not_leave_the_task_running(bench: Bench) -> None:
+async def test_task_with_corrupt_copied_status_is_killed(bench: Bench) -> None:
     pid = await _running(bench)
     _copy_in_place(bench.state_dir / "tasks")
     (taskdir.directory(bench.state_dir, TASK).path / "status").write_bytes(b"")
@@ -101,7 +99,7 @@ async def test_a_copy_with_a_torn_status_does_not_leave_the_task_running(bench: 
     await _until_over(bench, pid)
 
 
-def test_an_engine_knows_its_workers_containers_after_a_move(tmp_path: Path) -> None:
+def test_container_owner_label_survives_a_move(tmp_path: Path) -> None:
     before, after = tmp_path / "before", tmp_path / "after"
     before.mkdir()
     assert owner_of(before) == before

@@ -1,4 +1,4 @@
-"""The fork server: nobody can tell its shims from others, and no task needs it. Root only."""
+"""Tests that forked shims match directly started ones, and that the fork server is optional. Need root."""
 
 from __future__ import annotations
 
@@ -25,31 +25,31 @@ _SAME = ("cgroup", "cmdline", "comm", "environ", "limits", "loginuid", "oom_scor
 _OWN = re.compile(
     r"^(\w*[Pp]id|Tgid|State|FDSize|NS\w+|SigQ|Vm\w+|Rss\w+|\w+_ctxt_switches):.*\n", re.MULTILINE
 )
-"""What differs between any two processes in /proc/PID/status."""
+"""The lines of /proc/PID/status that differ between any two processes."""
 
 
 def _children(pid: int) -> dict[int, str]:
-    """Their command lines."""
+    """Return the command lines of a process's children, by pid."""
     command_lines = {}
     for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has exited
             if _numbers(folder)[0] == pid:
                 command_lines[int(folder.name)] = (folder / "cmdline").read_text()
     return command_lines
 
 
 def _numbers(folder: Path) -> list[int]:
-    """A process's parent, group, session and terminal."""
+    """Return a process's parent, group, session and terminal."""
     return [int(each) for each in (folder / "stat").read_text().rpartition(")")[2].split()[1:5]]
 
 
-def _ours(program: str) -> list[int]:
-    """This process's children that run it."""
+def _children_running(program: str) -> list[int]:
+    """Return the pids of this process's children that run `program`."""
     return [each for each, line in _children(os.getpid()).items() if f"{program}.run()" in line]
 
 
 async def _run(bench: Bench) -> int:
-    """A new task, in place of the last one: the pid of its shim."""
+    """Replace the test's task with a new one, and return its shim's pid."""
     if TASK in bench.executor.statuses():
         bench.executor.forget(TASK)
         await bench.until(lambda: TASK not in bench.executor.statuses())
@@ -62,8 +62,8 @@ def _descriptors(pid: int) -> Mapping[str, str]:
     return {each.name: os.readlink(each).split(":")[0] for each in Path(f"/proc/{pid}/fd").iterdir()}
 
 
-def _seen(pid: int) -> Iterator[object]:
-    """All that others see of a process, but for its own numbers."""
+def _properties(pid: int) -> Iterator[object]:
+    """Yield the observable properties of a process, except its ids and counters."""
     folder = Path(f"/proc/{pid}")
     yield from ((name, (folder / name).read_text()) for name in _SAME)
     yield from ((name, os.readlink(folder / name)) for name in ("cwd", "exe", "root"))
@@ -76,25 +76,25 @@ def _seen(pid: int) -> Iterator[object]:
 
 
 async def _tree(bench: Bench) -> list[list[object]]:
-    """The shim of a new task, its init, and its command."""
+    """Start a task and return the properties of its shim, its init and its command."""
     shim = await _run(bench)
     (init,) = _children(shim)
     (command,) = _children(init)
-    return [list(_seen(each)) for each in (shim, init, command)]
+    return [list(_properties(each)) for each in (shim, init, command)]
 
 
-async def test_a_fork_is_as_a_shim_with_an_interpreter_of_its_own(bench: Bench) -> None:
+async def test_forked_shim_matches_directly_started_shim(bench: Bench) -> None:
     forked = await _tree(bench)
-    assert len(_ours("fork_server")) == 1
+    assert len(_children_running("fork_server")) == 1
     bench.executor._starter.close()
-    assert _ours("fork_server") == []
+    assert _children_running("fork_server") == []
     assert await _tree(bench) == forked
-    assert _ours("fork_server") == []
+    assert _children_running("fork_server") == []
 
 
-async def test_the_server_keeps_nothing_of_a_task_or_the_worker(bench: Bench) -> None:
+async def test_fork_server_keeps_no_descriptors(bench: Bench) -> None:
     await _run(bench)
-    (server,) = _ours("fork_server")
+    (server,) = _children_running("fork_server")
     async with asyncio.timeout(TIMEOUT_S):
         while _descriptors(server).keys() != {"0", "1", "2", str(SOCKET_FD)}:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -102,8 +102,8 @@ async def test_the_server_keeps_nothing_of_a_task_or_the_worker(bench: Bench) ->
 
 
 @pytest.mark.parametrize("forked", [True, False])
-async def test_no_task_has_what_was_open_when_the_worker_started(bench: Bench, forked: bool) -> None:
-    """A folder of the host would lead out of the task's files."""
+async def test_task_does_not_inherit_the_workers_descriptors(bench: Bench, forked: bool) -> None:
+    """A descriptor of a host directory would let the task escape its root."""
     if not forked:
         bench.executor._starter.close()
     left = os.open("/", os.O_PATH)
@@ -121,35 +121,35 @@ async def test_a_task_starts_though_the_server_was_killed_or_hangs(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, number: signal.Signals
 ) -> None:
     await _run(bench)
-    (server,) = _ours("fork_server")
+    (server,) = _children_running("fork_server")
     os.kill(server, number)
     monkeypatch.setattr(shims, "_TIMEOUT_S", 0.1)
     shim = await _run(bench)
-    assert _ours("shim") == [shim]
-    assert _ours("fork_server") == []
+    assert _children_running("shim") == [shim]
+    assert _children_running("fork_server") == []
     monkeypatch.undo()
     await _run(bench)
-    assert len(_ours("fork_server")) == 1
+    assert len(_children_running("fork_server")) == 1
 
 
-async def test_a_longer_command_line_has_another_server(bench: Bench) -> None:
+async def test_longer_command_line_restarts_the_fork_server(bench: Bench) -> None:
     await _run(bench)
-    (server,) = _ours("fork_server")
+    (server,) = _children_running("fork_server")
     starter = bench.executor._starter
-    room = starter._server.room if starter._server else 0
-    assert starter._server_for(b"x" * room) is starter._server
-    longer = starter._server_for(b"x" * (room + 1))
+    capacity = starter._server.capacity if starter._server else 0
+    assert starter._server_for(b"x" * capacity) is starter._server
+    longer = starter._server_for(b"x" * (capacity + 1))
     assert longer is not None
-    assert longer.room == room + 1
-    assert server not in _ours("fork_server")
+    assert longer.capacity == capacity + 1
+    assert server not in _children_running("fork_server")
 
 
 async def test_tasks_outlive_the_server(bench: Bench) -> None:
     shim = await _run(bench)
-    (server,) = _ours("fork_server")
+    (server,) = _children_running("fork_server")
     os.kill(server, signal.SIGKILL)
     await bench.executor.close()
-    assert _ours("fork_server") == []
+    assert _children_running("fork_server") == []
     bench.executor = bench.make()
     await bench.executor.adopt()
     await bench.reached(types.TASK_STATE_RUNNING)

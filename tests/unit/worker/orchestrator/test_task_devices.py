@@ -1,4 +1,4 @@
-"""A task has the devices that every program may have, and no others of its host: whatever its files are."""
+"""Tests of a task's devices and cgroups."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HARMLESS = {"null", "zero", "full", "random", "urandom", "tty", "pts"}
 _MKNOD = 27
 
 
-def test_no_task_makes_devices_unless_its_service_says_so() -> None:
+def test_mknod_must_be_added_explicitly() -> None:
     assert _MKNOD not in capabilities_of([], [])
     assert _MKNOD in capabilities_of(["MKNOD"], [])
 
@@ -42,7 +42,7 @@ async def test_only_the_usual_devices_can_be_opened(bench: Bench, mini: Path, im
     assert {line[0] for line in lines if len(line) == 1} == _HARMLESS | links
 
 
-async def test_a_device_among_bound_files_and_one_that_is_made_are_closed(
+async def test_bound_and_newly_created_device_nodes_cannot_be_opened(
     bench: Bench, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     folder = tmp_path_factory.mktemp("bound")
@@ -55,14 +55,14 @@ async def test_a_device_among_bound_files_and_one_that_is_made_are_closed(
     assert bench.log().splitlines() == ["made", "Permission denied", "Permission denied", "1"]
 
 
-async def test_a_task_on_the_hosts_files_makes_terminals_of_its_own(bench: Bench) -> None:
+async def test_host_task_has_private_terminals(bench: Bench) -> None:
     bench.start("python3", "-c", "import os; print(os.ttyname(os.openpty()[1]))")
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == "/dev/pts/0\n"
 
 
-async def test_no_task_takes_all_terminals_of_its_host(bench: Bench) -> None:
-    """The host keeps a quarter for itself alone; one task has a quarter of the rest."""
+async def test_terminals_per_task_are_limited(bench: Bench) -> None:
+    """A task gets at most a quarter of the terminals that the host does not reserve for itself."""
     script = "grep -o 'max=[0-9]*' /proc/self/mounts"
     bench.start("sh", "-c", script)
     await bench.reached(types.TASK_STATE_COMPLETE)
@@ -75,7 +75,7 @@ def _shared_terminals() -> int:
     return total - kept
 
 
-def test_the_rule_for_devices_is_made_once_and_mended(tmp_path: Path) -> None:
+def test_v1_device_rules_are_written_only_when_wrong(tmp_path: Path) -> None:
     assert cgroups.keep_from_devices([], tmp_path) == []
     group = tmp_path / "devices/swarmnet"
     group.mkdir(parents=True)
@@ -90,8 +90,8 @@ def test_the_rule_for_devices_is_made_once_and_mended(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def second_version(tmp_path: Path) -> Iterator[Path]:
-    """Control groups as hosts have them that have no others."""
+def cgroup_v2(tmp_path: Path) -> Iterator[Path]:
+    """Mount a pure cgroup v2 hierarchy."""
     root = tmp_path / "cgroup2"
     root.mkdir()
     subprocess.run(["mount", "-t", "cgroup2", "none", root], check=True)
@@ -99,33 +99,33 @@ def second_version(tmp_path: Path) -> Iterator[Path]:
         yield root
     finally:
         for group in ("swarmnet/unlimited", "swarmnet"):
-            with suppress(OSError):  # somebody else has it
+            with suppress(OSError):  # in use by another test run
                 (root / group).rmdir()
         subprocess.run(["umount", root], check=True)
 
 
-def test_version_2_has_the_rule_as_a_program(second_version: Path, tmp_path: Path) -> None:
-    """The device is one of a number that no driver has: whoever may open it hears that."""
+def test_v2_device_filter_blocks_other_devices(cgroup_v2: Path, tmp_path: Path) -> None:
+    """The device has no driver, so opening it fails with ENXIO if allowed and with EPERM if filtered."""
     os.mknod(tmp_path / "none", 0o666 | stat.S_IFCHR, os.makedev(1, 6))
     script = f"head -c1 /dev/zero | wc -c; head -c1 {tmp_path}/none 2>&1 | grep -o '[^:]*$'"
 
-    def said(*joined: Path) -> list[str]:
+    def output(*joined: Path) -> list[str]:
         joining = "".join(f"echo 0 >{each}/cgroup.procs; " for each in joined)
         return subprocess.check_output(["sh", "-c", joining + script], text=True).split("\n")[:2]
 
-    assert said() == ["1", " No such device or address"]
-    for _ in range(2):  # it is put there with each task
-        groups = cgroups.keep_from_devices([], second_version)
+    assert output() == ["1", " No such device or address"]
+    for _ in range(2):  # every task start attaches the filter again
+        groups = cgroups.keep_from_devices([], cgroup_v2)
     assert [each.name for each in groups] == ["unlimited"]
-    assert said(*groups) == ["1", " Operation not permitted"]
-    assert cgroups.keep_from_devices([second_version / "swarmnet/task"], second_version) == []
+    assert output(*groups) == ["1", " Operation not permitted"]
+    assert cgroups.keep_from_devices([cgroup_v2 / "swarmnet/task"], cgroup_v2) == []
 
 
-_ASKED = types.Resources(nano_cpus=10**9, memory_bytes=64 << 20, pids=7)
+_LIMITS = types.Resources(nano_cpus=10**9, memory_bytes=64 << 20, pids=7)
 
 
 def host_with(root: Path, first: str, second: str, at: str = "unified") -> Path:
-    """Control groups as hosts mount them: controllers of version 1, and those of version 2."""
+    """Build a fake cgroup tree with the given v1 and v2 controllers."""
     for group in first.split():
         (root / group).mkdir()
     (root / at).mkdir(exist_ok=True)
@@ -137,7 +137,7 @@ def host_with(root: Path, first: str, second: str, at: str = "unified") -> Path:
     ("first", "second", "at", "memory"),
     [
         ("", "cpu memory pids", "", "swarmnet/t/memory.max"),
-        ("memory", "cpu memory pids", "", "swarmnet/t/memory.max"),  # a group that somebody calls so
+        ("memory", "cpu memory pids", "", "swarmnet/t/memory.max"),  # a v2 cgroup that is named "memory"
         ("cpu memory pids devices", "", "unified", "memory/swarmnet/t/memory.limit_in_bytes"),
         ("memory devices", "cpu pids", "unified", "memory/swarmnet/t/memory.limit_in_bytes"),
         ("devices cpu", "memory pids", "unified", "unified/swarmnet/t/memory.max"),
@@ -146,7 +146,7 @@ def host_with(root: Path, first: str, second: str, at: str = "unified") -> Path:
 def test_each_limit_is_set_where_the_host_has_its_controller(
     tmp_path: Path, first: str, second: str, at: str, memory: str
 ) -> None:
-    groups = cgroups.limit("t", _ASKED, host_with(tmp_path, first, second, at))
+    groups = cgroups.limit("t", _LIMITS, host_with(tmp_path, first, second, at))
     assert (tmp_path / memory).read_text() == str(64 << 20)
     (pids,) = (each for each in groups if (each / "pids.max").exists())
     assert (pids / "pids.max").read_text() == "7"
@@ -155,7 +155,7 @@ def test_each_limit_is_set_where_the_host_has_its_controller(
     assert set(cgroups._groups("t", tmp_path)) == set(groups)
 
 
-def test_a_controller_that_the_host_lacks_is_told(tmp_path: Path) -> None:
+def test_missing_controller_is_reported(tmp_path: Path) -> None:
     with pytest.raises(NotSupportedHere, match="cannot limit memory"):
         cgroups.limit("t", types.Resources(memory_bytes=64 << 20), host_with(tmp_path, "cpu", "pids"))
 
@@ -165,14 +165,14 @@ def test_a_host_without_control_groups_has_no_controller(tmp_path: Path) -> None
         cgroups.limit("t", types.Resources(pids=7), tmp_path)
 
 
-def test_a_task_without_a_limit_takes_a_quarter_of_the_hosts_processes(tmp_path: Path) -> None:
+def test_default_pids_limit_is_a_quarter_of_the_hosts(tmp_path: Path) -> None:
     for name, text in (("pid_max", "32768\n"), ("threads-max", "20000\n")):
         (tmp_path / name).write_text(text)
     cgroups._warn.cache_clear()
     with capture_logs() as logs:
         for _ in range(2):
             assert cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path) == []
-    assert [each["event"] for each in logs] == ["a task can take all processes of this host"]
+    assert [each["event"] for each in logs] == ["cannot limit the number of processes per task"]
     (tmp_path / "pids").mkdir()
     (group,) = cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path)
     assert (group / "pids.max").read_text() == "5000"

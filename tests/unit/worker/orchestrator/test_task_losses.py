@@ -1,4 +1,4 @@
-"""Tasks that something went wrong with: each ends, with its reason, and holds up no other."""
+"""Tests that a task in an abnormal state ends with a reason and does not block other tasks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ __all__ = ["bench", "namespace"]
 
 
 async def _adopted(bench: Bench) -> types.TaskState.ValueType:
-    """How the task is for the next worker."""
+    """Restart the executor, wait until the adopted task has ended, and return its state."""
     await bench.executor.close()
     bench.executor = bench.make()
     await bench.executor.adopt()
@@ -40,21 +40,21 @@ async def _adopted(bench: Bench) -> types.TaskState.ValueType:
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 40, b"pid=", b"state=running\0", b"pid=x\0state=running\0"])
-async def test_a_status_that_cannot_be_read_is_that_of_a_lost_task(bench: Bench, content: bytes) -> None:
+async def test_task_with_corrupt_status_fails(bench: Bench, content: bytes) -> None:
     directory = taskdir.directory(bench.state_dir, TASK)
     directory.path.mkdir(parents=True)
     for name in ("status", "spec"):
         (directory.path / name).write_bytes(content)
     (directory.path / "lock").touch()
     assert await _adopted(bench) == types.TASK_STATE_FAILED
-    assert "while nobody watched" in bench.status().message
+    assert "exit status was lost" in bench.status().message
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
     assert not directory.path.exists()
 
 
 @pytest.mark.parametrize("synced", [True, False])
-def test_how_a_task_ended_survives_a_power_cut(
+def test_final_status_survives_a_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, synced: bool
 ) -> None:
     folder = tmp_path / "tasks" / TASK
@@ -66,7 +66,7 @@ def test_how_a_task_ended_survives_a_power_cut(
     assert (status.state, status.code) == (("ended", 3) if synced else ("", 0))
 
 
-async def test_a_task_that_lives_with_an_unreadable_status_is_ended(bench: Bench) -> None:
+async def test_running_task_with_corrupt_status_is_killed(bench: Bench) -> None:
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)
     directory = taskdir.directory(bench.state_dir, TASK)
@@ -75,15 +75,15 @@ async def test_a_task_that_lives_with_an_unreadable_status_is_ended(bench: Bench
     assert not directory.is_alive()
 
 
-async def test_a_file_among_the_tasks_is_none(bench: Bench) -> None:
+async def test_stray_file_in_tasks_directory_is_ignored(bench: Bench) -> None:
     (bench.state_dir / "tasks").mkdir()
     (bench.state_dir / "tasks/stray").touch()
     await bench.executor.adopt()
     assert not bench.executor.statuses()
 
 
-@pytest.mark.parametrize("method", ["_begin", "_follow_shim"])
-async def test_what_nobody_expected_ends_the_task_with_the_reason(
+@pytest.mark.parametrize("method", ["_start_shim", "_follow_shim"])
+async def test_unexpected_error_fails_the_task(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
     def fail(*_: object) -> None:
@@ -96,7 +96,7 @@ async def test_what_nobody_expected_ends_the_task_with_the_reason(
     await bench.until(lambda: TASK not in bench.executor.statuses())
 
 
-async def test_the_same_for_a_task_that_is_adopted(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unexpected_error_fails_an_adopted_task(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)
 
@@ -108,11 +108,11 @@ async def test_the_same_for_a_task_that_is_adopted(bench: Bench, monkeypatch: py
     assert "KeyError('surprise')" in bench.status().message
     directory = taskdir.directory(bench.state_dir, TASK)
     async with asyncio.timeout(TIMEOUT_S):
-        while directory.is_alive():  # noqa: ASYNC110 - a lock says nothing
+        while directory.is_alive():  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
 
 
-async def test_a_task_that_runs_has_left_no_secret_in_its_worker(bench: Bench) -> None:
+async def test_worker_drops_secrets_once_the_task_runs(bench: Bench) -> None:
     secret = types.FileReference(id="s", name="password", target="/run/secrets/password")
     bench.start("sleep", "100", blobs={"s": PASSWORD}, secrets=[secret])
     await bench.reached(types.TASK_STATE_RUNNING)
@@ -120,14 +120,14 @@ async def test_a_task_that_runs_has_left_no_secret_in_its_worker(bench: Bench) -
     assert [each for each in gc.get_objects() if isinstance(each, TaskSpec)] == []
 
 
-async def test_two_volumes_removed_at_once(bench: Bench) -> None:
+async def test_volumes_can_be_removed_concurrently(bench: Bench) -> None:
     for name in ("a", "b"):
         (bench.state_dir / "volumes" / name / "deep").mkdir(parents=True)
     assert await asyncio.gather(*map(bench.executor.remove_volume, "ab")) == [True, True]
     assert list((bench.state_dir / "volumes").iterdir()) == []
 
 
-async def test_files_that_cannot_be_removed_do_not_keep_a_task(
+async def test_task_is_forgotten_even_if_its_files_cannot_be_removed(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(_: TaskDirectory) -> None:
@@ -143,29 +143,29 @@ async def test_files_that_cannot_be_removed_do_not_keep_a_task(
 
 
 class Disk:
-    """One that does not answer until it is told to."""
+    """A fake disk that blocks calls until `answers` is set."""
 
     def __init__(self) -> None:
         self.answers = threading.Event()
-        self.asked = threading.Event()
+        self.called = threading.Event()
 
     def slowed(self, function: Callable[..., object]) -> Callable[..., object]:
         def slow(*arguments: object) -> object:
-            self.asked.set()
+            self.called.set()
             assert self.answers.wait(TIMEOUT_S)
             return function(*arguments)
 
         return slow
 
 
-async def test_a_start_that_hangs_is_given_up_when_the_task_is_not_wanted(
+async def test_hanging_start_is_abandoned_when_task_is_removed(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("swarmnet.worker.orchestrator.process.shims.KILL_MARGIN_S", 0.1)
     disk, went_on = Disk(), tmp_path.parent / "went-on"
-    monkeypatch.setattr(bench.executor, "_begin", disk.slowed(bench.executor._begin))
+    monkeypatch.setattr(bench.executor, "_start_shim", disk.slowed(bench.executor._start_shim))
     bench.start("touch", str(went_on), grace_s=0)
-    await asyncio.to_thread(disk.asked.wait, TIMEOUT_S)
+    await asyncio.to_thread(disk.called.wait, TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S):
         await bench.executor.forget_all()
     disk.answers.set()
@@ -176,12 +176,10 @@ async def test_a_start_that_hangs_is_given_up_when_the_task_is_not_wanted(
     assert not went_on.exists()
 
 
-async def test_a_start_that_takes_long_says_what_it_waits_for(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_start_reports_its_current_step(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(long_waits, "LONG_S", 0.01)
     disk = Disk()
-    monkeypatch.setattr(bench.executor, "_begin", disk.slowed(bench.executor._begin))
+    monkeypatch.setattr(bench.executor, "_start_shim", disk.slowed(bench.executor._start_shim))
     bench.start("true")
     await bench.until(lambda: bench.status().message == "preparing its files and mounts")
     assert bench.status().state == types.TASK_STATE_PREPARING
@@ -189,22 +187,22 @@ async def test_a_start_that_takes_long_says_what_it_waits_for(
     assert (await bench.reached(types.TASK_STATE_COMPLETE)).message == ""
 
 
-async def test_work_that_hangs_holds_up_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_threads_do_not_block_other_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "_TURN_S", 0.05)
-    beside, hang = Threads(at_once=2), threading.Event()
-    stuck = [asyncio.create_task(beside.run(hang.wait, TIMEOUT_S)) for _ in range(6)]
+    pool, hang = Threads(at_once=2), threading.Event()
+    stuck = [asyncio.create_task(pool.run(hang.wait, TIMEOUT_S)) for _ in range(6)]
     async with asyncio.timeout(TIMEOUT_S / 2):
-        assert await beside.run(sum, (1, 2)) == 3
+        assert await pool.run(sum, (1, 2)) == 3
         with pytest.raises(ZeroDivisionError):
-            await beside.run(divmod, 1, 0)
+            await pool.run(divmod, 1, 0)
         await asyncio.to_thread(lambda: None)
     assert not any(each.done() for each in stuck)
     hang.set()
     assert await asyncio.gather(*stuck) == [True] * 6
 
 
-def beside(function: Callable[..., object]) -> Callable[..., object]:
-    """The function, which is not to be called on the event loop: a disk may not answer."""
+def off_loop(function: Callable[..., object]) -> Callable[..., object]:
+    """Wrap a function to assert that it is not called on the event loop's thread."""
 
     def checked(*arguments: object) -> object:
         assert threading.current_thread() is not threading.main_thread()
@@ -213,11 +211,11 @@ def beside(function: Callable[..., object]) -> Callable[..., object]:
     return checked
 
 
-async def test_the_event_loop_waits_for_no_disk_of_images_or_volumes(
+async def test_image_and_volume_io_runs_off_the_event_loop(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(images, "_is_plain", beside(images._is_plain))
-    monkeypatch.setattr(NamedVolumes, "list", beside(NamedVolumes.list))
+    monkeypatch.setattr(images, "_is_plain", off_loop(images._is_plain))
+    monkeypatch.setattr(NamedVolumes, "list", off_loop(NamedVolumes.list))
     root = tmp_path / "images/tool/rootfs"
     root.mkdir(parents=True)
     store = ImageStore(root.parents[1], tmp_path / "unpacked")

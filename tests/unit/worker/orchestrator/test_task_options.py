@@ -1,4 +1,4 @@
-"""What a service says of its tasks' output and end, on this host's kernel."""
+"""Tests of a service's log, working directory, OOM and swap options in real tasks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from swarmnet.worker.orchestrator.shim import tasklog
 __all__ = ["bench", "namespace"]
 
 
-async def test_a_log_takes_as_much_as_the_service_says(bench: Bench) -> None:
+async def test_log_rotation_options_are_applied(bench: Bench) -> None:
     driver = types.LogDriver(name="json-file", options={"max-size": "100k", "max-file": "3"})
     bench.start("sh", "-c", "seq 100000", log_driver=driver)
     await bench.reached(types.TASK_STATE_COMPLETE)
@@ -32,15 +32,17 @@ async def test_a_log_takes_as_much_as_the_service_says(bench: Bench) -> None:
     assert any(b" 100000\n" in each.read_bytes() for each in folder.glob("log.*"))
 
 
-async def test_a_folder_that_is_not_there_is_named(bench: Bench) -> None:
+async def test_missing_workdir_is_named_in_the_error(bench: Bench) -> None:
     bench.start("sleep", "1", workdir="/nowhere")
-    said = (await bench.reached(types.TASK_STATE_REJECTED)).message
-    assert "sleep: cannot begin in /nowhere: No such file or directory; name another folder with" in said
+    error_text = (await bench.reached(types.TASK_STATE_REJECTED)).message
+    assert (
+        "sleep: cannot change to /nowhere: No such file or directory; choose another --workdir" in error_text
+    )
 
 
 @pytest.fixture
 def special() -> Iterator[None]:
-    """This process is as a worker that an operator, or what started it, made special."""
+    """Give this process extra groups, an ignored signal and OOM protection, as a worker may have."""
     groups, was = os.getgroups(), signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     os.setgroups([4, 6])
     with suppress(PermissionError):  # in some containers
@@ -52,14 +54,14 @@ def special() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("special")
-async def test_a_task_is_not_as_its_worker(bench: Bench) -> None:
+async def test_task_does_not_inherit_the_workers_process_settings(bench: Bench) -> None:
     script = "id -G; cat /proc/self/oom_score_adj; kill -USR1 $$; echo ignored"
     bench.start("sh", "-c", script, user="0:0")
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 128 + signal.SIGUSR1
     assert bench.log() == "0\n0\n"
 
 
-async def test_who_is_killed_first(bench: Bench) -> None:
+async def test_oom_score_adj_is_applied(bench: Bench) -> None:
     bench.start("cat", "/proc/self/oom_score_adj", oom_score_adj=321)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log() == "321\n"
@@ -74,10 +76,8 @@ async def test_who_is_killed_first(bench: Bench) -> None:
         ({"log_driver": types.LogDriver(options={"tag": "x"})}, "no log option 'tag'"),
     ],
 )
-async def test_what_only_containers_have_is_refused_by_name(
-    bench: Bench, asked: dict[str, Any], why: str
-) -> None:
-    bench.start("true", **asked)
+async def test_container_only_options_are_refused(bench: Bench, options: dict[str, Any], why: str) -> None:
+    bench.start("true", **options)
     assert re.search(why, (await bench.reached(types.TASK_STATE_REJECTED)).message)
 
 
@@ -99,7 +99,7 @@ def test_swap(tmp_path: Path, version: int, swap: int, settings: dict[str, str])
     assert {name: (group / name).read_text() for name in settings} == settings
 
 
-def test_a_kernel_without_swap_limits_runs_no_task_that_has_one(tmp_path: Path) -> None:
+def test_limit_that_kernel_lacks_is_refused(tmp_path: Path) -> None:
     (tmp_path / "memory/swarmnet/t/memory.swappiness").mkdir(parents=True)
     with pytest.raises(NotSupportedHere, match="this node cannot set"):
         cgroups.limit("t", types.Resources(swappiness=0), tmp_path)

@@ -1,4 +1,4 @@
-"""Programs of a task get no rights that the task does not have, and no keys of its host."""
+"""Tests of a task's capabilities, seccomp filter and keyring isolation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ __all__ = ["bench", "namespace"]
 _ADD_KEY, _KEYCTL = {"x86_64": (248, 250), "aarch64": (217, 219)}[os.uname().machine]
 _PR_CAPBSET_DROP = 24
 _USER_KEYRING, _INVALIDATE, _READ = -4, 21, 11
-_ASK = f"""
+_READ_KEY = f"""
 import ctypes
 libc = ctypes.CDLL(None, use_errno=True)
 found = ctypes.create_string_buffer(99)
@@ -32,7 +32,7 @@ print(libc.syscall({_KEYCTL}, {_READ}, KEY, found, 99), ctypes.get_errno(), foun
 
 @pytest.fixture
 def key() -> Iterator[int]:
-    """One of this test's own, in the keyring of its user."""
+    """Add a key to the current user's keyring for the duration of the test."""
     libc = ctypes.CDLL(None, use_errno=True)
     number = libc.syscall(_ADD_KEY, b"user", b"swarmnet-test", b"passphrase", 10, _USER_KEYRING)
     assert number > 0, os.strerror(ctypes.get_errno())
@@ -40,23 +40,22 @@ def key() -> Iterator[int]:
     assert libc.syscall(_KEYCTL, _INVALIDATE, number) == 0
 
 
-async def test_a_task_reads_no_key_of_its_host(bench: Bench, key: int) -> None:
-    """Nor does a command inside of it."""
-    ask = (
+async def test_task_and_exec_cannot_read_host_keys(bench: Bench, key: int) -> None:
+    command = (
         "python3",
         "-c",
-        f"{_ASK.replace('KEY', str(key))}\nimport time; print(flush=True); time.sleep(100)",
+        f"{_READ_KEY.replace('KEY', str(key))}\nimport time; print(flush=True); time.sleep(100)",
     )
-    bench.start(*ask)
+    bench.start(*command)
     await bench.reached(types.TASK_STATE_RUNNING)
     refused = "-1 1 b''\n"
     await _written(bench, f"{refused}\n")
-    result = await bench.executor.execute(TASK, ["python3", "-c", _ASK.replace("KEY", str(key))])
+    result = await bench.executor.execute(TASK, ["python3", "-c", _READ_KEY.replace("KEY", str(key))])
     assert result.out.decode() == refused
 
 
 @pytest.mark.parametrize(("added", "user"), [([], "65534"), (["SETUID"], "0")])
-async def test_a_program_with_its_owners_rights_has_them_only_where_the_service_says_so(
+async def test_setuid_programs_work_only_if_service_adds_setuid(
     bench: Bench, tmp_path_factory: pytest.TempPathFactory, added: list[str], user: str
 ) -> None:
     program = tmp_path_factory.mktemp("programs") / "id"
@@ -68,7 +67,7 @@ async def test_a_program_with_its_owners_rights_has_them_only_where_the_service_
     assert bench.log() == f"{user}\n"
 
 
-async def test_any_user_has_the_ports_of_its_task(bench: Bench) -> None:
+async def test_any_user_can_bind_low_ports_and_ping(bench: Bench) -> None:
     script = "from socket import *; create_server(('', 80)); socket(AF_INET, SOCK_DGRAM, IPPROTO_ICMP)"
     script += "; print('bound')"
     bench.start("python3", "-c", script, user="65534")
@@ -86,33 +85,33 @@ asyncio.run(asyncio.to_thread(print, 'loop'))
 _NAMESPACE = "unshare -U true 2>&1 | grep -o 'Operation not permitted'"
 
 
-async def test_ordinary_programs_miss_no_system_call(bench: Bench) -> None:
+async def test_seccomp_filter_allows_ordinary_programs(bench: Bench) -> None:
     bench.start("python3", "-uc", _ORDINARY)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().split() == ["thread", "child", "loop"]
 
 
 @pytest.mark.parametrize("user", ["", "root"])
-async def test_a_task_makes_no_namespaces(bench: Bench, user: str) -> None:
+async def test_task_cannot_create_namespaces(bench: Bench, user: str) -> None:
     bench.start("sh", "-c", _NAMESPACE, user=user)
     await bench.reached(types.TASK_STATE_COMPLETE)
 
 
-async def test_nor_does_one_that_a_worker_of_an_earlier_release_starts(
+async def test_spec_without_a_filter_gets_the_default_one(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its files were replaced while it ran: it asks for no filter."""
-    asked = launch_fields._privileges
+    """Release 0.1.0 wrote no `calls` field."""
+    original = launch_fields._privileges
 
     def earlier(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
-        return (each for each in asked(spec) if each[0] != "calls")
+        return (each for each in original(spec) if each[0] != "calls")
 
     monkeypatch.setattr(launch_fields, "_privileges", earlier)
     bench.start("sh", "-c", _NAMESPACE)
     await bench.reached(types.TASK_STATE_COMPLETE)
 
 
-async def test_without_the_library_no_task_runs_and_the_error_names_its_package(
+async def test_missing_libseccomp_rejects_task_and_names_package(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(seccomp, "_LIBRARY", "libseccomp.so.none")
@@ -126,35 +125,33 @@ async def test_without_the_library_no_task_runs_and_the_error_names_its_package(
 
 
 @pytest.mark.parametrize(("added", "kept"), [([], 0), (["IPC_LOCK", "SETUID"], 1 << 14)])
-async def test_who_is_not_root_has_the_capabilities_that_the_service_adds(
-    bench: Bench, added: list[str], kept: int
-) -> None:
-    """Also in what it starts. SETUID says something else: see MAY_GAIN."""
+async def test_non_root_user_gets_added_capabilities(bench: Bench, added: list[str], kept: int) -> None:
+    """Child processes inherit them. SETUID has a different meaning; see MAY_GAIN."""
     bench.start("sh", "-c", "grep CapEff /proc/self/status; id -u", cap_add=added)
     await bench.reached(types.TASK_STATE_COMPLETE)
     assert bench.log().split() == ["CapEff:", f"{kept:016x}", "65534"]
 
 
-def test_a_worker_says_what_it_may_not_give() -> None:
-    """As one in a container, or in a unit of somebody's own."""
+def test_capability_missing_from_workers_bounding_set_is_reported() -> None:
+    """A worker in a container or a custom unit may have a reduced bounding set."""
     (number,) = capabilities_of(["IPC_LOCK"], ["ALL"])
     child = os.fork()
     if child == 0:
         ctypes.CDLL(None).prctl(_PR_CAPBSET_DROP, number, 0, 0, 0)
         try:
-            launch_fields._check_own(["CHOWN"])
-            launch_fields._check_own(["IPC_LOCK"])
+            launch_fields._check_bounding_set(["CHOWN"])
+            launch_fields._check_bounding_set(["IPC_LOCK"])
         except FailedPrecondition as error:
-            os._exit("may not give a task the capability IPC_LOCK: add CAP_IPC_LOCK" not in str(error))
+            os._exit("cannot grant the capability IPC_LOCK: add CAP_IPC_LOCK" not in str(error))
         finally:
             os._exit(2)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-async def test_what_is_mounted_in_a_task_tells_nothing_of_the_kernel(
+async def test_mount_over_proc_cannot_prevent_dropping_capabilities(
     bench: Bench, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """An image may have a link to /proc where a volume belongs, and have written to that before."""
+    """An image can link a volume's target to /proc, and so fake cap_last_cap."""
     given = tmp_path_factory.mktemp("given")
     (given / "cap_last_cap").write_text("-1")
     mount = types.Mount(type=types.MOUNT_TYPE_BIND, source=str(given), target="/proc/sys/kernel")
@@ -163,7 +160,7 @@ async def test_what_is_mounted_in_a_task_tells_nothing_of_the_kernel(
     assert bench.log().split() == ["CapBnd:", "0" * 16]
 
 
-def test_a_capability_opens_the_calls_that_are_for_it_and_no_others() -> None:
+def test_capability_allows_only_its_own_system_calls() -> None:
     def allowed(*added: str) -> set[str]:
         rules = syscalls._rules(capabilities_of(added, ["SYS_CHROOT"]))
         return {each.call for each in rules if not each.error}

@@ -1,4 +1,4 @@
-"""Volumes that are file systems of their own, and binds that follow their host: on this host's kernel."""
+"""Tests of file system volumes, volume labels and bind propagation in real tasks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def volume(driver: str = "", **options: str) -> types.Mount:
 
 
 async def ended(bench: Bench, *mounts: types.Mount, command: str = "true") -> tuple[str, str]:
-    """How a task with these mounts ended, and what it said."""
+    """Run a task with these mounts to its end. Return its state, and its message or output."""
     bench.start("sh", "-c", command, mounts=mounts)
     await bench.until(lambda: has_ended(bench.status()))
     return types.TaskState.Name(bench.status().state), bench.status().message or bench.log()
@@ -37,16 +37,16 @@ async def ended(bench: Bench, *mounts: types.Mount, command: str = "true") -> tu
 
 async def test_a_file_system_is_mounted_with_its_options(bench: Bench) -> None:
     wanted = volume("local", type="tmpfs", device="tmpfs", o="size=64k,mode=700,uid=65534,noexec")
-    state, said = await ended(bench, wanted, command=f"grep ' {AT} ' /proc/self/mounts; stat -c %u:%a {AT}")
+    state, output = await ended(bench, wanted, command=f"grep ' {AT} ' /proc/self/mounts; stat -c %u:%a {AT}")
     assert state == "TASK_STATE_COMPLETE"
-    assert "tmpfs rw,nosuid,nodev,noexec" in said
-    assert "size=64k" in said
-    assert said.endswith("65534:700\n")
+    assert "tmpfs rw,nosuid,nodev,noexec" in output
+    assert "size=64k" in output
+    assert output.endswith("65534:700\n")
 
 
 @pytest.fixture
 def umask() -> Iterator[None]:
-    """A worker's, which makes its files for root alone."""
+    """Set the worker's restrictive umask."""
     before = os.umask(0o077)
     yield
     os.umask(before)
@@ -61,9 +61,7 @@ async def test_all_users_of_a_task_read_its_new_volumes(bench: Bench) -> None:
     )
 
 
-async def test_a_folder_of_the_node_can_be_a_volume(
-    bench: Bench, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+async def test_host_directory_can_be_a_volume(bench: Bench, tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("shared")
     folder.chmod(0o777)
     (folder / "here").touch()
@@ -86,23 +84,23 @@ async def test_a_folder_of_the_node_can_be_a_volume(
         ),
     ],
 )
-async def test_what_cannot_be_mounted_is_named(bench: Bench, mount: types.Mount, why: str) -> None:
-    state, said = await ended(bench, mount)
+async def test_mount_errors_name_the_cause(bench: Bench, mount: types.Mount, why: str) -> None:
+    state, output = await ended(bench, mount)
     assert state == "TASK_STATE_REJECTED"
-    assert re.search(why, said)
+    assert re.search(why, output)
 
 
-def test_a_kernel_without_the_file_system_is_named() -> None:
+def test_unknown_file_system_is_named_in_the_error() -> None:
     with pytest.raises(OSError, match="mount nosuch :/data: the node's kernel has no file system nosuch"):
         taskfiles._file_system("nosuch", ":/data", "")
 
 
 async def labels(bench: Bench) -> dict[str, dict[str, str]]:
-    """Of each volume, as another worker tells them."""
+    """Return each volume's labels as a new executor reports them."""
     return {each.name: dict(each.labels) for each in await bench.make().volumes()}
 
 
-async def test_a_volume_has_the_labels_that_it_was_made_with(bench: Bench) -> None:
+async def test_volume_keeps_its_original_labels(bench: Bench) -> None:
     first = {"team": "shop", "com.docker.stack.namespace": "s"}
     wanted = types.Mount(source="data", target=AT, volume_labels=first)
     plain = types.Mount(source="plain", target="/run/plain")
@@ -115,7 +113,7 @@ async def test_a_volume_has_the_labels_that_it_was_made_with(bench: Bench) -> No
     assert await labels(bench) == {"data": first, "plain": {}}
 
 
-async def test_a_new_volume_has_none_of_one_that_was_removed(tmp_path: Path) -> None:
+async def test_recreated_volume_does_not_inherit_labels(tmp_path: Path) -> None:
     volumes = NamedVolumes(tmp_path / "volumes")
     volumes.make("data", {"a": "b"})
     assert volumes.take_away("data", lambda: False)
@@ -129,45 +127,45 @@ async def test_a_new_volume_has_none_of_one_that_was_removed(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     "mount", [types.Mount(target=AT), volume(type="tmpfs", device="tmpfs")], ids=["no name", "a file system"]
 )
-async def test_a_label_is_refused_of_a_volume_that_nobody_keeps(bench: Bench, mount: types.Mount) -> None:
-    mount.volume_labels["com.docker.stack.namespace"] = "s"  # which nobody typed
+async def test_labels_are_refused_on_volumes_that_are_not_kept(bench: Bench, mount: types.Mount) -> None:
+    mount.volume_labels["com.docker.stack.namespace"] = "s"  # added by docker's client, and allowed
     assert (await ended(bench, mount))[0] == "TASK_STATE_COMPLETE"
     bench.executor.forget(TASK)
     await bench.until(lambda: TASK not in bench.executor.statuses())
     mount.volume_labels["team"] = "shop"
-    state, said = await ended(bench, mount)
+    state, output = await ended(bench, mount)
     assert state == "TASK_STATE_REJECTED"
-    assert said.startswith("no volume-label 'team' here: ")
+    assert output.startswith("cannot set volume-label 'team': ")
 
 
-def test_the_kernel_gets_a_server_s_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nfs_server_name_is_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "socket.getaddrinfo", lambda host, _: [(0, 0, 0, "", ({"store": "192.0.2.1"}[host], 0))]
     )
     wanted = volume(type="nfs", device=":/data", o="addr=store,soft,vers=4.2")
-    file_system = file_systems.volume_of(wanted)
+    file_system = file_systems._volume_file_system(wanted)
     assert file_system is not None
-    encoded = file_systems.encode_volume(file_system, wanted, AT)
+    encoded = file_systems._encode_volume(file_system, wanted, AT)
     assert "addr=192.0.2.1,soft,vers=4.2" in encoded
 
 
-def test_a_server_that_can_have_no_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_server_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getaddrinfo", lambda host, _: host.encode("idna"))
     wanted = volume(type="nfs", device=":/data", o=f"addr={'x' * 70}.example")
-    file_system = file_systems.volume_of(wanted)
+    file_system = file_systems._volume_file_system(wanted)
     assert file_system is not None
-    with pytest.raises(FailedPrecondition, match="it is no name of a host"):
-        file_systems.encode_volume(file_system, wanted, AT)
+    with pytest.raises(FailedPrecondition, match="invalid host name"):
+        file_systems._encode_volume(file_system, wanted, AT)
 
 
-def test_a_folder_s_options_are_kept_or_refused() -> None:
+def test_unsupported_bind_volume_option_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="no option 'noexec'"):
-        file_systems.volume_of(volume(type="none", device="/srv", o="bind,noexec"))
+        file_systems._volume_file_system(volume(type="none", device="/srv", o="bind,noexec"))
 
 
 @pytest.fixture
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A folder that is a shared mount."""
+    """Create a directory that is a shared mount."""
     folder = tmp_path_factory.mktemp("für alle")
     folder.chmod(0o755)
     (folder / "later").mkdir()

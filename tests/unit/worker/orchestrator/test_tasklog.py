@@ -1,4 +1,4 @@
-"""A task's log: whole lines with their times, from any position, in files that do not grow without end."""
+"""Tests of writing, rotating and reading a task's log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarmnet.worker.orchestrator.shim import tasklog
 from swarmnet.worker.orchestrator.shim.tasklog import LONGEST_LINE, Writer, read, segments, tail
 
 
-def said(folder: Path, position: int = 0) -> list[bytes]:
+def logged(folder: Path, position: int = 0) -> list[bytes]:
     return [line.data for line in read(str(folder), position)[0]]
 
 
@@ -30,17 +30,17 @@ def test_lines_come_back_with_their_time_and_stream(tmp_path: Path) -> None:
     ]
 
 
-def test_a_line_without_end_is_written_at_the_end(tmp_path: Path) -> None:
+def test_incomplete_line_is_written_at_eof(tmp_path: Path) -> None:
     writer = Writer(str(tmp_path))
     writer.feed("o", b"rest", 1)
-    assert said(tmp_path) == []
+    assert logged(tmp_path) == []
     writer.feed("o", b"", 2)
     writer.feed("o", b"", 2)
-    assert said(tmp_path) == [b"rest"]
+    assert logged(tmp_path) == [b"rest"]
 
 
 @pytest.mark.parametrize("end", [b"", b"\n"])
-def test_a_line_too_long_is_cut_and_loses_nothing(tmp_path: Path, end: bytes) -> None:
+def test_long_line_is_split_without_loss(tmp_path: Path, end: bytes) -> None:
     writer = Writer(str(tmp_path))
     long = b"x" * (2 * LONGEST_LINE + 5)
     writer.feed("o", long + end, 1)
@@ -50,9 +50,7 @@ def test_a_line_too_long_is_cut_and_loses_nothing(tmp_path: Path, end: bytes) ->
     assert [line.continued for line in lines] == [True, True, not end]
 
 
-def test_old_segments_go_and_a_reader_goes_on_with_what_there_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reader_skips_deleted_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
     writer = Writer(str(tmp_path))
     position, seen = 0, []
@@ -64,12 +62,12 @@ def test_old_segments_go_and_a_reader_goes_on_with_what_there_is(
                 position = batch[1]
     assert seen == list(range(197))
     assert len(segments(str(tmp_path))) == 2
-    assert said(tmp_path)[-1] != b"0"
-    assert said(tmp_path, 0)[0] == said(tmp_path, segments(str(tmp_path))[0])[0]
+    assert logged(tmp_path)[-1] != b"0"
+    assert logged(tmp_path, 0)[0] == logged(tmp_path, segments(str(tmp_path))[0])[0]
 
 
 @pytest.mark.parametrize(("wanted", "found"), [(0, 0), (1, 1), (3, 3), (90, 90), (10_000, None)])
-def test_the_last_lines_across_segments(
+def test_tail_spans_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wanted: int, found: int | None
 ) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 1000)
@@ -84,9 +82,7 @@ def test_the_last_lines_across_segments(
     assert len(lines) == found or (found is None and len(lines) > 90)
 
 
-def test_a_reader_gets_every_byte_though_the_task_is_forgotten(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reader_finishes_after_log_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasklog, "SEGMENT_BYTES", 100)
     folder = tmp_path / "task"
     folder.mkdir()
@@ -107,16 +103,16 @@ def test_a_log_that_is_not_there_is_empty(tmp_path: Path) -> None:
     assert tail(str(tmp_path), 3) == 0
 
 
-def test_what_a_power_cut_made_of_a_line_is_left_out(tmp_path: Path) -> None:
+def test_corrupt_records_are_skipped(tmp_path: Path) -> None:
     writer = Writer(str(tmp_path))
     writer.feed("o", b"one\n", 1)
     with (tmp_path / f"log.{0:020}").open("ab") as file:
         file.write(bytes(50) + b"\n17\n")
     writer.feed("o", b"two\n", 2)
-    assert said(tmp_path) == [b"one", b"two"]
+    assert logged(tmp_path) == [b"one", b"two"]
 
 
-def test_who_writes_most_leaves_some_of_an_answer_to_the_others(tmp_path: Path) -> None:
+def test_busy_task_leaves_room_for_others_in_a_reply(tmp_path: Path) -> None:
     for name, lines in (("chatty", 200_000), ("quiet", 3)):
         (tmp_path / name).mkdir()
         Writer(str(tmp_path / name)).feed("o", b"a line of some length\n" * lines, 1)

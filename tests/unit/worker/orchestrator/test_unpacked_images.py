@@ -1,4 +1,4 @@
-"""Unpacked images: each once for all of its tasks, whole or not there, and gone when nobody needs them."""
+"""Tests that images are unpacked once, atomically, and deleted when unused."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def make(store: Path, name: str, content: bytes = b"x") -> Layout:
     return layout
 
 
-def is_whole(root: Path) -> bool:
+def is_complete(root: Path) -> bool:
     return len(os.listdir(root)) == FILES
 
 
@@ -41,13 +41,13 @@ class Bench:
     async def prepare(self, name: str, task: str = "task") -> Path:
         return (await self.store.prepare(name, task)).root
 
-    def there(self) -> list[str]:
+    def entries(self) -> list[str]:
         return sorted(os.listdir(self.unpacked)) if self.unpacked.exists() else []
 
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    """In memory: to unpack an image ends with a sync of its file system, which others may write to."""
+    """Use a tmpfs, because unpacking ends with syncfs, which is slow on a disk that others write to."""
     with TemporaryDirectory(dir="/dev/shm") as folder:
         yield Path(folder)
 
@@ -72,16 +72,16 @@ async def test_tasks_that_start_together_unpack_their_image_once(
     make(bench.folder, "db", b"other")
     names = ["web", "db"] * 8
     roots = await asyncio.gather(*(bench.prepare(name, f"t{n}") for n, name in enumerate(names)))
-    assert all(map(is_whole, roots))
-    assert (len(set(roots)), len(runs), len(bench.there())) == (2, 2, 2)
+    assert all(map(is_complete, roots))
+    assert (len(set(roots)), len(runs), len(bench.entries())) == (2, 2, 2)
     await bench.prepare("web", "later")
     assert len(runs) == 2
 
 
-async def test_folders_that_a_layer_leaves_out_are_for_all_users(bench: Bench) -> None:
+async def test_omitted_parent_directories_are_world_readable(bench: Bench) -> None:
     layout = Layout(bench.folder / "web")
     layout.finish(layout.layer([file("opt/app/run")]))
-    umask = os.umask(0o077)  # a worker's
+    umask = os.umask(0o077)  # the worker's umask
     try:
         root = await bench.prepare("web")
     finally:
@@ -89,30 +89,30 @@ async def test_folders_that_a_layer_leaves_out_are_for_all_users(bench: Bench) -
     assert [stat.S_IMODE((root / each).stat().st_mode) for each in ("", "opt", "opt/app")] == [0o755] * 3
 
 
-async def test_one_that_gives_up_does_not_keep_the_others_from_it(bench: Bench) -> None:
+async def test_cancelling_one_waiter_does_not_affect_others(bench: Bench) -> None:
     make(bench.folder, "web")
     first, second = (asyncio.create_task(bench.prepare("web", name)) for name in ("a", "b"))
-    while not first.done() and not bench.there():  # noqa: ASYNC110 - another process makes it
+    while not first.done() and not bench.entries():  # noqa: ASYNC110 - a subprocess creates it
         await asyncio.sleep(0.001)
     first.cancel()
-    assert is_whole(await second)
+    assert is_complete(await second)
 
 
-async def test_what_nobody_waits_for_any_more_is_given_up(bench: Bench) -> None:
+async def test_unpacking_is_cancelled_with_its_last_waiter(bench: Bench) -> None:
     make(bench.folder, "web")
     only = asyncio.create_task(bench.prepare("web"))
-    while not only.done() and not bench.there():  # noqa: ASYNC110
+    while not only.done() and not bench.entries():  # noqa: ASYNC110
         await asyncio.sleep(0.001)
     only.cancel()
     await asyncio.wait((only,))
     async with asyncio.timeout(TIMEOUT_S):
-        while any(each.startswith(".new-") for each in bench.there()):  # noqa: ASYNC110
+        while any(each.startswith(".new-") for each in bench.entries()):  # noqa: ASYNC110
             await asyncio.sleep(0.001)
-    assert is_whole(await bench.prepare("web"))
+    assert is_complete(await bench.prepare("web"))
 
 
 @pytest.mark.parametrize("after", [0, 1, FILES // 2, FILES])
-async def test_killed_at_any_instant_it_leaves_a_whole_tree_or_none(bench: Bench, after: int) -> None:
+async def test_killed_unpacking_leaves_complete_tree_or_none(bench: Bench, after: int) -> None:
     layout = make(bench.folder, "web")
     contents = oci.read(layout.path)
     bench.unpacked.mkdir()
@@ -122,10 +122,10 @@ async def test_killed_at_any_instant_it_leaves_a_whole_tree_or_none(bench: Bench
     _until(lambda: process.poll() is not None or _count(attempt / unpacking.ROOT) >= after)
     process.kill()
     process.wait()
-    assert not target.exists() or is_whole(target / unpacking.ROOT)
-    assert is_whole(await bench.prepare("web"))
+    assert not target.exists() or is_complete(target / unpacking.ROOT)
+    assert is_complete(await bench.prepare("web"))
     await bench.store.sweep()
-    assert bench.there() == [contents.key]
+    assert bench.entries() == [contents.key]
 
 
 def _until(condition: Callable[[], bool]) -> None:
@@ -141,7 +141,7 @@ def _count(folder: Path) -> int:
         return -1
 
 
-def test_all_is_on_the_disk_before_it_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tree_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     layout = make(tmp_path, "web")
     attempt, target, order = tmp_path / "new", tmp_path / "whole", []
 
@@ -157,7 +157,7 @@ def test_all_is_on_the_disk_before_it_counts(tmp_path: Path, monkeypatch: pytest
     assert order == [("all", str(attempt), False), ("name", str(tmp_path), True)]
 
 
-async def test_trees_go_when_neither_the_store_nor_a_task_needs_them(bench: Bench) -> None:
+async def test_sweep_deletes_only_unused_trees(bench: Bench) -> None:
     await bench.store.sweep()
     for version in range(4):
         make(bench.folder, f"web{version}", b"%d" % version)
@@ -165,29 +165,29 @@ async def test_trees_go_when_neither_the_store_nor_a_task_needs_them(bench: Benc
     for version in range(1, 4):
         (bench.folder / f"web{version}").rename(bench.folder / f".gone{version}")
     await bench.store.sweep()
-    assert len(bench.there()) == 4, "tasks are on them"
+    assert len(bench.entries()) == 4, "tasks use them"
     for version in range(3):
         bench.store.release(f"task{version}")
     await bench.store.sweep()
-    assert len(bench.there()) == 2, "the store has one, a task the other"
+    assert len(bench.entries()) == 2, "one is in the store, and a task uses the other"
 
 
-async def test_the_next_worker_keeps_what_tasks_are_on(bench: Bench, tmp_path: Path) -> None:
+async def test_sweep_keeps_trees_of_adopted_tasks(bench: Bench, tmp_path: Path) -> None:
     for name in ("a", "b"):
         make(bench.folder, name, name.encode())
     kept, _ = await bench.prepare("a", "a"), await bench.prepare("b", "b")
     for name in ("a", "b"):
         (bench.folder / name).rename(bench.folder / f".{name}")
     (bench.unpacked / ".new-left").mkdir()
-    (bench.unpacked / ("0" * 64) / "rootfs").mkdir(parents=True)  # as an earlier release named them
+    (bench.unpacked / ("0" * 64) / "rootfs").mkdir(parents=True)  # a key of an earlier release
     later = Bench(tmp_path)
     later.store.hold("a", kept)
     later.store.hold("c", Path("/"))
     await later.store.sweep()
-    assert later.there() == [kept.parent.name]
+    assert later.entries() == [kept.parent.name]
 
 
-async def test_an_image_comes_back_while_its_files_are_removed(bench: Bench) -> None:
+async def test_image_can_return_during_a_sweep(bench: Bench) -> None:
     layout = make(bench.folder, "web")
     for _ in range(3):
         await bench.prepare("web")
@@ -196,7 +196,7 @@ async def test_an_image_comes_back_while_its_files_are_removed(bench: Bench) -> 
         sweeping = asyncio.create_task(bench.store.sweep())
         await asyncio.sleep(0)
         (bench.folder / ".web").rename(layout.path)
-        assert is_whole(await bench.prepare("web"))
+        assert is_complete(await bench.prepare("web"))
         await sweeping
-        assert is_whole(await bench.prepare("web"))
+        assert is_complete(await bench.prepare("web"))
         bench.store.release("task")

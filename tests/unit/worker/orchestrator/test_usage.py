@@ -1,4 +1,4 @@
-"""`swarmnet stats`: what a host's /proc says of tasks, and whom the managers ask for it."""
+"""Tests of `swarmnet stats`: reading /proc on workers, querying them, and the CLI's output."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def host(
 
 
 class Proc:
-    """A /proc; what is one namespace there is one file here."""
+    """A fake /proc, in which hard links to one file stand for one namespace."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -53,7 +53,7 @@ class Proc:
         heading = "Inter-|   Receive  |  Transmit\n face |bytes packets|bytes packets\n"
         seen = {"    lo: ": (99, 99), "  eth0: ": (1000, 10), "  eth1:": (500, 5)}
         others = " 0" * 7
-        lines = [f"{link}{came}{others} {went}{others}\n" for link, (came, went) in seen.items()]
+        lines = [f"{link}{received}{others} {sent}{others}\n" for link, (received, sent) in seen.items()]
         (process / "net/dev").write_text(heading + "".join(lines))
 
 
@@ -71,10 +71,10 @@ def test_a_task_is_all_processes_of_its_namespace(tmp_path: Path) -> None:
     assert (second.threads, second.memory_bytes) == (1, 3 * PAGE)
 
 
-def test_processes_of_other_users_count_without_a_word_of_their_namespace(
+def test_processes_with_unreadable_namespace_are_attributed_by_ancestry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The kernel tells it only to who may trace them, which a worker in its unit or container may not."""
+    """Reading a namespace needs ptrace access, which a worker under systemd or in a container lacks."""
 
     def read_namespace(process: Path) -> int:
         raise PermissionError(process)
@@ -90,23 +90,25 @@ def test_processes_of_other_users_count_without_a_word_of_their_namespace(
     assert (found.threads, found.memory_bytes, seconds(found.cpu)) == (7, 51 * PAGE, TICK_S)
 
 
-async def tell(node_ids: Collection[str], question: dispatcher.Question) -> dict[str, dispatcher.Answer]:
-    """w2 is silent; w1 has forgotten all tasks but `abc`."""
+async def answer_query(
+    node_ids: Collection[str], question: dispatcher.Question
+) -> dict[str, dispatcher.Answer]:
+    """Answer a usage query: w2 does not respond, and w1 knows only the task `abc`."""
     (node_id,) = node_ids
     if node_id == "node-w2":
         return {node_id: dispatcher.Answer(error="silent")}
-    told = [TaskUsage(task_id=each, threads=2) for each in question.usage.task_ids if each == "abc"]
-    return {node_id: dispatcher.Answer(usage=NodeUsage(tasks=told))}
+    usages = [TaskUsage(task_id=each, threads=2) for each in question.usage.task_ids if each == "abc"]
+    return {node_id: dispatcher.Answer(usage=NodeUsage(tasks=usages))}
 
 
-async def test_managers_ask_the_nodes_of_the_tasks() -> None:
+async def test_managers_query_the_nodes_of_running_tasks() -> None:
     swarm = make_swarm()
     for slot, (id_, node) in enumerate((("abc", "w1"), ("abd", "w2"), ("gone", "w1"), ("old", "w1")), 1):
         task = types.Task(meta=types.Meta(id=id_), service_id="svc-web", slot=slot, node_id=f"node-{node}")
         task.state = types.TASK_STATE_FAILED if id_ == "old" else types.TASK_STATE_RUNNING
         task.spec.limits.memory_bytes = 5
         put(swarm.state, task)
-    api = make_api(swarm, MadeUpManagers(), tell)
+    api = make_api(swarm, MadeUpManagers(), answer_query)
 
     async def usage(*refs: str) -> list[tuple[str, str, int]]:
         answer = await api.GetTaskUsage(control.GetTaskUsageRequest(refs=refs), NO_CONTEXT)
@@ -120,14 +122,14 @@ async def test_managers_ask_the_nodes_of_the_tasks() -> None:
         await usage("web.4")
 
 
-def test_it_goes_on_until_somebody_ends_it(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stats_streams_until_an_error(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmnet.cli.commands.stats.PERIOD_S", 0)
     fake = host.manager()
-    told = [
+    usages = [
         TaskUsage(task_id="abc", name="web.1", read_at=stamp(at_s), cpu=duration(cpu_s))
         for at_s, cpu_s in ((1, 0.5), (2, 1), (4, 1.5))
     ]
-    answers = [control.GetTaskUsageResponse(tasks=[each]) for each in told]
+    answers = [control.GetTaskUsageResponse(tasks=[each]) for each in usages]
     fake.answers["GetTaskUsage"] = [*answers, NotFound("gone")]
     result = host.swarmnet("stats", "--format", "{{.Name}} {{.CPUPerc}}", "web.1")
     assert (result.status, result.out) == (1, "web.1 50.00%\nweb.1 25.00%\n")
@@ -141,7 +143,7 @@ def test_it_goes_on_until_somebody_ends_it(host: Host, monkeypatch: pytest.Monke
         (80, "ingress.7c7q0144oze9z8yvf2jxo6me0", ("TASK ID", "NODE", "MEM %")),
     ],
 )
-def test_a_terminal_shows_whole_rows(
+def test_narrow_terminal_drops_columns_instead_of_wrapping(
     monkeypatch: pytest.MonkeyPatch, columns: int, name: str, without: tuple[str, ...]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(columns))

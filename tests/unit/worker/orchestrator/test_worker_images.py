@@ -1,4 +1,4 @@
-"""Images: plain folders and OCI layouts, and layers that try to get out of their root."""
+"""Tests of the image store, with plain directories and OCI layouts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TASK = "task"
 
 @pytest.fixture
 def tmp_path() -> Iterator[Path]:
-    """In memory: to unpack an image ends with a sync of its file system, which others may write to."""
+    """Use a tmpfs, because unpacking ends with syncfs, which is slow on a disk that others write to."""
     with TemporaryDirectory(dir="/dev/shm") as folder:
         yield Path(folder)
 
@@ -39,24 +39,24 @@ def layout(tmp_path: Path) -> Layout:
     return Layout(tmp_path / "store/web")
 
 
-async def test_host_is_always_there(store: ImageStore) -> None:
+async def test_host_image_always_exists(store: ImageStore) -> None:
     assert store.names() == (HOST,)
     assert (await store.prepare(HOST, TASK)).root == Path("/")
 
 
-async def test_an_unknown_image_is_named_with_those_that_there_are(store: ImageStore, layout: Layout) -> None:
+async def test_unknown_image_error_lists_available_images(store: ImageStore, layout: Layout) -> None:
     with pytest.raises(NotFound, match="no such image on this node: nginx") as caught:
         await store.prepare("nginx", TASK)
     assert caught.value.hint == "This node has: host, web."
 
 
 @pytest.mark.parametrize("name", ["..", ".", "", "../store/web", "web/../web"])
-async def test_a_name_is_no_path(store: ImageStore, layout: Layout, name: str) -> None:
+async def test_image_name_is_not_treated_as_a_path(store: ImageStore, layout: Layout, name: str) -> None:
     with pytest.raises(NotFound):
         await store.prepare(name, TASK)
 
 
-async def test_what_is_still_copied_has_a_name_of_no_image(store: ImageStore, layout: Layout) -> None:
+async def test_directory_with_leading_dot_is_ignored(store: ImageStore, layout: Layout) -> None:
     layout.finish(layout.layer([file("a")]))
     layout.path.rename(layout.path.with_name(".web"))
     assert store.names() == (HOST,)
@@ -64,7 +64,7 @@ async def test_what_is_still_copied_has_a_name_of_no_image(store: ImageStore, la
     assert store.names() == (HOST, "web")
 
 
-async def test_a_plain_folder_is_run_where_it_is(store: ImageStore, tmp_path: Path) -> None:
+async def test_plain_directory_is_used_in_place(store: ImageStore, tmp_path: Path) -> None:
     root = tmp_path / "store/tool/rootfs"
     root.mkdir(parents=True)
     image = await store.prepare("tool", TASK)
@@ -96,10 +96,12 @@ async def test_a_layout_is_unpacked_and_its_configuration_kept(store: ImageStore
         ("web:audio", User(1000, 7)),
         ("web:5", User(1000, 5)),
         ("77", User(77)),
-        ("", User(more=(9,))),
+        ("", User(groups=(9,))),
     ],
 )
-async def test_who_a_task_is(store: ImageStore, layout: Layout, given: str, found: User) -> None:
+async def test_user_and_groups_are_resolved_in_the_image(
+    store: ImageStore, layout: Layout, given: str, found: User
+) -> None:
     users = b"root:x:0:0::/:\nweb:x:1000:50::/:/bin/sh\n"
     groups = b"# groups\nweb:x:50:\naudio:x:7:other,web\nwebs:x:8:webs\nall:x:9:web,root\n"
     layout.finish(
@@ -108,8 +110,8 @@ async def test_who_a_task_is(store: ImageStore, layout: Layout, given: str, foun
     assert (await store.prepare("web", TASK)).user == found
 
 
-async def test_an_images_users_may_be_where_a_link_leads(store: ImageStore, layout: Layout) -> None:
-    """As in images that Nix makes."""
+async def test_passwd_and_group_may_be_symbolic_links(store: ImageStore, layout: Layout) -> None:
+    """Images built with Nix have such links."""
     users = [file("nix/passwd", b"web:x:1000:50::/:/bin/sh\n"), file("nix/group", b"all:x:9:web\n")]
     links = [link("etc/passwd", "/nix/passwd"), link("etc/group", "../nix/group")]
     layout.finish(layout.layer([*users, *links]), config={"User": "web"})
@@ -120,7 +122,7 @@ async def test_an_images_users_may_be_where_a_link_leads(store: ImageStore, layo
     ("given", "number"),
     [("", 15), ("SIGQUIT", 3), ("quit", 3), ("10", 10), ("SIGRTMIN+3", signal.SIGRTMIN + 3)],
 )
-async def test_what_an_image_is_stopped_with(
+async def test_stop_signal_comes_from_the_image(
     store: ImageStore, layout: Layout, given: str, number: int
 ) -> None:
     layout.finish(layout.layer([file("a")]), config={"StopSignal": given})
@@ -189,7 +191,7 @@ def _no_index(layout: Layout) -> None:
         _no_index,
     ],
 )
-async def test_a_damaged_image_is_refused_by_name(
+async def test_corrupt_image_is_refused(
     store: ImageStore, layout: Layout, damage: Callable[[Layout], None], tmp_path: Path
 ) -> None:
     damage(layout)
@@ -209,7 +211,7 @@ async def test_layers_with_zstd_are_unpacked(store: ImageStore, layout: Layout) 
 
 
 @pytest.mark.parametrize("name", ["web:latest", "docker.io/library/web", "docker.io/library/web:latest"])
-async def test_an_image_has_all_names_that_mean_it(store: ImageStore, layout: Layout, name: str) -> None:
+async def test_equivalent_names_find_the_image(store: ImageStore, layout: Layout, name: str) -> None:
     layout.finish(layout.layer([file("a")]))
     assert (await store.prepare(name, TASK)).root.is_dir()
     assert has_image(types.NodeCapabilities(images=store.names()), name)
@@ -218,7 +220,7 @@ async def test_an_image_has_all_names_that_mean_it(store: ImageStore, layout: La
     assert store.names() == (HOST,)
 
 
-async def test_a_new_image_replaces_one_with_another_name_for_it(store: ImageStore, tmp_path: Path) -> None:
+async def test_put_replaces_image_with_equivalent_name(store: ImageStore, tmp_path: Path) -> None:
     store.folder.mkdir()
     for name in ("web", "web:latest", "web"):
         (layout := Layout(tmp_path / "new")).finish(layout.layer([file("a", secrets.token_bytes(8))]))

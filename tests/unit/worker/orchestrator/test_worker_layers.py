@@ -1,4 +1,4 @@
-"""Layers of images on top of each other, as the specification has them; and some that want more than that."""
+"""Tests of applying image layers, including malicious ones."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def apply(root: Path, *layers: Layer) -> list[str]:
-    """The files that there are then."""
+    """Apply the layers and return the resulting regular files."""
     tree = Tree(root)
     for layer in layers:
         tree.apply(io.BytesIO(packed(layer)))
@@ -32,18 +32,18 @@ def apply(root: Path, *layers: Layer) -> list[str]:
     return sorted(str(each.relative_to(root)) for each in root.rglob("*") if each.is_file())
 
 
-def test_later_layers_take_away_what_earlier_ones_had(root: Path) -> None:
+def test_whiteouts_remove_files_of_lower_layers(root: Path) -> None:
     lower = [folder("a"), file("a/one"), file("a/two"), folder("b"), file("b/old")]
     upper = [file("a/.wh.one"), folder("b"), file("b/.wh..wh..opq"), file("b/new")]
     assert apply(root, lower, upper) == ["a/two", "b/new"]
 
 
 @pytest.mark.parametrize("marks_last", [False, True])
-def test_what_a_layer_hides_is_never_its_own(root: Path, marks_last: bool) -> None:
+def test_whiteouts_do_not_affect_their_own_layer(root: Path, marks_last: bool) -> None:
     lower = [file("b/old"), file("b/deep/old"), file("c/old"), file("d")]
-    marks = [file("b/.wh..wh..opq"), file(".wh.c"), file(".wh.d"), file("b/.wh..wh.plnk")]
+    whiteouts = [file("b/.wh..wh..opq"), file(".wh.c"), file(".wh.d"), file("b/.wh..wh.plnk")]
     own = [file("b/new"), file("b/deep/new"), file("c/new"), file("d")]
-    assert apply(root, lower, own + marks if marks_last else marks + own) == [
+    assert apply(root, lower, own + whiteouts if marks_last else whiteouts + own) == [
         "b/deep/new",
         "b/new",
         "c/new",
@@ -56,10 +56,14 @@ def test_links_are_followed_inside_the_root(root: Path) -> None:
     assert (root / "usr/lib/c.so").read_bytes() == b"so"
 
 
-def test_files_have_their_times_and_what_they_may(root: Path) -> None:
-    may = b"\x01\x00\x00\x02\x00\x04\x00\x00" + bytes(12)  # net_bind_service, effective and permitted
+def test_times_modes_and_capabilities_are_preserved(root: Path) -> None:
+    capabilities = b"\x01\x00\x00\x02\x00\x04\x00\x00" + bytes(
+        12
+    )  # net_bind_service, effective and permitted
     entries = [folder("bin"), file("bin/serve", mode=0o4755), link("bin/also", "serve")]
-    entries[1][0].pax_headers = {"SCHILY.xattr.security.capability": may.decode("utf-8", "surrogateescape")}
+    entries[1][0].pax_headers = {
+        "SCHILY.xattr.security.capability": capabilities.decode("utf-8", "surrogateescape")
+    }
     entries[1][0].uid = 7
     for number, (info, _) in enumerate(entries):
         info.mtime = 1_000_000_000 + number
@@ -67,7 +71,7 @@ def test_files_have_their_times_and_what_they_may(root: Path) -> None:
     times = [(root / name).lstat().st_mtime for name in ("bin", "bin/serve", "bin/also")]
     assert times == [1_000_000_000, 1_000_000_001, 1_000_000_002]
     assert stat.S_IMODE((root / "bin/serve").stat().st_mode) == 0o4755
-    assert os.getxattr(root / "bin/serve", "security.capability") == may
+    assert os.getxattr(root / "bin/serve", "security.capability") == capabilities
 
 
 def _escapes(outside: Path) -> list[Layer]:
@@ -86,7 +90,7 @@ def _escapes(outside: Path) -> list[Layer]:
 
 
 @pytest.mark.parametrize("case", range(9))
-def test_no_layer_gets_out_of_its_root(root: Path, tmp_path: Path, case: int) -> None:
+def test_layer_cannot_escape_its_root(root: Path, tmp_path: Path, case: int) -> None:
     outside = tmp_path / "outside"
     outside.write_bytes(b"safe")
     before = outside.stat().st_mtime_ns
@@ -95,23 +99,23 @@ def test_no_layer_gets_out_of_its_root(root: Path, tmp_path: Path, case: int) ->
     assert (outside.read_bytes(), outside.stat().st_mtime_ns) == (b"safe", before)
 
 
-def test_an_image_is_refused_before_it_takes_more_than_it_may(root: Path) -> None:
+def test_oversized_image_is_refused_before_writing(root: Path) -> None:
     small, large = packed([file("a", bytes(4 << 10))]), packed([file("b", bytes(1 << 20))])
-    tree = Tree(root, most=1 << 20)
+    tree = Tree(root, max_bytes=1 << 20)
     tree.apply(io.BytesIO(small))
-    with pytest.raises(ValueError, match="unpacked it is larger than"):
+    with pytest.raises(ValueError, match="the unpacked image is larger than"):
         tree.apply(decompressed(io.BytesIO(gzip.compress(large)), "application/x.tar+gzip"))
     assert [each.name for each in root.iterdir()] == ["a"]
 
 
 def test_many_empty_files_count_too(root: Path) -> None:
-    with pytest.raises(ValueError, match="unpacked it is larger than"):
-        Tree(root, most=1 << 20).apply(io.BytesIO(packed([file(f"{n}", b"") for n in range(1000)])))
+    with pytest.raises(ValueError, match="the unpacked image is larger than"):
+        Tree(root, max_bytes=1 << 20).apply(io.BytesIO(packed([file(f"{n}", b"") for n in range(1000)])))
 
 
-def test_some_of_the_disk_stays_free(root: Path) -> None:
+def test_disk_reserve_is_kept_free(root: Path) -> None:
     claim, _ = file("a")
     claim.size = os.statvfs(root).f_bavail * os.statvfs(root).f_frsize - 4096
-    with pytest.raises(ValueError, match="MiB of the disk are to stay free"):
-        Tree(root, most=1 << 60).apply(io.BytesIO(claim.tobuf()))
+    with pytest.raises(ValueError, match="MiB must stay free"):
+        Tree(root, max_bytes=1 << 60).apply(io.BytesIO(claim.tobuf()))
     assert list(root.iterdir()) == []

@@ -1,4 +1,4 @@
-"""A worker and its engine, which may be another release from one moment to the next."""
+"""Tests of the Docker executor against an engine that restarts, hangs or changes its API version."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def engine(tmp_path: Path) -> StandIn:
 
 
 @pytest.mark.parametrize("versions", [(44, 52), (1, 40)])
-async def test_an_engine_of_another_release_is_asked_for_its_version_anew(
+async def test_api_version_is_renegotiated_after_engine_upgrade(
     engine: StandIn, versions: tuple[int, int]
 ) -> None:
     client = Engine(engine.url)
@@ -40,9 +40,7 @@ async def test_an_engine_of_another_release_is_asked_for_its_version_anew(
     await client.close()
 
 
-async def test_a_container_that_died_while_its_engine_was_upgraded_is_not_taken_for_a_living_one(
-    engine: StandIn, tmp_path: Path
-) -> None:
+async def test_container_exit_during_engine_upgrade_is_detected(engine: StandIn, tmp_path: Path) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
@@ -63,7 +61,7 @@ async def test_a_container_that_died_while_its_engine_was_upgraded_is_not_taken_
     await client.close()
 
 
-async def test_a_container_whose_state_its_engine_cannot_read_is_lost(
+async def test_task_fails_if_engine_cannot_read_its_state(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.001)
@@ -76,16 +74,14 @@ async def test_a_container_whose_state_its_engine_cannot_read_is_lost(
         while client.statuses()["t"].state != types.TASK_STATE_FAILED:
             await changed.wait()
             changed.clear()
-        said = client.statuses()["t"].message
-        assert said.startswith("its state cannot be read: the container engine refused: ")
-        assert "config.v2.json: input/output error" in said
+        error_text = client.statuses()["t"].message
+        assert error_text.startswith("its state cannot be read: the container engine refused: ")
+        assert "config.v2.json: input/output error" in error_text
     await client.close()
 
 
 @pytest.mark.slow
-async def test_a_task_that_comes_while_its_engine_is_upgraded_waits_for_it(
-    engine: StandIn, tmp_path: Path
-) -> None:
+async def test_task_started_during_engine_downtime_waits(engine: StandIn, tmp_path: Path) -> None:
     changed = asyncio.Event()
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
 
@@ -104,7 +100,7 @@ async def test_a_task_that_comes_while_its_engine_is_upgraded_waits_for_it(
     await client.close()
 
 
-async def test_a_task_says_that_it_waits_for_its_engine(
+async def test_task_status_reports_waiting_for_engine(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_waits, "LONG_S", 0.01)
@@ -135,7 +131,7 @@ async def test_a_task_says_that_it_waits_for_its_engine(
 
 
 @pytest.mark.slow
-async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_a_command(
+async def test_exec_times_out_if_engine_hangs(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(containers, "EXECUTION_TIMEOUT_S", 0.1)
@@ -144,26 +140,26 @@ async def test_an_engine_that_hangs_is_not_waited_for_by_who_wants_to_talk_with_
     async with engine.serving():
         await client.adopt()
         async with asyncio.timeout(TIMEOUT_S):
-            with pytest.raises(DeadlineExceeded, match="did not start it"):
+            with pytest.raises(DeadlineExceeded, match="did not start the command"):
                 await client.begin_exec("t", ExecSpec(command=["sh"]))
     await client.close()
 
 
 @pytest.mark.slow
-async def test_an_engine_that_hangs_keeps_nobody_from_what_else_the_host_has(
+async def test_hanging_engine_does_not_block_usage_and_volume_queries(
     engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
-        monkeypatch.setattr(containers, "_ANSWER_S", 0.1)
+        monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)
         engine.hangs = True
         assert (await client.first_process("t"), await client.volumes()) == (0, [])
     await client.close()
 
 
-async def test_tasks_that_are_waited_for_do_not_keep_others_from_the_engine(engine: StandIn) -> None:
+async def test_waiting_for_many_containers_does_not_exhaust_connections(engine: StandIn) -> None:
     client = Engine(engine.url)
     async with engine.serving():
         waits = [asyncio.create_task(client.containers.container(f"{n}").wait()) for n in range(150)]
@@ -178,19 +174,19 @@ async def test_tasks_that_are_waited_for_do_not_keep_others_from_the_engine(engi
 
 async def test_tasks_of_one_image_pull_it_once(engine: StandIn, tmp_path: Path) -> None:
     client = Engine(engine.url)
-    maker = Maker(client, Files(tmp_path / "files"))
+    factory = Maker(client, Files(tmp_path / "files"))
     spec = TaskSpec("t", "web.1", "web.1", "web", "nginx", (), (), 1, tmp_path)
     async with engine.serving():
-        await asyncio.gather(*(maker.provide(spec) for _ in range(10)))
+        await asyncio.gather(*(factory.provide(spec) for _ in range(10)))
     assert engine.pulls == ["load", "nginx"]
     await client.close()
 
 
-async def test_a_place_is_given_up_also_when_the_engine_never_says_that_it_was_left(
+async def test_attachment_is_released_even_if_engine_never_answers_wait(
     engine: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine_attachments, "_WAIT_S", 0.05)
-    monkeypatch.setattr(engine_attachments, "_LOOK_S", 0.01)
+    monkeypatch.setattr(engine_attachments, "_POLL_S", 0.01)
     engine.containers = [{"Id": "c"}]
     client = Engine(engine.url)
     async with engine.serving():

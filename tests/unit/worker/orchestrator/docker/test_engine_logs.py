@@ -1,4 +1,4 @@
-"""Logs that an engine keeps: of any content and size, read no further than somebody wants to know."""
+"""Tests of reading container logs of any content and size from the Docker engine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.logs import Limits, Logs
 
 START = 1_700_000_000 * 10**9
-MOST = 64 * 1024
+MAX_BYTES = 64 * 1024
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ async def engine(tmp_path: Path) -> AsyncIterator[StandIn]:
 
 
 class Reader:
-    """Reads on as managers do."""
+    """A log reader that pages through a log as a manager does."""
 
     def __init__(self, logs: Logs, tail: int = -1, task: str = "t") -> None:
         self._logs = logs
@@ -39,15 +39,15 @@ class Reader:
         self.more = True
 
     async def ask(
-        self, *, ended: bool = False, most: int = MOST, wait_s: float = TIMEOUT_S
+        self, *, ended: bool = False, max_bytes: int = MAX_BYTES, wait_s: float = TIMEOUT_S
     ) -> list[types.LogLine]:
         until = asyncio.get_running_loop().time() + wait_s
-        answer = await self._logs.read("c", self.next, 0, ended=ended, limits=Limits(most, until))
+        answer = await self._logs.read("c", self.next, 0, ended=ended, limits=Limits(max_bytes, until))
         (self.next,), self.more = answer.next, answer.more
         return list(answer.lines)
 
     async def all(self, *, ended: bool = False) -> list[types.LogLine]:
-        """What there is until now."""
+        """Read all lines written so far."""
         lines = await self.ask(ended=ended)
         while self.more:
             lines += await self.ask(ended=ended)
@@ -75,7 +75,7 @@ async def client(engine: StandIn) -> AsyncIterator[Logs]:
         b"x" * 16000,
     ],
 )
-async def test_a_line_is_what_was_written(engine: StandIn, client: Logs, text: bytes) -> None:
+async def test_line_content_is_preserved(engine: StandIn, client: Logs, text: bytes) -> None:
     engine.write(START, text + b"\n")
     engine.write(START + 1, b"next\n", error=True)
     lines = await Reader(client).all()
@@ -86,7 +86,7 @@ async def test_a_line_is_what_was_written(engine: StandIn, client: Logs, text: b
     assert [each.at.ToNanoseconds() for each in lines] == [START, START + 1]
 
 
-async def test_a_long_line_comes_in_parts_without_their_times(engine: StandIn, client: Logs) -> None:
+async def test_long_line_is_returned_in_continued_parts(engine: StandIn, client: Logs) -> None:
     for _ in range(2):
         engine.write(START, b"x" * 16384)
     engine.write(START, b"end\n")
@@ -94,18 +94,18 @@ async def test_a_long_line_comes_in_parts_without_their_times(engine: StandIn, c
     assert [(len(each.data), each.continued) for each in lines] == [(16384, True), (16384, True), (3, False)]
 
 
-async def test_a_long_line_is_not_cut_by_the_end_of_an_answer(engine: StandIn, client: Logs) -> None:
+async def test_long_line_is_not_split_across_replies(engine: StandIn, client: Logs) -> None:
     engine.write(START, b"short\n")
     for _ in range(3):
         engine.write(START + 1, b"x" * 16384)
     engine.write(START + 1, b"end\n")
     reader = Reader(client)
-    assert [each.data for each in await reader.ask(most=20_000)] == [b"short"]
+    assert [each.data for each in await reader.ask(max_bytes=20_000)] == [b"short"]
     assert reader.next.position == START + 1
     assert sum(len(each.data) for each in await reader.all()) == 3 * 16384 + 3
 
 
-def test_what_goes_to_a_terminal_comes_without_frames() -> None:
+def test_terminal_log_is_parsed_without_frames() -> None:
     at = b"2026-01-31T12:00:00.5Z"
     lines, rest = frames.read_lines("t", b"%b one\r\n%b two\r\n%b th" % (at, at, at), ended=False)
     assert ([each.data for each in lines], rest) == ([b"one", b"two"], at + b" th")
@@ -113,7 +113,7 @@ def test_what_goes_to_a_terminal_comes_without_frames() -> None:
     assert ([each.data for each in lines], rest) == ([b"th"], b"")
 
 
-async def test_an_endless_log_is_read_only_as_far_as_it_is_asked_for(engine: StandIn, client: Logs) -> None:
+async def test_endless_log_is_read_only_as_far_as_requested(engine: StandIn, client: Logs) -> None:
     engine.endless = ((START + n, frame(START + n, b"x" * 100 + b"\n")) for n in count())
     reader, got = Reader(client), 0
     for _ in range(20):
@@ -121,8 +121,8 @@ async def test_an_endless_log_is_read_only_as_far_as_it_is_asked_for(engine: Sta
         assert reader.more
         got += sum(len(each.data) + 40 for each in lines)
     assert engine.histories == 1, "the engine searched the position once"
-    assert got >= 19 * MOST
-    assert engine.sent_bytes - got < 2 << 20, "what is in the buffers of both sides"
+    assert got >= 19 * MAX_BYTES
+    assert engine.sent_bytes - got < 2 << 20, "only the socket buffers are read ahead"
     assert engine.open == 1
     client.close()
     async with asyncio.timeout(TIMEOUT_S):
@@ -130,7 +130,7 @@ async def test_an_endless_log_is_read_only_as_far_as_it_is_asked_for(engine: Sta
             await asyncio.sleep(0.01)
 
 
-async def test_lines_are_read_beside_the_event_loop(
+async def test_parsing_runs_off_the_event_loop(
     engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads, read = set(), frames.read_lines
@@ -146,7 +146,7 @@ async def test_lines_are_read_beside_the_event_loop(
     assert threading.get_ident() not in threads
 
 
-async def test_who_follows_asks_the_engine_to_search_once(engine: StandIn, client: Logs) -> None:
+async def test_following_reader_scans_the_history_once(engine: StandIn, client: Logs) -> None:
     for number in range(100):
         engine.write(START + number, b"%d\n" % number)
     readers = Reader(client), Reader(client)
@@ -164,7 +164,7 @@ async def test_who_follows_asks_the_engine_to_search_once(engine: StandIn, clien
     assert engine.histories == 2
 
 
-async def test_the_last_lines_alone(engine: StandIn, client: Logs) -> None:
+async def test_tail_returns_the_last_lines(engine: StandIn, client: Logs) -> None:
     for number in range(100):
         engine.write(START + number, b"%d\n" % number, error=number % 2 == 0)
     reader = Reader(client, tail=3)
@@ -173,7 +173,7 @@ async def test_the_last_lines_alone(engine: StandIn, client: Logs) -> None:
     assert [each.data for each in await reader.all()] == [b"new"]
 
 
-async def test_an_answer_that_is_forgotten_is_closed(
+async def test_idle_response_is_closed(
     engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs, "_IDLE_S", 0.01)
@@ -187,19 +187,19 @@ async def test_an_answer_that_is_forgotten_is_closed(
     assert (await reader.ask())[0].at.ToNanoseconds() == first[-1].at.ToNanoseconds() + 1
 
 
-async def test_only_some_logs_are_read_at_a_time(engine: StandIn, client: Logs) -> None:
+async def test_concurrent_history_reads_are_limited(engine: StandIn, client: Logs) -> None:
     engine.write(START, b"x\n")
-    others = [Reader(client, task=f"{number}") for number in range(logs._HISTORIES)]
+    others = [Reader(client, task=f"{number}") for number in range(logs._MAX_HISTORIES)]
     for other in others:
-        await other.ask(most=1)
+        await other.ask(max_bytes=1)
     reader = Reader(client)
     assert await reader.ask(wait_s=0.05) == []
-    assert reader.more, "it is asked for again"
+    assert reader.more, "the caller must retry"
     assert [len(await each.all()) for each in (*others, reader)] == [1] * (len(others) + 1)
 
 
-async def test_what_is_no_log_is_refused(engine: StandIn, client: Logs) -> None:
-    engine.endless = ((START, b"\x01\x00\x00\x00\xff\xff\xff\xff" + b"x" * MOST) for _ in count())
+async def test_malformed_log_is_rejected(engine: StandIn, client: Logs) -> None:
+    engine.endless = ((START, b"\x01\x00\x00\x00\xff\xff\xff\xff" + b"x" * MAX_BYTES) for _ in count())
     reader = Reader(client)
-    with pytest.raises(ClientError, match="no log"):
+    with pytest.raises(ClientError, match="malformed log data"):
         await reader.all()

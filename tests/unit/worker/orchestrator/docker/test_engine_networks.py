@@ -1,4 +1,4 @@
-"""Swarm networks as an engine sees them, where there is no place for the socket that it asks at."""
+"""Tests of the Docker network driver that lists swarm networks."""
 
 from __future__ import annotations
 
@@ -18,27 +18,29 @@ from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.networks import Networks
 
 
-async def test_a_node_does_without_a_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_driver_keeps_retrying_if_socket_cannot_be_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "file").touch()
     monkeypatch.setattr(networks, "PLUGINS", tmp_path / "file/plugins")
     monkeypatch.setattr(networks, "_RETRY_S", 0.01)
     engine = StandIn(tmp_path / "docker.sock")
     client = Engine(engine.url)
-    door = Networks(client)
+    plugin = Networks(client)
     async with engine.serving():
         with capture_logs() as logs:
-            running = asyncio.create_task(door.run())
+            running = asyncio.create_task(plugin.run())
             async with asyncio.timeout(TIMEOUT_S):
                 while len(logs) < 2:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
         assert not running.done()
         running.cancel()
-        await door.withdraw()
+        await plugin.withdraw()
     await client.close()
 
 
-class Making:
-    """An engine that shows a network before it says that it has made it."""
+class SlowEngine:
+    """A fake engine whose network creation blocks until `over` is set."""
 
     def __init__(self) -> None:
         self.networks = self
@@ -53,24 +55,24 @@ class Making:
         return SimpleNamespace(id="new")
 
 
-async def test_who_uses_a_network_that_is_being_made_hears_its_name(
+async def test_refusal_names_a_network_that_is_still_being_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(networks, "PLUGINS", tmp_path)
-    engine: Any = Making()
-    door = Networks(engine, "swarm")
-    door.show(frozenset({"front"}))
-    running = asyncio.create_task(door.run())
+    engine: Any = SlowEngine()
+    plugin = Networks(engine, "swarm")
+    plugin.show(frozenset({"front"}))
+    running = asyncio.create_task(plugin.run())
     async with asyncio.timeout(TIMEOUT_S):
         await engine.begun.wait()
         async with ClientSession(connector=UnixConnector(str(tmp_path / "swarm.sock"))) as client:
-            asked = asyncio.create_task(
+            request = asyncio.create_task(
                 client.post("http://engine/NetworkDriver.CreateEndpoint", json={"NetworkID": "new"})
             )
-            while not door._naming._waiters:  # noqa: ASYNC110
+            while not plugin._names_lock._waiters:  # noqa: ASYNC110
                 await asyncio.sleep(0)
             engine.over.set()
-            answer = await (await asked).json(content_type=None)
+            answer = await (await request).json(content_type=None)
     assert "swarm-scoped network (front)" in answer["Err"]
     running.cancel()
     await asyncio.wait((running,))

@@ -1,4 +1,4 @@
-"""What an engine is asked for, for a task."""
+"""Tests of the ContainerCreate requests for tasks."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from swarmnet.worker.orchestrator.docker import requests
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 
-def host_config(hidden: Path, **asked: Any) -> dict[str, Any]:
-    config: dict[str, Any] = container(hidden, **asked)["HostConfig"]
+def host_config(hidden: Path, **service_options: Any) -> dict[str, Any]:
+    config: dict[str, Any] = container(hidden, **service_options)["HostConfig"]
     return config
 
 
-def container(hidden: Path, **asked: Any) -> dict[str, Any]:
-    return create_request(hidden, types.ServiceSpec(**asked))
+def container(hidden: Path, **service_options: Any) -> dict[str, Any]:
+    return create_request(hidden, types.ServiceSpec(**service_options))
 
 
 def create_request(hidden: Path, service: types.ServiceSpec) -> dict[str, Any]:
@@ -29,7 +29,7 @@ def create_request(hidden: Path, service: types.ServiceSpec) -> dict[str, Any]:
     return requests.for_task(spec, {}, "holder", (), (hidden,))
 
 
-def test_programs_gain_rights_only_where_the_service_says_so(tmp_path: Path) -> None:
+def test_no_new_privileges_is_set_unless_service_adds_setuid(tmp_path: Path) -> None:
     assert host_config(tmp_path)["SecurityOpt"] == ["no-new-privileges"]
     assert host_config(tmp_path, cap_add=["SETUID"])["SecurityOpt"] == []
 
@@ -72,14 +72,14 @@ def test_an_engine_counts_memory_and_swap_together(tmp_path: Path) -> None:
     assert host_config(tmp_path, log_driver=driver)["LogConfig"] == {"Type": "syslog", "Config": {"tag": "x"}}
 
 
-def test_an_images_own_health_check_has_the_times_of_the_service(tmp_path: Path) -> None:
-    """An engine takes what is empty from the image."""
+def test_service_can_override_only_health_check_times(tmp_path: Path) -> None:
+    """The engine takes empty fields from the image."""
     health_check = container(tmp_path, health=types.HealthCheck(interval=duration(5)))["Healthcheck"]
     assert (health_check["Test"], health_check["Interval"], health_check["Timeout"]) == ([], 5 * 10**9, 0)
     assert container(tmp_path)["Healthcheck"] is None
 
 
-def test_an_engine_is_told_of_volumes_what_the_service_says(tmp_path: Path) -> None:
+def test_volume_and_bind_options_reach_the_engine(tmp_path: Path) -> None:
     wanted = types.Mount(
         source="data", target="/x", volume_driver="rexray", volume_labels={"a": "b"}, volume_nocopy=True
     )
@@ -94,23 +94,23 @@ def test_an_engine_is_told_of_volumes_what_the_service_says(tmp_path: Path) -> N
     }
     assert bound["BindOptions"] == {"Propagation": "rslave"}
     options = {"type": "none", "o": "bind", "device": str(tmp_path.parent)}
-    with pytest.raises(FailedPrecondition, match="has swarmnet's own directories"):
+    with pytest.raises(FailedPrecondition, match="contains swarmnet's own directories"):
         host_config(tmp_path, mounts=[types.Mount(target="/x", volume_options=options)])
 
 
-def test_nothing_covers_the_daemons_directories_on_the_node_itself(tmp_path: Path) -> None:
+def test_shared_bind_containing_private_directories_is_refused(tmp_path: Path) -> None:
     mount = types.Mount(
         type=types.MOUNT_TYPE_BIND, source=str(tmp_path), target="/x", bind_propagation="rshared"
     )
     (tmp_path / "swarmnet").mkdir()
-    with pytest.raises(FailedPrecondition, match="would cover them on the node"):
+    with pytest.raises(FailedPrecondition, match="would hide them on the node"):
         host_config(tmp_path / "swarmnet", mounts=[mount])
     assert host_config(Path("/nowhere"), mounts=[mount])["Mounts"][0]["BindOptions"] == {
         "Propagation": "rshared"
     }
 
 
-def test_the_daemons_directories_cannot_be_bound_and_are_covered_in_others(tmp_path: Path) -> None:
+def test_private_directories_are_refused_as_source_and_covered_inside_binds(tmp_path: Path) -> None:
     hidden = tmp_path / "lib/swarmnet"
     (hidden / "manager").mkdir(parents=True)
 
