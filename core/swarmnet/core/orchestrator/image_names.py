@@ -1,10 +1,8 @@
-"""Image names: their registries, their short forms, and their directories in a worker's image store.
+"""The short forms of image names, and their directories in a worker's image store.
 
-      image                           directory
-      nginx:latest                    nginx:latest, also found as nginx
-      registry.example:5000/web:2     registry.example:5000%2Fweb:2
-
-The syntax is that of https://github.com/distribution/reference.
+image                           directory
+nginx:latest                    nginx:latest, also found as nginx
+registry.example:5000/web:2     registry.example:5000%2Fweb:2
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def is_job(spec: types.ServiceSpec) -> bool:
 
 def job_for_ever() -> InvalidArgument:
     return InvalidArgument(
-        "a job cannot have the restart condition any: it would never complete", hint="Use on-failure or none."
+        "a job cannot have the restart condition any: it would never be over", hint="Use on-failure or none."
     )
 
 

@@ -1,4 +1,4 @@
-"""Which registry an image comes from, by its name (https://github.com/distribution/reference)."""
+"""The registry part of image names (https://github.com/distribution/reference)."""
 
 from __future__ import annotations
 

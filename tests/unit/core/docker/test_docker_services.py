@@ -152,7 +152,7 @@ def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
                 "Mode": {"GlobalJob": {}},
                 "TaskTemplate": {"RestartPolicy": {"Condition": "any"}},
             },
-            "it would never complete",
+            "it would never be over",
         ),
         (
             {"Name": "web", "Mode": {"Replicated": {"Replicas": -1}}},

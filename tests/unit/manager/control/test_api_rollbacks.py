@@ -99,7 +99,7 @@ async def test_a_network_that_is_left_stays_until_then(api: Control, swarm: Stor
         await api.RemoveNetwork(named("front"), NO_CONTEXT)
     over(swarm)
     await api.RemoveNetwork(named("front"), NO_CONTEXT)
-    with pytest.raises(FailedPrecondition, match=r"cannot roll back service web: network net-front was removed"):
+    with pytest.raises(FailedPrecondition, match="roll back service web: network net-front was removed"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
@@ -162,7 +162,7 @@ async def test_an_image_that_no_node_has_any_more_does_not_come_back(api: Contro
     await change(api, lambda spec: setattr(spec, "image", "host"))
     over(swarm)
     images("host")
-    with pytest.raises(FailedPrecondition, match=r"cannot roll back service web: no node has the image web:1"):
+    with pytest.raises(FailedPrecondition, match="roll back service web: no node has the image web:1"):
         await api.RollbackService(named("web"), NO_CONTEXT)
 
 
@@ -236,10 +236,7 @@ async def test_an_update_that_cannot_go_back_is_paused_and_says_why(api: Control
     message = web(swarm.state).update_status.message
     assert state_of(swarm) == "PAUSED"
     assert "update paused due to failure or early termination of task" in message
-    assert (
-        "cannot roll back service web: port '8080' is already in use by service 'other'"
-        in message
-    )
+    assert "cannot roll back service web: port '8080' is already in use by service 'other'" in message
     local.remove(swarm.state, types.Service, "svc-other")
     await api.RollbackService(named("web"), NO_CONTEXT)
     assert list(web(swarm.state).spec.networks) == networks

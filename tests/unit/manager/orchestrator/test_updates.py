@@ -46,7 +46,7 @@ def test_slots_are_updated_in_turn_with_the_delay() -> None:
     assert (status(state), web(state).update_status.message) == ("COMPLETED", "update completed")
 
 
-@pytest.mark.parametrize(("parallelism", "at_once"), [(1, 1), (2, 2), (0, 5)])
+@pytest.mark.parametrize(("parallelism", "concurrent"), [(1, 1), (2, 2), (0, 5)])
 def test_parallelism_limits_concurrent_replacements(parallelism: int, concurrent: int) -> None:
     state = swarm(5, update=policy(parallelism=parallelism, delay=duration(1)))
     update(state, NOW)

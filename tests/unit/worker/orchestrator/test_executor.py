@@ -22,7 +22,7 @@ from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InUse
 from swarmnet.core.text.timestamps import duration
 from swarmnet.host import libc
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
-from swarmnet.worker.orchestrator.process import execution, shims, taskdir
+from swarmnet.worker.orchestrator.process import exec_process, shims, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended
 from swarmnet.worker.orchestrator.process.usage import read_usage
 from swarmnet.worker.orchestrator.sandbox import cgroups
@@ -514,7 +514,7 @@ async def test_execute_runs_a_command_in_the_task(bench: Bench, monkeypatch: pyt
     missing = await bench.executor.execute(TASK, ["nope"])
     assert (missing.err, missing.exit_code) == (b"nope: No such file or directory\n", 127)
     assert (await bench.executor.execute(TASK, ["head", "-c", "2M", "/dev/zero"])).truncated
-    monkeypatch.setattr(execution, "EXECUTION_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(exec_process, "EXECUTION_TIMEOUT_S", 0.5)
     with pytest.raises(DeadlineExceeded, match=r"did not end within 0\.5 s"):
         await bench.executor.execute(TASK, ["sleep", "77.7"])
     left = await asyncio.create_subprocess_exec("pgrep", "-f", "^sleep 77.7")

@@ -19,8 +19,9 @@ from tests.unit.image_layouts import Layer, Layout, file, folder, link, packed
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion, ImagesQuestion
 from swarmnet.core.errors import InUse, NotFound
+from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.worker.orchestrator.images.image_service import ImageService
-from swarmnet.worker.orchestrator.images.images import HOST, ImageStore
+from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.images.oci import this_architecture
 
 pytestmark = pytest.mark.slow
@@ -98,7 +99,7 @@ def zstd(raw: bytes) -> bytes:
     return subprocess.run(["zstd", "-qc"], input=raw, capture_output=True, check=True).stdout
 
 
-@pytest.mark.parametrize("around", [bytes, gzip.compress, zstd])
+@pytest.mark.parametrize("compress", [bytes, gzip.compress, zstd])
 async def test_docker_archive_is_loaded_under_its_tags(
     service: ImageService, store: ImageStore, compress: Callable[[bytes], bytes]
 ) -> None:

@@ -12,9 +12,10 @@ from tests.unit.image_layouts import Layer, Layout, file, folder
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.executors import Executors
-from swarmnet.worker.orchestrator.images.images import HOST, ImageStore
+from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.orchestrator.process.launch_fields import Volumes, fields_of
 

@@ -9,7 +9,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.worker.orchestrator.process import execution, shims
+from swarmnet.worker.orchestrator.process import exec_process, shims
 from swarmnet.worker.orchestrator.process.programs import program
 
 __all__ = ["bench", "namespace"]
@@ -36,7 +36,7 @@ async def test_task_and_exec_start_with_the_command_lines_of_0_2_0(
     def old_program(module: str) -> list[str]:
         return program(f"swarmnet.worker.tasks.{module.rpartition('.')[2]}")
 
-    for caller in (shims, execution):
+    for caller in (shims, exec_process):
         monkeypatch.setattr(caller, "program", old_program)
     bench.start("sleep", "100")
     await bench.reached(types.TASK_STATE_RUNNING)

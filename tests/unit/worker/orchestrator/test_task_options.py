@@ -68,7 +68,7 @@ async def test_oom_score_adj_is_applied(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(
-    ("asked", "why"),
+    ("options", "why"),
     [
         ({"tty": True}, "have no terminal"),
         ({"open_stdin": True}, "have no input"),

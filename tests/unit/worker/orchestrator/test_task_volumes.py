@@ -14,7 +14,7 @@ from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, nam
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.worker.orchestrator.process import file_systems
+from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.shim import taskfiles
@@ -143,24 +143,24 @@ def test_nfs_server_name_is_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
         "socket.getaddrinfo", lambda host, _: [(0, 0, 0, "", ({"store": "192.0.2.1"}[host], 0))]
     )
     wanted = volume(type="nfs", device=":/data", o="addr=store,soft,vers=4.2")
-    file_system = file_systems._volume_file_system(wanted)
+    file_system = launch_fields._volume_file_system(wanted)
     assert file_system is not None
-    encoded = file_systems._encode_volume(file_system, wanted, AT)
+    encoded = launch_fields._encode_volume(file_system, wanted, AT)
     assert "addr=192.0.2.1,soft,vers=4.2" in encoded
 
 
 def test_invalid_server_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getaddrinfo", lambda host, _: host.encode("idna"))
     wanted = volume(type="nfs", device=":/data", o=f"addr={'x' * 70}.example")
-    file_system = file_systems._volume_file_system(wanted)
+    file_system = launch_fields._volume_file_system(wanted)
     assert file_system is not None
     with pytest.raises(FailedPrecondition, match="invalid host name"):
-        file_systems._encode_volume(file_system, wanted, AT)
+        launch_fields._encode_volume(file_system, wanted, AT)
 
 
 def test_unsupported_bind_volume_option_is_refused() -> None:
     with pytest.raises(FailedPrecondition, match="no option 'noexec'"):
-        file_systems._volume_file_system(volume(type="none", device="/srv", o="bind,noexec"))
+        launch_fields._volume_file_system(volume(type="none", device="/srv", o="bind,noexec"))
 
 
 @pytest.fixture

@@ -15,8 +15,9 @@ from tests.unit.image_layouts import Layout, file, folder, link, packed
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotFound
+from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.manager.orchestrator.scheduler_filters import has_image
-from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, HOST, ImageStore, User, arguments_of
+from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore, User, arguments_of
 
 pytestmark = pytest.mark.slow
 TASK = "task"

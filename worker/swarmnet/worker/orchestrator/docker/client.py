@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from aiodocker import Docker, DockerError
 from aiodocker.containers import DockerContainer
 from aiohttp import ClientError, ClientResponse, ClientTimeout
+
+from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 
 _BAD_REQUEST: Final = 400
 NOT_FOUND: Final = 404
@@ -58,3 +62,23 @@ async def delete(container: DockerContainer) -> bool:
 def untyped(part: object) -> Any:
     """Return `part` as Any, for the parts of aiodocker without type annotations."""
     return part
+
+
+@contextmanager
+def refusals() -> Iterator[None]:
+    """Convert engine errors and connection errors to FailedPrecondition."""
+    try:
+        yield
+    except (DockerError, ClientError) as error:
+        raise FailedPrecondition(explained(error)) from None
+
+
+def explained(error: Exception) -> str:
+    """Return a message for operators that describes an error of the engine or the worker."""
+    if isinstance(error, SwarmnetError):
+        return error.message
+    if isinstance(error, DockerError) and error.status != NO_ENGINE:
+        return f"the container engine refused: {error.message}"
+    if isinstance(error, (DockerError, ClientError)):
+        return f"cannot reach the container engine: {error}"
+    return str(error) if isinstance(error, OSError) else repr(error)

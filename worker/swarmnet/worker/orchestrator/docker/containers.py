@@ -31,15 +31,14 @@ from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, SwarmnetE
 from swarmnet.core.limits import EXECUTION_TIMEOUT_S
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
-from swarmnet.worker.orchestrator.docker import engine_attachments, exec_container, execution
-from swarmnet.worker.orchestrator.docker.client import NOT_FOUND, Engine, delete
+from swarmnet.worker.orchestrator.docker import engine_attachments, exec_container
+from swarmnet.worker.orchestrator.docker.client import NOT_FOUND, Engine, delete, explained, refusals
 from swarmnet.worker.orchestrator.docker.creation import HOLDER_LABEL, Maker
 from swarmnet.worker.orchestrator.docker.exec_container import ExecContainer
 from swarmnet.worker.orchestrator.docker.files import Files
 from swarmnet.worker.orchestrator.docker.logs import Limits, Logs
-from swarmnet.worker.orchestrator.docker.refusals import explained, refusals
 from swarmnet.worker.orchestrator.docker.volumes import EngineVolumes
-from swarmnet.worker.orchestrator.process.execution import too_long
+from swarmnet.worker.orchestrator.process.exec_process import too_long
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.threads import Threads
 
@@ -217,7 +216,7 @@ class EngineContainers:
         try:
             async with asyncio.timeout(EXECUTION_TIMEOUT_S):
                 with refusals():
-                    return await execution.run(self._runs[task_id].container, command)
+                    return await exec_container.run_to_completion(self._runs[task_id].container, command)
         except TimeoutError:
             raise too_long() from None
 
@@ -369,7 +368,7 @@ class EngineContainers:
             with self._report_if_slow(run, "not healthy yet"):
                 while kind != "NONE" and run.status.state != _RUNNING and not run.ended.is_set():
                     async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-                        result = await execution.run(run.container, command)
+                        result = await exec_container.run_to_completion(run.container, command)
                     if result.exit_code == 0:
                         self._mark_running(run)
                     else:

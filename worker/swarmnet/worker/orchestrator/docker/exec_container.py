@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +14,9 @@ from aiodocker.containers import DockerContainer
 from aiodocker.execs import Exec
 from aiohttp import ClientError
 
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
+from swarmnet.core.limits import EXECUTION_BYTES
 
 _STDERR: Final = 2
 """The stream number of stderr in the engine's multiplexed output."""
@@ -102,3 +104,18 @@ async def start(container: DockerContainer, spec: ExecSpec) -> ExecContainer:
     stream = execution.start()
     await stream._init()  # noqa: SLF001 - otherwise the command starts only at the first read
     return ExecContainer(execution, stream, spec)
+
+
+async def run_to_completion(container: DockerContainer, command: Sequence[str]) -> dispatcher.Execution:
+    """Run a command in a container to completion, and return its exit status and size-limited output."""
+    started = await container.exec(list(command))
+    outputs, truncated = {False: bytearray(), True: bytearray()}, False
+    async with started.start() as stream:
+        while (message := await stream.read_out()) is not None:
+            written = outputs[message.stream == _STDERR]
+            truncated |= len(written) + len(message.data) > EXECUTION_BYTES
+            written += message.data[: EXECUTION_BYTES - len(written)]
+    code = (await started.inspect())["ExitCode"]
+    return dispatcher.Execution(
+        out=bytes(outputs[False]), err=bytes(outputs[True]), exit_code=code, truncated=truncated
+    )

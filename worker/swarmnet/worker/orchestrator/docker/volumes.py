@@ -12,8 +12,7 @@ from aiodocker.volumes import DockerVolume
 from aiohttp import ClientError
 
 from swarmnet.api.v1.volumes_pb2 import Volume
-from swarmnet.worker.orchestrator.docker.client import Engine, untyped
-from swarmnet.worker.orchestrator.docker.refusals import refusals
+from swarmnet.worker.orchestrator.docker.client import Engine, refusals, untyped
 
 _TIMEOUT_S: Final = 5.0
 

@@ -24,13 +24,13 @@ from typing import Any, Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.orchestrator import image_names
+from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.core.text.signals import signal_of
 from swarmnet.host.files import sync_folder
 from swarmnet.worker.orchestrator.images import oci
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
 from swarmnet.worker.threads import Threads
 
-HOST: Final = "host"
 _REMOVED: Final = ".removed-"
 """The name prefix of a directory that awaits deletion."""
 _MAX_PASSWD_CHARS: Final = 16 << 20
@@ -243,11 +243,6 @@ def arguments_of(
             f"image {name} has no command of its own", hint="Specify one: IMAGE COMMAND [ARG...]."
         )
     return arguments
-
-
-def user_of(image: Image, text: str) -> User:
-    """What `user[:group]` is in the image. InvalidArgument if it has no such name."""
-    return user_in(image.root, text)
 
 
 def user_in(root: Path, text: str) -> User:

@@ -1,4 +1,4 @@
-"""The worker's side of `exec` in a process task: starting the command and relaying its input and output."""
+"""The worker's side of `exec` in a process task, for interactive and non-interactive commands."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import socket
 import struct
 import termios
 from array import array
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition
-from swarmnet.core.limits import EXECUTION_TIMEOUT_S
+from swarmnet.core.limits import EXECUTION_BYTES, EXECUTION_TIMEOUT_S
 from swarmnet.worker.orchestrator.images.images import user_in
-from swarmnet.worker.orchestrator.process.execution import first_process
 from swarmnet.worker.orchestrator.process.launch_fields import variables, words
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.shims import readable
@@ -248,3 +248,64 @@ async def _writable(descriptor: int) -> None:
 
 def _pack_winsize(size: TerminalSize) -> bytes:
     return struct.pack("HHHH", min(size.rows, 0xFFFF), min(size.columns, 0xFFFF), 0, 0)
+
+
+async def run_to_completion(task: TaskDirectory, command: Sequence[str]) -> dispatcher.Execution:
+    """Run a command in a task to completion, and return its exit status and output.
+
+    Raise FailedPrecondition if the task is not running. Kill the command and raise DeadlineExceeded if it
+    runs too long.
+    """
+    process = await asyncio.create_subprocess_exec(
+        *(
+            *program("swarmnet.worker.orchestrator.shim.exec_in_task"),
+            str(task.path),
+            str(first_process(task)),
+            *command,
+        ),
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+        start_new_session=True,
+    )
+    assert process.stdout is not None
+    assert process.stderr is not None
+    execution = dispatcher.Execution()
+    try:
+        async with asyncio.timeout(EXECUTION_TIMEOUT_S):
+            written = await asyncio.gather(_read(process.stdout), _read(process.stderr))
+            execution.exit_code = await process.wait()
+    except TimeoutError:
+        raise too_long() from None
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)  # also kills its background processes
+    (execution.out, truncated), (execution.err, err_truncated) = written
+    execution.truncated = truncated or err_truncated
+    return execution
+
+
+def first_process(task: TaskDirectory) -> int:
+    """Return the host pid of the task's init. Raise FailedPrecondition if the task is not running."""
+    status = task.status()
+    if status.state != "running" or not status.init or not task.is_alive():
+        raise FailedPrecondition(
+            "the task is not running", hint="Run `swarmnet service ps` to list running tasks."
+        )
+    return status.init
+
+
+def too_long() -> DeadlineExceeded:
+    return DeadlineExceeded(
+        f"the command did not end within {EXECUTION_TIMEOUT_S:g} s",
+        hint="Run it in the background with its output redirected to a file, then read the file.",
+    )
+
+
+async def _read(stream: asyncio.StreamReader) -> tuple[bytes, bool]:
+    """Read to EOF. Return the first EXECUTION_BYTES, and whether the output was truncated."""
+    output, truncated = bytearray(), False
+    while data := await stream.read(_CHUNK_BYTES):
+        truncated |= len(output) + len(data) > EXECUTION_BYTES
+        output += data[: EXECUTION_BYTES - len(output)]
+    return bytes(output), truncated

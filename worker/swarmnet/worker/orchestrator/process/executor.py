@@ -30,7 +30,7 @@ from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.network.dns.upstream import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.orchestrator import long_waits
-from swarmnet.worker.orchestrator.images.images import Image, ImageStore, arguments_of, groups_of, user_of
+from swarmnet.worker.orchestrator.images.images import Image, ImageStore, arguments_of, groups_of, user_in
 from swarmnet.worker.orchestrator.process import (
     exec_process,
     private,
@@ -39,7 +39,6 @@ from swarmnet.worker.orchestrator.process import (
     shutdown,
     taskdir,
 )
-from swarmnet.worker.orchestrator.process.execution import run_in_process
 from swarmnet.worker.orchestrator.process.launch_fields import (
     Fields,
     Volumes,
@@ -183,7 +182,7 @@ class Executor:
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
         """Run a command in the task to completion, and return its exit status and output."""
-        return await run_in_process(self._runs[task_id].directory, words("command", command))
+        return await exec_process.run_to_completion(self._runs[task_id].directory, words("command", command))
 
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> exec_process.ExecProcess:
         return await exec_process.start(self._runs[task_id].directory, spec)
@@ -324,7 +323,7 @@ class Executor:
         volumes = Volumes(self._volumes, taskdir.directory(self._state_dir, spec.task_id).path)
         hidden = private.directories(self._hidden)
         fields = fields_of(asked, hidden, volumes, image.stop_signal, image.health)
-        user = user_of(image, asked.user) if asked.user else image.user
+        user = user_in(image.root, asked.user) if asked.user else image.user
         groups = dict.fromkeys((*user.groups, *groups_of(image, asked.groups)))
         home = f"HOME={user.home}"
         return Launch(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import socket
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -15,13 +16,13 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Internal
 from swarmnet.core.orchestrator.log_options import rotation
+from swarmnet.core.orchestrator.mounts import FileSystem, file_system, typed_labels
 from swarmnet.core.orchestrator.privileges import ALL, LIMITS, MAY_GAIN, USUAL_SYSCTLS, capabilities_of
 from swarmnet.core.orchestrator.processes import obstacles
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host import libc
 from swarmnet.worker.orchestrator.process import private
-from swarmnet.worker.orchestrator.process.file_systems import _encode_volume, _bind_kind, _volume_file_system
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
 from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, handed_over
@@ -35,6 +36,11 @@ _CHECK_RETRIES: Final = 3
 _SIGNAL_SHARES: Final = 4
 _PR_CAPBSET_READ: Final = 23
 _NO_CHECK: Final = types.HealthCheck()
+_ADDRESS: Final = "addr="
+_FOLLOWING_PROPAGATIONS: Final = ("rslave", "rshared")
+"""Both modes show the host's later mounts to the task. They are equivalent because a task cannot mount."""
+_BIND_OPTIONS: Final = frozenset(("ro", "rw", "defaults", "nodev", "private", "rprivate"))
+"""The mount options accepted for a bind volume. All except `ro` describe the default."""
 
 
 def fields_of(
@@ -256,3 +262,83 @@ def pack_files(spec: types.ServiceSpec, blobs: Mapping[str, bytes]) -> tuple[Fie
         os.close(memfd)
         raise
     return fields, memfd
+
+
+def _volume_file_system(mount: types.Mount) -> FileSystem | None:
+    """Return the file system behind a volume mount, or None for an ordinary directory volume.
+
+    Raise FailedPrecondition for options that only a Docker engine supports.
+    """
+    for why in obstacles(types.ServiceSpec(mounts=[mount])):
+        raise FailedPrecondition(why)
+    volume = file_system(mount)
+    if (
+        volume is not None
+        and volume.kind == "bind"
+        and (unknown := sorted(set(volume.options) - _BIND_OPTIONS))
+    ):
+        raise FailedPrecondition(
+            f"no option {unknown[0].partition('=')[0]!r} for a bind volume of a process task: use only ro"
+        )
+    if (labels := typed_labels(mount)) and (volume is not None or not mount.source):
+        raise FailedPrecondition(
+            f"cannot set volume-label {labels[0]!r}: process tasks support labels only on a volume with a "
+            "source and no volume-opt"
+        )
+    return volume
+
+
+def _encode_volume(volume: FileSystem, mount: types.Mount, target: str) -> str:
+    """Encode a file system volume as a `mount` field of the shim's spec."""
+    options = ",".join(_resolve_options(volume))
+    return encode_mount(volume.kind, volume.device, target, read_only=mount.read_only, options=options)
+
+
+def _resolve_options(volume: FileSystem) -> Iterator[str]:
+    """Yield the volume's options with the host name in `addr=` resolved, because the kernel needs an address.
+
+    Raise FailedPrecondition if the name does not resolve.
+    """
+    for option in volume.options:
+        host = option.removeprefix(_ADDRESS)
+        if host == option:
+            yield option
+            continue
+        try:
+            yield f"{_ADDRESS}{socket.getaddrinfo(host, None)[0][4][0]}"
+        except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
+            why = error.strerror if isinstance(error, OSError) else "invalid host name"
+            raise FailedPrecondition(f"cannot resolve the volume's server {host}: {why}") from None
+
+
+def _bind_kind(mount: types.Mount, source: Path) -> str:
+    """Return the shim's mount kind for a bind mount: "follow" if later host mounts propagate, else "bind".
+
+    Raise FailedPrecondition if the requested propagation is not possible.
+    """
+    propagation = mount.bind_propagation
+    if propagation in ("", "private", "rprivate"):
+        return "bind"
+    if propagation not in _FOLLOWING_PROPAGATIONS:
+        raise FailedPrecondition(
+            f"process tasks do not support bind-propagation={propagation}: use {_FOLLOWING_PROPAGATIONS[0]}"
+        )
+    if not _is_shared(source):
+        raise FailedPrecondition(
+            f"cannot propagate mounts from {mount.source}: it is not on a shared mount; "
+            "run `mount --make-rshared` on the node"
+        )
+    return "follow"
+
+
+def _is_shared(source: Path) -> bool:
+    """Report whether the mount that contains `source` is shared or a slave, and so propagates mounts."""
+    best = (-1, False)
+    for line in private.mount_table():
+        _, _, _, _, at, *rest = line.split(" ")
+        if source.is_relative_to(path := private.mounted_at(at)):
+            optional = rest[1 : rest.index("-")]
+            best = max(
+                best, (len(path.parts), any(each.startswith(("shared:", "master:")) for each in optional))
+            )
+    return best[1]

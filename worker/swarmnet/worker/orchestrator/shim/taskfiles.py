@@ -76,10 +76,8 @@ def _encode(*fields: str | int) -> str:
 
 
 def _decode(text: str) -> list[Any]:
-    if text.startswith("l"):
-        found: list[Any] = bencode.decode(os.fsencode(text))
-        return found
-    return text.split("\x01")  # by a 0.1.0 worker, whose files were upgraded while it ran
+    fields: list[Any] = bencode.decode(os.fsencode(text))
+    return fields
 
 
 class Belongings:
@@ -115,7 +113,7 @@ class Mount:
     """
 
     def __init__(
-        self, kind: str, source: str, target: str, read_only: int | str, options: str, *exact: int
+        self, kind: str, source: str, target: str, read_only: int, options: str, *exact: int
     ) -> None:
         self.target = target
         self._is_exact = any(exact)
@@ -146,8 +144,8 @@ class File:
     """A secret or config file, whose data is the next `size` bytes of the memfd."""
 
     def __init__(self, target: str, size: int, mode: int, uid: int, gid: int) -> None:
-        self.target, self.size, self.mode = target, int(size), int(mode)
-        self.owner = int(uid), int(gid)
+        self.target, self.size, self.mode = target, size, mode
+        self.owner = uid, gid
 
 
 def place_files(
