@@ -1,4 +1,4 @@
-"""Programs that the chaos run needs done."""
+"""Subprocess helpers for the chaos run."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ _SOURCES: Final = str(Path(__file__).parents[2])
 
 
 def environment() -> dict[str, str]:
-    """Of a machine's programs: this source tree is found from any folder."""
+    """Return the environment for a machine's programs, with this source tree on PYTHONPATH."""
     inherited = host_environment()
     return inherited | {"PYTHONPATH": os.pathsep.join([_SOURCES, inherited.get("PYTHONPATH", "")])}
 
 
 async def run(*argv: str, text: str = "") -> None:
-    """OSError with what it printed, when it fails."""
+    """Run a command with `text` as its input. Raise OSError with its output if it fails."""
     process = await asyncio.create_subprocess_exec(
         *argv,
         stdin=asyncio.subprocess.PIPE,

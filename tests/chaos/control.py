@@ -1,4 +1,4 @@
-"""What the chaos run tells a manager's launcher while it runs: a few numbers in memory that both map."""
+"""Fault settings that the chaos run shares with a running manager through a memory-mapped file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _FORMAT: Final = struct.Struct("ddd")
 
 
 class DieAt(IntEnum):
-    """Before which call that makes a file durable the manager shall die, as by SIGKILL."""
+    """The sync call before which the manager kills itself with SIGKILL."""
 
     NEVER = 0
     ANY_SYNC = 1
@@ -20,7 +20,7 @@ class DieAt(IntEnum):
 
 
 class Controls:
-    """`clock_offset_s` is added to the time of day, `sync_delay_s` to each sync."""
+    """The shared settings. `clock_offset_s` is added to the wall clock, and `sync_delay_s` to each sync."""
 
     def __init__(self, file: Path) -> None:
         if not file.exists():

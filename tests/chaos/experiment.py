@@ -1,11 +1,11 @@
-"""The chaos run inside a lab whose bare hosts become the managers of one swarm.
+"""The chaos experiment, run inside a lab whose bare hosts become the managers of one swarm.
 
-    python -m tests.chaos.experiment SECONDS SEED PATIENCE      (run.py makes the lab)
+    python -m tests.chaos.experiment SECONDS SEED MIN_TIMEOUT      (run.py creates the lab)
 
-Rounds: a storm of faults with clients at work; all faults end; a write must be accepted within 5 s; the
-clients come to rest; every key of the round is read at every manager; the histories must be linearizable, the
-state machines equal, and no manager may have ended by itself. At the very end all keys are looked at again.
-For a machine that may be slow, PATIENCE is the least that is given for each of these.
+Each round injects faults while clients work, heals all faults, expects a write to succeed within 5 s, pauses
+the clients, and reads the round's keys from every manager. The histories must be linearizable, the state
+machines equal, and no manager may have crashed on its own. All keys are read again at the end. MIN_TIMEOUT
+raises the time limits of these checks, for slow machines.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from swarmnet.cli.lab import cluster
 from swarmnet.cli.lab.place import Lab
 
 WRITABLE_S: Final = 5.0
-_GIVE_UP_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 _EQUAL_S: Final = 10.0
 _PROBE_S: Final = 1.0
 _LOG_ENTRIES: Final = 50
-_LEAST_ROUNDS: Final = 2
+_MIN_ROUNDS: Final = 2
 _CALM_S: Final = 1.0
 _PROBE: Final = "probe"
 
 
-class Broken(Exception):
-    """What must hold did not."""
+class InvariantViolated(Exception):
+    """An invariant was violated."""
 
 
 @dataclass
@@ -63,9 +63,9 @@ class Summary:
 
 
 class Experiment:
-    def __init__(self, lab: Lab, seed: int, patience_s: float) -> None:
+    def __init__(self, lab: Lab, seed: int, min_timeout_s: float) -> None:
         self._lab = lab
-        self._writable_s, self._equal_s = max(WRITABLE_S, patience_s), max(_EQUAL_S, patience_s)
+        self._writable_s, self._equal_s = max(WRITABLE_S, min_timeout_s), max(_EQUAL_S, min_timeout_s)
         self._choose = random.Random(seed)
         self._machines = machines_of(lab, _LOG_ENTRIES)
         self._managers = [Registers(each.socket) for each in self._machines]
@@ -77,34 +77,34 @@ class Experiment:
             self._client(f"{seed}c{number}", pipelined if number % 2 else self._managers)
             for number in range(1, CLIENTS + 1)
         ]
-        self._going = asyncio.Event()
+        self._running = asyncio.Event()
         self._work: list[asyncio.Task[None]] = []
         self._checked = 0
         self.summary = Summary(seed, len(self._machines))
 
     def _client(self, name: str, managers: Sequence[Registers]) -> Client:
-        """Half of them share one stream."""
+        """Create a workload client that sends its requests to `managers`."""
         return Client(name, managers, self._keys, self._notes, random.Random(self._choose.random()))
 
     async def run(self, seconds: float) -> None:
-        """Raises Broken at the first thing that does not hold."""
+        """Run rounds for `seconds`. Raise InvariantViolated at the first violation."""
         started = time.monotonic()
-        await self._form()
-        self._work = [asyncio.create_task(each.work(self._going)) for each in self._clients]
+        await self._create_swarm()
+        self._work = [asyncio.create_task(each.work(self._running)) for each in self._clients]
         self._work += [asyncio.create_task(each.keep_asking_who_leads()) for each in self._machines]
         try:
-            while self.summary.rounds < _LEAST_ROUNDS or time.monotonic() - started < seconds:
+            while self.summary.rounds < _MIN_ROUNDS or time.monotonic() - started < seconds:
                 await self._round()
                 self._count(time.monotonic() - started)
                 print(self._progress(), flush=True)
-            await self._look_at(self._keys.used)  # once more: snapshots were taken since, logs cut
+            await self._read_and_check(self._keys.used)  # again, after further snapshots and compactions
         finally:
             self._count(time.monotonic() - started)
             for task in self._work:
                 task.cancel()
             await asyncio.gather(*self._work, return_exceptions=True)
 
-    async def _form(self) -> None:
+    async def _create_swarm(self) -> None:
         await asyncio.gather(*(each.start() for each in self._machines))
         hosts = [each.host for each in self._machines]
         await asyncio.gather(*(cluster.answers(self._lab, each) for each in hosts))
@@ -112,18 +112,18 @@ class Experiment:
         tokens = await cluster.join_tokens(self._lab, hosts[0])
         for host in hosts[1:]:
             await cluster.join_host(self._lab, host, tokens.manager, tokens.manager_address)
-        await self._managers[0].create(_PROBE, "-", _PROBE, _GIVE_UP_S)
+        await self._managers[0].create(_PROBE, "-", _PROBE, _TIMEOUT_S)
 
     async def _round(self) -> None:
-        self._going.set()
+        self._running.set()
         await asyncio.sleep(_CALM_S)
         await self._nemesis.rage(some_storm(self._choose))
         await self._nemesis.heal()
         await self._writable_again()
         await asyncio.sleep(_CALM_S)
-        await self._rest()
-        await self._equal()
-        await self._look_at(self._keys.used[self._checked :])
+        await self._pause_clients()
+        await self._wait_until_equal()
+        await self._read_and_check(self._keys.used[self._checked :])
         self._checked = len(self._keys.used)
         self._keys.close()
         self.summary.rounds += 1
@@ -131,7 +131,7 @@ class Experiment:
     async def _writable_again(self) -> None:
         healed = time.monotonic()
         tries = [asyncio.create_task(self._probe(each)) for each in self._managers]
-        done, _ = await asyncio.wait(tries, timeout=_GIVE_UP_S, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(tries, timeout=_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         took_s = time.monotonic() - healed
         for attempt in tries:
             attempt.cancel()
@@ -139,7 +139,7 @@ class Experiment:
         self.summary.writable_last_s = round(took_s, 3)
         self.summary.writable_max_s = max(self.summary.writable_max_s, self.summary.writable_last_s)
         if not done or took_s > self._writable_s:
-            raise Broken(f"writable only {took_s:.1f} s after the last fault")
+            raise InvariantViolated(f"writable only {took_s:.1f} s after the last fault")
 
     async def _probe(self, manager: Registers) -> None:
         while True:
@@ -150,17 +150,17 @@ class Experiment:
             else:
                 return
 
-    async def _rest(self) -> None:
-        self._going.clear()
+    async def _pause_clients(self) -> None:
+        self._running.clear()
         try:
-            async with asyncio.timeout(_GIVE_UP_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 for client, work in zip(self._clients, self._work, strict=False):
-                    await _sooner(client.resting.wait(), work)
+                    await _wait_or_fail(client.resting.wait(), work)
         except TimeoutError:
-            raise Broken(f"a client's request was not answered within {_GIVE_UP_S} s") from None
+            raise InvariantViolated(f"a client's request was not answered within {_TIMEOUT_S} s") from None
 
-    async def _equal(self) -> None:
-        """Every manager has applied the same, up to the same index."""
+    async def _wait_until_equal(self) -> None:
+        """Wait until all managers have applied the same state up to the same index."""
         until = time.monotonic() + self._equal_s
         while True:
             states = await asyncio.gather(*(each.state() for each in self._machines))
@@ -168,25 +168,25 @@ class Experiment:
                 return
             if time.monotonic() > until:
                 self._check_deaths()
-                told = ", ".join(
+                details = ", ".join(
                     f"{machine.name}: {state}" for machine, state in zip(self._machines, states, strict=True)
                 )
-                raise Broken(f"states differ {self._equal_s} s after all was quiet: {told}")
+                raise InvariantViolated(f"states differ {self._equal_s} s after all was quiet: {details}")
 
     def _check(self, keys: Sequence[str]) -> None:
         for key in keys:
             if (verdict := violation(self._notes.histories[key])) is not None:
-                raise Broken(f"{key}: {verdict}")
+                raise InvariantViolated(f"{key}: {verdict}")
         if repeated := self._notes.repeated():
-            raise Broken(f"written more than once: {'; '.join(repeated)}")
+            raise InvariantViolated(f"written more than once: {'; '.join(repeated)}")
         self._check_deaths()
 
     def _check_deaths(self) -> None:
         if died := [death for machine in self._machines for death in machine.deaths]:
-            raise Broken(f"ended by itself: {died}")
+            raise InvariantViolated(f"a manager exited unexpectedly: {died}")
 
-    async def _look_at(self, keys: Sequence[str]) -> None:
-        """What these keys are by each manager goes into their histories, which must be right then."""
+    async def _read_and_check(self, keys: Sequence[str]) -> None:
+        """Read the keys from every manager, add the reads to their histories, and check those."""
         for manager in self._managers:
             called = time.monotonic()
             registers = await self._all(manager)
@@ -196,14 +196,14 @@ class Experiment:
         await asyncio.to_thread(self._check, keys)
 
     async def _all(self, manager: Registers) -> Mapping[str, Versioned]:
-        until = time.monotonic() + _GIVE_UP_S
+        until = time.monotonic() + _TIMEOUT_S
         while True:
             try:
                 return await manager.all(_PROBE_S)
             except (Refused, Unknown) as error:
                 if time.monotonic() > until:
-                    raise Broken(
-                        f"a manager does not answer {_GIVE_UP_S} s after all was quiet: {error}"
+                    raise InvariantViolated(
+                        f"a manager does not answer {_TIMEOUT_S} s after all was quiet: {error}"
                     ) from None
             await asyncio.sleep(0.05)
 
@@ -231,15 +231,15 @@ class Experiment:
         )
 
     def histories(self) -> dict[str, list[dict[str, Any]]]:
-        """All of them, to look at after a failure."""
+        """Return all histories as JSON data, for inspection after a failure."""
         return {
             key: [asdict(each) | {"action": str(each.action)} for each in history]
             for key, history in self._notes.histories.items()
         }
 
 
-async def _sooner(event: Coroutine[Any, Any, bool], work: asyncio.Task[None]) -> None:
-    """Wait for the event; `work` never ends but by an error, which is raised here."""
+async def _wait_or_fail(event: Coroutine[Any, Any, bool], work: asyncio.Task[None]) -> None:
+    """Wait for the event. Raise the error of `work` if that task fails first."""
     waiting = asyncio.create_task(event)
     await asyncio.wait([waiting, work], return_when=asyncio.FIRST_COMPLETED)
     if work.done():
@@ -248,13 +248,13 @@ async def _sooner(event: Coroutine[Any, Any, bool], work: asyncio.Task[None]) ->
 
 async def _main(arguments: argparse.Namespace) -> int:
     lab = Lab.load()
-    experiment = Experiment(lab, arguments.seed, arguments.patience)
+    experiment = Experiment(lab, arguments.seed, arguments.min_timeout)
     try:
         await experiment.run(arguments.seconds)
-    except Broken as broken:
-        experiment.summary.violations.append(str(broken))
+    except InvariantViolated as error:
+        experiment.summary.violations.append(str(error))
         (lab.logs / "histories.json").write_text(json.dumps(experiment.histories(), indent=1))
-        print(f"seed {arguments.seed}, logs {lab.logs}: {broken}", file=sys.stderr, flush=True)
+        print(f"seed {arguments.seed}, logs {lab.logs}: {error}", file=sys.stderr, flush=True)
     (lab.logs / "summary.json").write_text(json.dumps(asdict(experiment.summary)))
     return 1 if experiment.summary.violations else 0
 
@@ -263,7 +263,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("seconds", type=float)
     parser.add_argument("seed", type=int)
-    parser.add_argument("patience", type=float)
+    parser.add_argument("min_timeout", type=float)
     sys.exit(asyncio.run(_main(parser.parse_args())))
 
 

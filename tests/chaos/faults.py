@@ -1,4 +1,4 @@
-"""What can go wrong, each kind as a function that makes one fault for machines chosen at random."""
+"""The kinds of faults. Each is a function that creates one fault on randomly chosen machines."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from tests.chaos.machine import Machine, Token
 from tests.chaos.relay import Quality
 
 Mark: TypeAlias = Callable[[Token], object]
-_LAST_WORDS_S: Final = 5.0
+_KILL_WINDOW_S: Final = 5.0
 
 
 @dataclass
 class Fault:
-    """`inject`, and `heal` some time later. The fault itself is the token of its marks."""
+    """One fault: call `inject`, and later `heal`. The fault object is the token of the marks it sets."""
 
     kind: str
     marks: Sequence[tuple[Machine, Mark]]
     armed: bool = False
-    """It only happens if the manager comes to a certain point; whether it did is known at the end."""
+    """True if the fault triggers only when the manager reaches a certain point."""
 
     __hash__ = object.__hash__
 
@@ -39,31 +39,31 @@ class Fault:
         await asyncio.gather(*(each.settle() for each in self.machines))
 
     async def heal(self) -> bool:
-        """Whether it has happened."""
+        """End the fault. Return True if it actually happened."""
         for machine in self.machines:
             machine.unmark(self)
         await asyncio.gather(*(each.settle() for each in self.machines))
-        return not self.armed or self._went_off()
+        return not self.armed or self._disarm()
 
-    def _went_off(self) -> bool:
-        """Disarm it; it went off if there was nothing to disarm."""
+    def _disarm(self) -> bool:
+        """Disarm the fault. Return True if it had already triggered."""
         machine = self.machines[0]
         waiting, machine.controls.die_at = machine.controls.die_at, DieAt.NEVER
         return waiting is DieAt.NEVER
 
 
 Make: TypeAlias = Callable[[random.Random, Sequence[Machine]], Fault | None]
-"""None: there is nothing now that this could happen to."""
+"""Creates a fault, or returns None if no machine is currently eligible."""
 
 
 def _shuffled(choose: random.Random, machines: Sequence[Machine]) -> list[Machine]:
-    """Half the time with the leader first, which has most to lose."""
+    """Return the machines in random order, half the time with the leader first."""
     drawn = choose.sample(machines, len(machines))
     return sorted(drawn, key=lambda each: not each.leads) if choose.random() < 0.5 else drawn
 
 
-def _some(choose: random.Random, machines: Sequence[Machine]) -> tuple[str, list[Machine]]:
-    """One, a majority or all, in the order of how often."""
+def _choose_machines(choose: random.Random, machines: Sequence[Machine]) -> tuple[str, list[Machine]]:
+    """Choose one machine, a majority or all, with decreasing probability. Return a label and the machines."""
     majority = len(machines) // 2 + 1
     name, count = choose.choices(
         [("one", 1), ("majority", majority), ("all", len(machines))], weights=[6, 2, 1]
@@ -72,39 +72,39 @@ def _some(choose: random.Random, machines: Sequence[Machine]) -> tuple[str, list
 
 
 def kill(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    name, chosen = _some(choose, machines)
+    name, chosen = _choose_machines(choose, machines)
     if not any(each.is_up for each in chosen):
         return None
     return Fault(f"kill {name}", [(each, each.down.add) for each in chosen])
 
 
 def pause(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    name, chosen = _some(choose, machines)
+    name, chosen = _choose_machines(choose, machines)
     if not any(each.is_up for each in chosen):
         return None
     return Fault(f"pause {name}", [(each, each.paused.add) for each in chosen])
 
 
 def die_at(when: DieAt, choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """SIGKILL in the middle of writing the journal, or a snapshot."""
-    able = [each for each in machines if each.is_up and each.controls.die_at is DieAt.NEVER]
-    if not able:
+    """Kill a manager in the middle of writing the journal or a snapshot."""
+    eligible = [each for each in machines if each.is_up and each.controls.die_at is DieAt.NEVER]
+    if not eligible:
         return None
-    chosen = _shuffled(choose, able)[0]
+    chosen = _shuffled(choose, eligible)[0]
 
     def arm(_token: Token) -> None:
-        chosen.may_die_until = time.monotonic() + _LAST_WORDS_S
+        chosen.may_die_until = time.monotonic() + _KILL_WINDOW_S
         chosen.controls.die_at = when
 
     return Fault(f"kill at {when.name.lower().replace('_', ' ')}", [(chosen, arm)], armed=True)
 
 
 def terminate(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """SIGTERM: the leader hands over."""
-    able = [each for each in machines if each.is_up]
-    if not able:
+    """Stop a manager with SIGTERM, so that a leader transfers its leadership."""
+    eligible = [each for each in machines if each.is_up]
+    if not eligible:
         return None
-    chosen = _shuffled(choose, able)[0]
+    chosen = _shuffled(choose, eligible)[0]
     return Fault("terminate", [(chosen, lambda _token: chosen.terminate())])
 
 
@@ -114,19 +114,19 @@ def _cut(machine: Machine, others: Sequence[Machine]) -> tuple[Machine, Mark]:
 
 
 def isolate(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """One hears nobody, and nobody hears it."""
+    """Partition one machine from all others, in both directions."""
     one, *rest = _shuffled(choose, machines)
     return Fault("cut one off", [_cut(one, rest), *(_cut(each, [one]) for each in rest)])
 
 
-def deafen(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """One hears nobody, but all hear it."""
+def drop_inbound(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
+    """Drop all packets to one machine, but none from it."""
     one, *rest = _shuffled(choose, machines)
     return Fault("one hears nobody", [_cut(one, rest)])
 
 
-def mute(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Nobody hears one, but it hears all."""
+def drop_outbound(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
+    """Drop all packets from one machine, but none to it."""
     one, *rest = _shuffled(choose, machines)
     return Fault("nobody hears one", [_cut(each, [one]) for each in rest])
 
@@ -137,32 +137,32 @@ def one_way(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
 
 
 def link(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Two do not reach each other, but both reach the rest."""
+    """Partition two machines from each other, but not from the rest."""
     one, other, *_ = _shuffled(choose, machines)
     return Fault("link cut", [_cut(one, [other]), _cut(other, [one])])
 
 
-def shatter(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Nobody reaches anybody."""
+def isolate_all(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
+    """Partition every machine from every other."""
     alone = [_cut(each, [other for other in machines if other is not each]) for each in machines]
     return Fault("all cut off", alone)
 
 
-def darken(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Hosts answer nothing any more, not even that a connection is over."""
-    name, chosen = _some(choose, machines)
+def unplug(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
+    """Disconnect machines from the network, so that they do not even send TCP resets."""
+    name, chosen = _choose_machines(choose, machines)
     return Fault(f"dark: {name}", [(each, each.dark.add) for each in chosen])
 
 
 def reset(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Connections to one break at once, with what was under way in them."""
+    """Reset all connections to one machine, losing the data in flight."""
     one, *rest = _shuffled(choose, machines)
     addresses = frozenset(each.host.address for each in rest)
     return Fault("connections reset", [(one, lambda token: one.reset_from.update({token: addresses}))])
 
 
 def slow_disk(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    name, chosen = _some(choose, machines)
+    name, chosen = _choose_machines(choose, machines)
     delay_s = choose.choice([0.005, 0.02, 0.1, 0.4])
     return Fault(f"slow disk of {name}", [(each, partial(_slow, each, delay_s)) for each in chosen])
 
@@ -172,18 +172,18 @@ def _slow(machine: Machine, delay_s: float, token: Token) -> None:
 
 
 def full_disk(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    name, chosen = _some(choose, machines)
+    name, chosen = _choose_machines(choose, machines)
     return Fault(f"full disk of {name}", [(each, each.full.add) for each in chosen])
 
 
 def clock(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """The time of day jumps, and jumps back later."""
-    name, chosen = _some(choose, machines)
+    """Make the wall clock of some machines jump, and jump back when healed."""
+    name, chosen = _choose_machines(choose, machines)
     return Fault(f"clock jump of {name}", [(each, partial(_jump, each, _jump_s(choose))) for each in chosen])
 
 
 def _jump_s(choose: random.Random) -> float:
-    """A tenth of a second to a day, forward or back."""
+    """Return a random clock offset of 0.1 s to a day, forward or backward."""
     return choose.choice([-1, 1]) * 0.1 * float(864_000 ** choose.random())
 
 
@@ -192,14 +192,14 @@ def _jump(machine: Machine, offset_s: float, token: Token) -> None:
 
 
 def delay(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Packets to and from some are late, each by its own while, so that they overtake each other."""
+    """Delay the packets of some machines by random amounts, which also reorders them."""
     return _bad_cable(
         "late packets", Quality(delay_s=choose.choice([0.01, 0.05, 0.2, 0.5])), choose, machines
     )
 
 
 def loss(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
-    """Packets to and from some get lost, or come twice."""
+    """Drop or duplicate some of the packets of some machines."""
     quality = Quality(0.01, loss=choose.choice([0.02, 0.1, 0.3]), twice=choose.choice([0.0, 0.1, 0.5]))
     return _bad_cable("lost and repeated packets", quality, choose, machines)
 
@@ -207,7 +207,7 @@ def loss(choose: random.Random, machines: Sequence[Machine]) -> Fault | None:
 def _bad_cable(
     kind: str, quality: Quality, choose: random.Random, machines: Sequence[Machine]
 ) -> Fault | None:
-    name, chosen = _some(choose, [each for each in machines if not each.cables])
+    name, chosen = _choose_machines(choose, [each for each in machines if not each.cables])
     if not chosen:
         return None
     return Fault(f"{kind} of {name}", [(each, partial(_impair, each, quality)) for each in chosen])
@@ -224,12 +224,12 @@ KINDS: Final[Mapping[Make, int]] = {
     partial(die_at, DieAt.SNAPSHOT_SYNC): 3,
     terminate: 2,
     isolate: 4,
-    deafen: 3,
-    mute: 3,
+    drop_inbound: 3,
+    drop_outbound: 3,
     one_way: 4,
     link: 3,
-    shatter: 2,
-    darken: 4,
+    isolate_all: 2,
+    unplug: 4,
     reset: 4,
     slow_disk: 4,
     full_disk: 4,
@@ -237,4 +237,4 @@ KINDS: Final[Mapping[Make, int]] = {
     delay: 4,
     loss: 4,
 }
-"""Every kind, and how often, in proportion."""
+"""All kinds of faults, with their relative frequencies."""

@@ -1,13 +1,12 @@
-"""swarmnet-manager as it is, on a disk and a clock that can be made to misbehave.
+"""Runs the real swarmnet-manager with a disk and a clock into which faults can be injected.
 
     python -m tests.chaos.launcher CONTROLS STATE-FILE LOG-ENTRIES [swarmnet-manager's arguments…]
 
-Starts a manager, a process of its own, for each line on standard input; says its process number, and when
-it has ended, its status. All that a manager imports is loaded beforehand: on a busy machine, Python's start
-would take longer than the managers need to agree.
+For each line on standard input, it forks a manager, prints its pid, and later prints its exit status. All
+imports happen before the fork, because on a busy machine Python's start-up takes longer than an election.
 
-SIGUSR1 has a manager write its index and a digest of its whole state machine to STATE-FILE. LOG-ENTRIES is
-how many entries make a snapshot due: so few that snapshots are taken, sent and interrupted all the time.
+On SIGUSR1 a manager writes its applied index and a digest of its state machine to STATE-FILE. LOG-ENTRIES is
+the snapshot threshold, set so low that snapshots are taken, sent and interrupted all the time.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ from typing import Any, NoReturn
 from tests.chaos.control import Controls, DieAt
 
 
-def misbehave(controls: Controls) -> None:
-    """Put our clock and disk in the place of the system's; before anything else has taken hold of those."""
+def patch_clock_and_disk(controls: Controls) -> None:
+    """Patch the clock and the sync calls. Call this before other modules import them."""
     of_day = time.time
     time.time = lambda: of_day() + controls.clock_offset_s
     for name in ("fsync", "fdatasync"):
@@ -48,24 +47,24 @@ def _sync(controls: Controls, sync: Callable[[int], None], descriptor: int) -> N
 
 def main() -> None:
     file, state_file, log_entries, *arguments = sys.argv[1:]
-    misbehave(Controls(Path(file)))
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # until it can tell
+    patch_clock_and_disk(Controls(Path(file)))
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # until the handler is installed
     from swarmnet.manager import main as program
 
     program.prepare_grpc()
     stores = _watch_stores(int(log_entries))
-    program._serve = _telling(program._serve, partial(_tell, stores, Path(state_file)))
+    program._serve = _with_state_signal(program._serve, partial(_dump_state, stores, Path(state_file)))
     sys.argv = ["swarmnet-manager", *arguments]
     for _ in sys.stdin:
         pid = os.fork()
         if pid == 0:
-            _become(program.main)
+            _run_child(program.main)
         print(pid, flush=True)
         print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 
 
-def _become(manager: Callable[[], None]) -> NoReturn:
-    """Standard input and output are the launcher's."""
+def _run_child(manager: Callable[[], None]) -> NoReturn:
+    """Run the manager in a forked child, detached from the launcher's standard input and output."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     os.setsid()
@@ -81,8 +80,8 @@ def _become(manager: Callable[[], None]) -> NoReturn:
 
 
 def _watch_stores(log_entries: int) -> list[Any]:
-    """The store of every swarm that this manager is part of, as it comes up; and shorter logs."""
-    from swarmnet.manager import active, daemon, store  # noqa: F401  the daemon: all that it imports
+    """Lower the snapshot threshold, and return a list that collects each store that the manager creates."""
+    from swarmnet.manager import active, daemon, store  # noqa: F401 - preloads the daemon's imports
     from swarmnet.manager.raft import node
 
     made: list[Any] = []
@@ -96,16 +95,16 @@ def _watch_stores(log_entries: int) -> list[Any]:
     return made
 
 
-def _telling(serve: Callable[..., Any], tell: Callable[[], None]) -> Callable[..., Any]:
+def _with_state_signal(serve: Callable[..., Any], dump: Callable[[], None]) -> Callable[..., Any]:
     async def served(settings: object) -> None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, tell)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, dump)
         await serve(settings)
 
     return served
 
 
-def _tell(stores: list[Any], file: Path) -> None:
-    """Whole or not at all; a manager that has not taken its state over yet says index 0."""
+def _dump_state(stores: list[Any], file: Path) -> None:
+    """Atomically write the applied index and state digest. The index is 0 before the state is loaded."""
     from swarmnet.api.v1 import store_pb2
 
     snapshot = store_pb2.Snapshot.FromString(stores[-1].freeze()()) if stores else store_pb2.Snapshot()

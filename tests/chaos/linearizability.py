@@ -1,14 +1,13 @@
-"""Whether what clients saw of one register could have happened one operation at a time.
+"""A linearizability checker for the history of one register.
 
-Linearizable means: each operation takes effect at one instant between its call and its return, and all of
-them in that order are right for a single register. One whose outcome is unknown has no return: it may take
-effect at any time after its call, or never.
+A history is linearizable if each operation can be assigned one instant between its call and its return, such
+that this order is valid for a single register. An operation with an unknown outcome has no return: it may
+take effect at any time after its call, or never.
 
 The method is Wing and Gong's search with Lowe's just-in-time linearization ("Testing for linearizability",
-2017): go through calls and returns in time, and keep every configuration that is still possible: the value,
-and which of the pending operations have taken effect. Only when an operation returns must it have done so,
-and then whatever had to come before it is tried. No configuration left: not linearizable, and this return
-is where it shows.
+2017). It walks through calls and returns in time order and keeps every possible configuration: the value, and
+the set of pending operations that have taken effect. When an operation returns it must have taken effect, so
+all orders that lead to this are tried. If no configuration is left, that return is the violation.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 Value: TypeAlias = str | None
-"""None: the register is not there yet."""
+"""A register's value; None if the register does not exist yet."""
 
 _AROUND: Final = 12
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Gave `value`."""
+    """A read that returned `value`."""
 
     value: Value
 
@@ -37,7 +36,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Set `value`, whatever was there."""
+    """An unconditional write of `value`."""
 
     value: Value
 
@@ -47,7 +46,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSwap:
-    """Set `value` where `expected` was; or, not `swapped`, found something else and changed nothing."""
+    """A write of `value` if the register held `expected`. If not `swapped`, it held something else."""
 
     expected: Value
     value: Value
@@ -60,13 +59,16 @@ class CompareAndSwap:
 
 
 Action: TypeAlias = Read | Write | CompareAndSwap
-"""`after` gives the state that follows, in a tuple of one; None where the action does not fit the state."""
+"""`after` returns the next state in a 1-tuple, or None if the action is impossible in the given state."""
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """What one client did to the register. Times are in seconds, of one clock; `returned` is infinite for an
-    unknown outcome. One that surely had no effect is not part of a history."""
+    """One client operation, timed in seconds on a common clock.
+
+    `returned` is infinite if the outcome is unknown. Operations that certainly had no effect are not
+    recorded.
+    """
 
     action: Action
     called: float
@@ -80,7 +82,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """`operation` cannot have returned what it did, for the register could only be one of `possible` then."""
+    """An operation whose result is impossible, because the register could only hold one of `possible`."""
 
     history: Sequence[Operation]
     operation: Operation
@@ -95,7 +97,7 @@ class Violation:
 
 
 def violation(history: Iterable[Operation]) -> Violation | None:
-    """The first return that no order of the operations explains; None for a linearizable history."""
+    """Return the first operation that no order can explain, or None if the history is linearizable."""
     operations = sorted(history, key=lambda each: each.called)
     possible: Iterable[_Configuration] = [_Configuration(None, 0, 0)]
     pending: dict[int, Operation] = {}
@@ -112,7 +114,7 @@ def violation(history: Iterable[Operation]) -> Violation | None:
 
 
 def _events(operations: Sequence[Operation]) -> Iterator[tuple[int, bool]]:
-    """Calls and returns in the order of time; those at the same instant count as overlapping."""
+    """Yield calls and returns in time order. Operations that touch at one instant count as overlapping."""
     calls = [(each.called, False, number) for number, each in enumerate(operations)]
     returns = [(each.returned, True, number) for number, each in enumerate(operations) if each.is_known]
     for _, is_return, number in sorted(calls + returns):
@@ -120,24 +122,26 @@ def _events(operations: Sequence[Operation]) -> Iterator[tuple[int, bool]]:
 
 
 class _Configuration(NamedTuple):
-    """The value, and the pending operations that have taken effect, as sets of bits by their numbers."""
+    """A register value and the pending operations that have taken effect, as bit sets of their numbers."""
 
     state: Value
     taken: int
-    """Those that will return."""
+    """The operations that will return."""
     spent: int
-    """Those whose outcome is unknown."""
+    """The operations with an unknown outcome."""
 
 
 class _Frontier:
-    """Configurations, without those that another one makes superfluous: one with the same state that has
-    spent fewer of the operations of unknown outcome can do all that this one can."""
+    """A set of configurations without dominated ones.
+
+    A configuration dominates another with the same state if it has used a subset of its unknown operations.
+    """
 
     def __init__(self) -> None:
         self._spent: dict[tuple[Value, int], list[int]] = {}
 
     def add(self, new: _Configuration) -> bool:
-        """False if it is superfluous."""
+        """Add a configuration. Return False if it is dominated."""
         known = self._spent.setdefault((new.state, new.taken), [])
         if any(each & new.spent == each for each in known):
             return False
@@ -156,8 +160,8 @@ class _Frontier:
 def _taking_effect(
     number: int, possible: Iterable[_Configuration], pending: Mapping[int, Operation]
 ) -> list[_Configuration]:
-    """Every way in which operation `number` has taken effect, others that are pending before it or not."""
-    done, met, todo = _Frontier(), _Frontier(), deque(possible)
+    """Return all configurations in which operation `number` has taken effect, after any pending others."""
+    done, seen, todo = _Frontier(), _Frontier(), deque(possible)
     own = 1 << number
     while todo:
         now = todo.popleft()
@@ -165,7 +169,7 @@ def _taking_effect(
             done.add(now._replace(taken=now.taken & ~own))
             continue
         for following in _steps(now, pending):
-            if met.add(following):
+            if seen.add(following):
                 todo.append(following)
     return done.all()
 

@@ -1,7 +1,7 @@
-"""One manager's machine in the lab: its process, its disk, its clock and its cable, each of which can fail.
+"""A manager's machine in the lab, whose process, disk, clock and network link can each fail.
 
-Faults overlap: each leaves its mark, and the machine is what all marks together say. A process is down while
-any fault keeps it down; a link is cut while any fault cuts it.
+Faults overlap. Each sets marks on the machine, whose state follows from all marks together: a process stays
+down while any fault keeps it down, and a link stays cut while any fault cuts it.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ _RESTART_S: Final = 0.1
 _TERMINATED_S: Final = 10.0
 
 Token = object
-"""Stands for one fault that was injected."""
+"""Identifies one injected fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """The process ended, and no fault had ended it."""
+    """An exit of the manager that no fault caused."""
 
     machine: str
     status: int
@@ -49,7 +49,7 @@ class Death:
 
 @dataclass
 class Machine:
-    """`start` once; then marks are set and taken off, followed by `settle`."""
+    """One machine. Call `start` once, and `settle` after each change of its marks."""
 
     lab: Lab
     host: Host
@@ -57,9 +57,9 @@ class Machine:
     down: set[Token] = field(default_factory=set)
     paused: set[Token] = field(default_factory=set)
     cut_from: dict[Token, frozenset[str]] = field(default_factory=dict)
-    """Addresses from which nothing arrives here."""
+    """The source addresses whose packets are dropped."""
     reset_from: dict[Token, frozenset[str]] = field(default_factory=dict)
-    """Addresses whose connections to here are reset."""
+    """The source addresses whose connections are reset."""
     cables: dict[Token, Quality] = field(default_factory=dict)
     dark: set[Token] = field(default_factory=set)
     slow: dict[Token, float] = field(default_factory=dict)
@@ -69,14 +69,14 @@ class Machine:
     may_die_until: float = 0.0
     starts: int = 0
     leads: bool = False
-    """Whether it thought so when it was last asked."""
+    """True if the manager last reported itself as the leader."""
 
     def __post_init__(self) -> None:
         self.controls = Controls(self.lab.folder / f"controls-{self.name}")
         self._state_file = self.lab.folder / f"state-{self.name}"
         self._pid: int | None = None
         self._ended = asyncio.Event()
-        self._keeper: asyncio.Task[None] | None = None
+        self._supervisor: asyncio.Task[None] | None = None
         self._wanted = asyncio.Event()
         self._settling = asyncio.Lock()
         self.cable = Cable(self.name, random.Random(self.name))
@@ -97,22 +97,22 @@ class Machine:
         return self._pid is not None and not self.paused
 
     async def start(self) -> None:
-        """Give the machine a disk of its own, and the manager whoever starts it again whenever it ends."""
+        """Mount a private disk, and start the manager under a supervisor that restarts it."""
         size = f"size={DISK_BYTES},mode=700"
         await self._run("mount", "-t", "tmpfs", "-o", size, "chaos", str(STATE_DIR))
         await self.cable.lay()
         self._wanted.set()
-        self._keeper = asyncio.create_task(self._keep(await self._launcher()))
+        self._supervisor = asyncio.create_task(self._supervise(await self._launcher()))
 
     def unmark(self, token: Token) -> None:
-        """Take off what this fault has left."""
+        """Remove all marks of one fault."""
         for those in (self.down, self.paused, self.full, self.dark):
             those.discard(token)
         for these in (self.cut_from, self.reset_from, self.cables, self.slow, self.clocks):
             these.pop(token, None)
 
     async def settle(self) -> None:
-        """Make the machine what its marks say."""
+        """Apply the current marks to the disk, clock, network and process."""
         async with self._settling:
             self.controls.sync_delay_s = max(self.slow.values(), default=0.0)
             self.controls.clock_offset_s = sum(self.clocks.values())
@@ -121,7 +121,7 @@ class Machine:
             await self._settle_process()
 
     def terminate(self) -> None:
-        """Stop the manager as an operator does; it is started again."""
+        """Stop the manager with SIGTERM. The supervisor restarts it."""
         self.may_die_until = time.monotonic() + _TERMINATED_S
         self._signal(signal.SIGTERM)
 
@@ -132,13 +132,13 @@ class Machine:
                 try:
                     info = await local.GetInfo(local_pb2.GetInfoRequest(), timeout=_ASK_S)
                 except grpc.aio.AioRpcError:
-                    pass  # down, or stopped: it leads as much as it did
+                    pass  # down or paused: keep the last value
                 else:
                     self.leads = info.node_id == info.manager_id
                 await asyncio.sleep(_ASK_S)
 
     async def state(self) -> tuple[int, str] | None:
-        """Index and digest of its state machine; None if it does not tell them in time."""
+        """Return the state machine's index and digest, or None on timeout."""
         self._state_file.unlink(missing_ok=True)
         self._signal(signal.SIGUSR1)
         for _ in range(100):
@@ -150,16 +150,16 @@ class Machine:
 
     # The process
 
-    async def _keep(self, launcher: asyncio.subprocess.Process) -> None:
+    async def _supervise(self, launcher: asyncio.subprocess.Process) -> None:
         while True:
             await self._wanted.wait()
-            self._pid = int(await _said(launcher, ask=True))
+            self._pid = int(await _read_line(launcher, ask=True))
             self.starts += 1
-            if self.down:  # meanwhile
+            if self.down:  # marked down while it was starting
                 self._signal(signal.SIGKILL)
             elif self.paused:
                 self._signal(signal.SIGSTOP)
-            status = int(await _said(launcher))
+            status = int(await _read_line(launcher))
             self._pid = None
             self._ended.set()
             if self._wanted.is_set() and time.monotonic() > self.may_die_until:
@@ -191,10 +191,10 @@ class Machine:
             self._signal(signal.SIGSTOP if self.paused else signal.SIGCONT)
 
     def _signal(self, number: signal.Signals) -> bool:
-        """Whether there was a process to signal."""
+        """Send a signal to the manager. Return False if it is not running."""
         if self._pid is None:
             return False
-        with contextlib.suppress(ProcessLookupError):  # ended, as we shall be told in a moment
+        with contextlib.suppress(ProcessLookupError):  # it has just exited
             os.kill(self._pid, number)
         return True
 
@@ -238,7 +238,7 @@ class Machine:
                 self._fill(file.fileno())
 
     def _fill(self, file: int) -> None:
-        """All that is left; the manager may be taking of it at the same time."""
+        """Allocate all free space, although the manager may be allocating at the same time."""
         while True:
             free = os.statvfs(self.disk)
             taken = 512 * os.fstat(file).st_blocks
@@ -256,8 +256,8 @@ class Machine:
         await run(*self.lab.entered(self.host, argv), text=text)
 
 
-async def _said(launcher: asyncio.subprocess.Process, *, ask: bool = False) -> bytes:
-    """Its next line; `ask` for a manager first."""
+async def _read_line(launcher: asyncio.subprocess.Process, *, ask: bool = False) -> bytes:
+    """Return the launcher's next output line. With `ask`, first request a new manager."""
     assert launcher.stdin is not None
     assert launcher.stdout is not None
     if ask:
@@ -268,5 +268,5 @@ async def _said(launcher: asyncio.subprocess.Process, *, ask: bool = False) -> b
 
 
 def machines_of(lab: Lab, log_entries: int) -> list[Machine]:
-    """One for each host of the lab."""
+    """Return a machine for each host of the lab."""
     return [Machine(lab, replace(host, kind="manager"), log_entries) for host in lab.hosts]

@@ -15,8 +15,10 @@ from tests.chaos.machine import Machine
 
 @dataclass(frozen=True, slots=True)
 class Storm:
-    """At most `together` faults at a time, each `shortest_s` to `longest_s` long, one after `pause_s` on
-    average."""
+    """A period of faults: at most `together` at a time, on average `pause_s` apart.
+
+    Each fault lasts between `shortest_s` and `longest_s`.
+    """
 
     lasts_s: float
     together: int
@@ -26,7 +28,7 @@ class Storm:
 
 
 def some_storm(choose: random.Random) -> Storm:
-    """From a few long faults to many short ones."""
+    """Return a random storm, from a few long faults to many short ones."""
     longest_s = choose.choice([0.3, 0.6, 1.5, 4.0])
     return Storm(
         lasts_s=choose.uniform(6.0, 10.0),
@@ -38,7 +40,7 @@ def some_storm(choose: random.Random) -> Storm:
 
 
 class Nemesis:
-    """`happened` counts the faults by kind, each once it is over."""
+    """Injects and heals faults. `happened` counts the finished ones by kind."""
 
     def __init__(self, choose: random.Random, machines: Sequence[Machine], kinds: Mapping[Make, int]) -> None:
         self.happened: Counter[str] = Counter()
@@ -69,7 +71,7 @@ class Nemesis:
         return make(self._choose, self._machines)
 
     def _lasts_s(self, storm: Storm) -> float:
-        """Short ones are more frequent: spread evenly over the orders of magnitude."""
+        """Return a log-uniform fault duration, so that short faults are more frequent."""
         ratio = storm.longest_s / storm.shortest_s
         return storm.shortest_s * float(ratio ** self._choose.random())
 

@@ -1,6 +1,6 @@
-"""A register that is one config object of the swarm, asked for at any of its managers.
+"""Registers stored as config objects of the swarm, accessible through any manager.
 
-The value is a label, the version that the managers give each change makes the compare-and-swap.
+A register's value is a label. Compare-and-swap uses the object's version.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ _OPTIONS: Final = (
 
 
 class Refused(Exception):
-    """It surely has no effect, and says nothing about the register."""
+    """The request had no effect and says nothing about the register."""
 
 
 class Unknown(Exception):
-    """It may have had an effect, may have one yet, or never."""
+    """The request may have taken effect, or may still do so."""
 
 
 class Missing(Exception):
-    """There is no such register."""
+    """The register does not exist."""
 
 
 class Different(Exception):
-    """The register is not what was expected."""
+    """The register did not have the expected version, or already existed."""
 
 
 class Versioned(NamedTuple):
@@ -59,7 +59,7 @@ class Versioned(NamedTuple):
 
 
 class Registers:
-    """All registers, as one manager tells them. Each call raises one of the above if it does not succeed."""
+    """Access to the registers through one manager. A failed call raises one of the exceptions above."""
 
     def __init__(self, socket: str) -> None:
         self._channel = grpc.aio.insecure_channel(socket, options=_OPTIONS)
@@ -70,7 +70,7 @@ class Registers:
         return Versioned(config.labels[_LABEL], config.meta.version)
 
     async def create(self, name: str, value: str, request_id: str, timeout_s: float) -> None:
-        """Different if it is there already."""
+        """Create a register. Raise Different if it exists."""
         request = control.CreateConfigRequest(
             name=name, data=b"-", labels={_LABEL: value}, request_id=request_id
         )
@@ -79,7 +79,7 @@ class Registers:
     async def write(
         self, name: str, value: str, request_id: str, timeout_s: float, expected: int = 0
     ) -> Versioned:
-        """With a version `expected`: only if it has that one, else Different."""
+        """Write a register. If `expected` is set, raise Different unless the register has that version."""
         request = control.UpdateConfigRequest(
             ref=name, labels={_LABEL: value}, version=expected, request_id=request_id
         )
@@ -94,14 +94,14 @@ class Registers:
         try:
             return await getattr(self._control, rpc)(request, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
-            raise _meaning(_said(error), f"{error.code().name}: {error.details()}") from None
+            raise _classify(_manager_error(error), f"{error.code().name}: {error.details()}") from None
 
     async def close(self) -> None:
         await self._channel.close()
 
 
 class PipelinedRegisters(Registers):
-    """The same over one stream, by the client for programs: it goes from manager to manager by itself."""
+    """Access to the registers through `Client`, which uses one stream and fails over between managers."""
 
     def __init__(self, sockets: Sequence[str]) -> None:
         self._swarm = Client(sockets)
@@ -110,15 +110,15 @@ class PipelinedRegisters(Registers):
         try:
             return await getattr(self._swarm, rpc)(request, timeout_s)
         except SwarmnetError as error:
-            raise _meaning(error, str(error)) from None
+            raise _classify(error, str(error)) from None
 
     async def close(self) -> None:
         await self._swarm.close()
 
 
-def _meaning(said: SwarmnetError | None, text: str) -> Exception:
-    """What an error promises. Whatever is not a definite answer is Unknown."""
-    match said:
+def _classify(reported: SwarmnetError | None, text: str) -> Exception:
+    """Classify an error by what it guarantees. Anything but a definite answer is Unknown."""
+    match reported:
         case NotFound():
             return Missing(text)
         case Conflict() | AlreadyExists():
@@ -128,7 +128,7 @@ def _meaning(said: SwarmnetError | None, text: str) -> Exception:
     return Unknown(text)
 
 
-def _said(error: grpc.aio.AioRpcError) -> SwarmnetError | None:
+def _manager_error(error: grpc.aio.AioRpcError) -> SwarmnetError | None:
     for key, value in error.trailing_metadata() or ():
         if key == TRAILER and isinstance(value, bytes):
             return decode(value)

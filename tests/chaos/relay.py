@@ -1,10 +1,10 @@
-"""A cable that delivers late, out of order, twice or not at all.
+"""A network link that delays, reorders, duplicates or drops frames.
 
-netem does this in kernels that have it; this does it in any. The lab's bridge is given a second port for the
-machine; while the cable is bad, the machine's own port is out of the bridge, and every frame goes from one to
-the other by way of this process, in both directions.
+This works like netem, but on any kernel. The lab's bridge gets a second port for the machine. While the link
+is impaired, the machine's own port is detached from the bridge and this process relays all frames between the
+two.
 
-    machine eth0 ── NAME   (frames by hand)   NAMEr ── NAMEb ── bridge
+    machine eth0 ── NAME   (relayed frames)   NAMEr ── NAMEb ── bridge
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from swarmnet.cli.lab.hosts import UNDERLAY
 _ETH_P_ALL: Final = 0x0003
 _SOL_PACKET: Final = 263
 _PACKET_VNET_HDR: Final = 15
-"""Frames come and go with what the kernel knows of their checksum and segments: neither is computed yet."""
+"""Passes checksum and segmentation offload data along with each frame, since neither is done yet."""
 _PACKET_IGNORE_OUTGOING: Final = 23
 _FRAME_BYTES: Final = 128 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """Each frame is up to `delay_s` late, each by its own chance; `loss` and `twice` are probabilities."""
+    """A link's impairment: a random delay of up to `delay_s`, and probabilities of loss and duplication."""
 
     delay_s: float = 0.0
     loss: float = 0.0
@@ -39,7 +39,7 @@ class Quality:
 
 @dataclass
 class Cable:
-    """Of the machine whose port in the lab's bridge is `port`."""
+    """The network link of the machine whose port on the lab's bridge is `port`."""
 
     port: str
     choose: random.Random
@@ -47,14 +47,14 @@ class Cable:
     _ends: list[socket.socket] = field(default_factory=list)
 
     async def lay(self) -> None:
-        """Make the second port. Once."""
+        """Create the second bridge port. Call this once."""
         near, far = f"{self.port}r", f"{self.port}b"
         await run("ip", "link", "add", near, "type", "veth", "peer", "name", far)
         await run("ip", "link", "set", far, "master", UNDERLAY, "up")
         await run("ip", "link", "set", near, "up")
 
     async def set(self, quality: Quality | None) -> None:
-        """None is a good cable."""
+        """Impair the link, or restore it if `quality` is None."""
         before, self._quality = self._quality, quality
         if before is None and quality is not None:
             self._ends = [_end(self.port), _end(f"{self.port}r")]
@@ -95,6 +95,6 @@ def _end(port: str) -> socket.socket:
 
 
 def _send(target: socket.socket, frame: bytes) -> None:
-    """What cannot be sent, since the port's queue is full or the cable is good again, is lost."""
+    """Send a frame. Drop it if the port's queue is full or the relay has been closed."""
     with contextlib.suppress(OSError):
         target.send(frame)

@@ -1,9 +1,9 @@
-"""Managers under random faults, in a lab of this kernel.
+"""Runs managers under random faults, in a lab on this kernel.
 
     make chaos-raft MINUTES=10 SEED=1
 
-Prints what happens, and at the end one JSON object with the figures. The exit status is 1 if anything did not
-hold: see the logs, and run the same seed again.
+Prints progress, and finally one JSON object with the results. The exit status is 1 if an invariant was
+violated: check the logs, and run the same seed again.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from typing import Any, Final
 _SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))
 
 
-def chaos(seconds: float, seed: int, managers: int, logs: Path, patience_s: float = 0.0) -> dict[str, Any]:
-    """The figures of one run; `violations` holds all that did not hold."""
+def chaos(seconds: float, seed: int, managers: int, logs: Path, min_timeout_s: float = 0.0) -> dict[str, Any]:
+    """Run one experiment and return its summary. `violations` lists the invariants that failed."""
     lab = [_SWARMNET, "lab", "run", "--kernel", "host", "--managers", "0", "--workers", "0"]
     lab += [part for number in range(managers) for part in ("--host", f"m{number + 1}")]
-    program = [sys.executable, "-m", "tests.chaos.experiment", str(seconds), str(seed), str(patience_s)]
+    program = [sys.executable, "-m", "tests.chaos.experiment", str(seconds), str(seed), str(min_timeout_s)]
     logs.mkdir(parents=True, exist_ok=True)
     summary = logs / "summary.json"
     summary.unlink(missing_ok=True)
     subprocess.run([*lab, "--logs", str(logs), "--", *program], check=False)
     if not summary.exists():
-        return {"seed": seed, "faults": 0, "violations": [f"the run broke off: see {logs}"]}
+        return {"seed": seed, "faults": 0, "violations": [f"the run was aborted: see {logs}"]}
     return dict(json.loads(summary.read_text()))
 
 

@@ -1,4 +1,4 @@
-"""Two rounds of random faults on real managers; `make chaos-raft` is the long one."""
+"""Two rounds of random faults on real managers. `make chaos-raft` is the long version."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.chaos.run import chaos
 from tests.timeouts import TIMEOUT_S
 
 SECONDS: Final = 0.0
-"""After two rounds no other one begins."""
+"""Only the minimum of two rounds is run."""
 SEED: Final = 3
 
 
-def test_two_rounds_of_faults_lose_nothing_and_show_nobody_anything_stale(tmp_path: Path) -> None:
+def test_two_rounds_of_faults_cause_no_lost_write_or_stale_read(tmp_path: Path) -> None:
     figures = chaos(SECONDS, SEED, 3, tmp_path, TIMEOUT_S)
     assert figures["violations"] == []
     assert figures["rounds"] == 2

@@ -1,4 +1,4 @@
-"""The checker finds what is wrong, each kind of it, and nothing in what is right."""
+"""The linearizability checker rejects every kind of anomaly and accepts valid histories."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.chaos.linearizability import CompareAndSwap, Operation, Read, Value, 
 
 
 def history(text: str) -> list[Operation]:
-    """One operation each: what, and from when till when ("?": its outcome is unknown).
+    """Parse pairs of an operation and its time span ("?" as the end: unknown outcome).
 
-    w1 writes 1, r1 reads 1, c1>2 swaps 1 for 2, c1!2 found something else than 1; "-" is not there.
+    w1 writes 1, r1 reads 1, c1>2 swaps 1 for 2, c1!2 found a value other than 1; "-" means no value.
     """
     words = text.split()
     return [_operation(what, when) for what, when in zip(words[::2], words[1::2], strict=True)]
@@ -105,20 +105,20 @@ WRONG = {
 
 
 @pytest.mark.parametrize("text", RIGHT.values(), ids=RIGHT)
-def test_right(text: str) -> None:
+def test_linearizable_history_is_accepted(text: str) -> None:
     assert violation(history(text)) is None
 
 
 @pytest.mark.parametrize("text", WRONG.values(), ids=WRONG)
-def test_wrong(text: str) -> None:
+def test_non_linearizable_history_is_rejected(text: str) -> None:
     assert violation(history(text)) is not None
 
 
-def test_there_are_enough_kinds_of_wrong() -> None:
+def test_there_are_at_least_30_distinct_anomalies() -> None:
     assert len(set(WRONG.values())) == len(WRONG) >= 30
 
 
-def test_a_violation_is_told_with_what_was_possible_and_what_was_around() -> None:
+def test_violation_shows_possible_values_and_nearby_operations() -> None:
     verdict = violation(history("w1 0-1 w2 2-3 r1 4-5"))
     assert verdict is not None
     assert verdict.possible == {"2"}
@@ -126,7 +126,7 @@ def test_a_violation_is_told_with_what_was_possible_and_what_was_around() -> Non
     assert any(line.startswith("->") and "Read(value='1')" in line for line in str(verdict).splitlines())
 
 
-# Against every order there is
+# Comparison with brute force
 
 VALUES = st.sampled_from([None, "1", "2"])
 ACTIONS = st.one_of(
@@ -148,7 +148,7 @@ def small_histories(draw: st.DrawFn) -> list[Operation]:
 
 @settings(max_examples=400, deadline=None)
 @given(small_histories())
-def test_it_agrees_with_trying_every_order(operations: list[Operation]) -> None:
+def test_checker_agrees_with_brute_force(operations: list[Operation]) -> None:
     assert (violation(operations) is None) is some_order_explains(operations)
 
 
@@ -160,7 +160,7 @@ def some_order_explains(operations: Sequence[Operation]) -> bool:
 
 
 def explains(order: Sequence[Operation]) -> bool:
-    """Whether it respects who was first, and fits a register."""
+    """Report whether the order respects real time and is valid for a register."""
     for at, operation in enumerate(order):
         if any(later.returned < operation.called for later in order[at:]):
             return False
@@ -176,8 +176,7 @@ def explains(order: Sequence[Operation]) -> bool:
 
 
 def made_history(seed: int, clients: int = 5, length: int = 300) -> list[Operation]:
-    """Linearizable, since made in the order of its instants: each value is written once, some outcomes
-    stay unknown."""
+    """Generate a linearizable history with unique values and some unknown outcomes."""
     choose = random.Random(seed)
     made: list[Operation] = []
     free_at, state, instant = [0.0] * clients, None, 0.0
@@ -194,7 +193,7 @@ def made_history(seed: int, clients: int = 5, length: int = 300) -> list[Operati
 def _some_action(
     choose: random.Random, state: Value, fresh: str
 ) -> tuple[Read | Write | CompareAndSwap, Value, bool]:
-    """What is done to `state`, what it is then, and whether the outcome is known."""
+    """Return a random action on `state`, the next state, and whether the outcome is known."""
     known = choose.random() > 0.05
     match choose.choice("rrwwc"):
         case "r":
@@ -230,7 +229,7 @@ def test_a_stale_read_is_found_wherever_it_is_in_a_long_history(seed: int, data:
 @settings(max_examples=10, deadline=None)
 @given(st.integers(0, 2**32), st.data())
 def test_a_lost_write_is_found_in_a_long_history(seed: int, data: st.DataObject) -> None:
-    """An acknowledged write in a quiet moment; right after it the register has what it had before."""
+    """After an acknowledged write with no concurrent operations, a read returns an older value."""
     operations = made_history(seed)
     end = max(each.returned for each in operations if each.is_known)
     before = data.draw(st.sampled_from([each for each in operations if isinstance(each.action, Write)]))

@@ -1,8 +1,7 @@
-"""Clients that read, write and swap registers at once, at any manager, and note what they saw.
+"""Clients that concurrently read, write and swap registers through any manager and record the results.
 
-A request whose outcome is unknown is mostly sent again with the same id, at another manager, until the
-answer is definite: it then counts as one operation, from the first call to the last answer. Sometimes it is
-left unknown.
+A request with an unknown outcome is usually repeated with the same ID on another manager until the answer is
+definite. It then counts as one operation, from the first call to the last response. Some are left unknown.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from tests.chaos.register import Different, Missing, Refused, Registers, Unknown
 
 CLIENTS: Final = 5
 OPERATIONS_A_KEY: Final = 300
-_AT_ONCE: Final = 2
+_ACTIVE_KEYS: Final = 2
 _TIMEOUTS_S: Final = (0.4, 0.4, 3.0)
 _LONGEST_S: Final = 12.0
 _REST_S: Final = (0.002, 0.04)
-_AGAIN_S: Final = 0.03
+_RETRY_S: Final = 0.03
 
 
 @dataclass
 class Notes:
-    """What all clients saw: the history of each key, and every version that a value was seen at."""
+    """The observations of all clients: each key's history, and the versions at which each value was seen."""
 
     histories: dict[str, list[Operation]] = field(default_factory=lambda: defaultdict(list))
     versions: dict[tuple[str, str], set[int]] = field(default_factory=lambda: defaultdict(set))
@@ -43,7 +42,9 @@ class Notes:
         self.versions[key, seen.value].add(seen.version)
 
     def repeated(self) -> list[str]:
-        """Values that were written more than once: each write has its own value, so each has one version."""
+        """Return the values that were applied more than once. Values are unique, so each must have one
+        version.
+        """
         return [
             f"{value} of {key} has versions {sorted(seen)}"
             for (key, value), seen in self.versions.items()
@@ -53,27 +54,27 @@ class Notes:
 
 @dataclass
 class Keys:
-    """The keys in use, a few at a time; one with a long enough history makes room for a new one."""
+    """The keys in use, a few at a time. A key is replaced once its history is long enough."""
 
     notes: Notes
     used: list[str] = field(default_factory=list)
     _closed: int = 0
 
     def close(self) -> None:
-        """The histories of the keys used so far are complete."""
+        """Stop using the current keys, so that their histories are complete."""
         self._closed = len(self.used)
 
     def some(self, choose: random.Random) -> str:
-        recent = self.used[self._closed :][-_AT_ONCE:]
+        recent = self.used[self._closed :][-_ACTIVE_KEYS:]
         open_keys = [key for key in recent if len(self.notes.histories[key]) < OPERATIONS_A_KEY]
-        if len(open_keys) < _AT_ONCE:
+        if len(open_keys) < _ACTIVE_KEYS:
             self.used.append(f"k{len(self.used) + 1}")
             open_keys.append(self.used[-1])
         return choose.choice(open_keys)
 
 
 class Client:
-    """Does one operation after the other."""
+    """A client that performs one random operation after another."""
 
     def __init__(
         self, name: str, managers: Sequence[Registers], keys: Keys, notes: Notes, choose: random.Random
@@ -86,7 +87,7 @@ class Client:
         self._number = 0
         self._last_seen: dict[str, Versioned] = {}
         self.resting = asyncio.Event()
-        """Set by its owner: the client finishes what it does, and then waits for `going`."""
+        """Set between operations, including while the client waits for `going`."""
 
     async def work(self, going: asyncio.Event) -> None:
         while True:
@@ -97,7 +98,7 @@ class Client:
             await asyncio.sleep(self._choose.uniform(*_REST_S))
 
     async def read(self, key: str, manager: Registers) -> None:
-        """A read of its own, for the history."""
+        """Read a key and record the result in its history."""
         called = time.monotonic()
         try:
             seen = await manager.read(key, self._timeout_s())
@@ -138,7 +139,7 @@ class Client:
         )
 
     async def _swap(self, key: str, known: Versioned) -> None:
-        """On the version seen last; where none was seen yet, on whatever a read gives."""
+        """Swap on the last version seen. If none was seen yet, read instead."""
         value, id_ = self._fresh()
         if known.version == 0:
             await self.read(key, self._choose.choice(self._managers))
@@ -157,9 +158,9 @@ class Client:
         refused: Action | None,
         ask: Callable[[Registers], Awaitable[Versioned | None]],
     ) -> None:
-        """`refused` is what it was if the register was not as expected."""
+        """Send a write, retrying on unknown outcomes. Record `refused` if its precondition fails."""
         called, unknown = time.monotonic(), False
-        patience_s = self._choose.choice([0.0, _LONGEST_S, _LONGEST_S])
+        retry_for_s = self._choose.choice([0.0, _LONGEST_S, _LONGEST_S])
         while True:
             try:
                 seen = await ask(self._choose.choice(self._managers))
@@ -180,9 +181,9 @@ class Client:
                     self._note(key, seen)
                 self._notes.retried += unknown
                 return self._done(key, action, called)
-            if time.monotonic() - called > patience_s:
+            if time.monotonic() - called > retry_for_s:
                 return self._left_unknown(key, action, called)
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_RETRY_S)
 
     def _left_unknown(self, key: str, action: Action, called: float) -> None:
         self._notes.outcomes["unknown"] += 1
@@ -197,10 +198,10 @@ class Client:
         self._notes.add(key, Operation(action, called, time.monotonic(), self._name))
 
     def _timeout_s(self) -> float:
-        """Mostly short, to do much; sometimes long enough for the answer of a manager that was stopped."""
+        """Return a timeout: usually short, sometimes long enough for a paused manager to respond."""
         return self._choose.choice(_TIMEOUTS_S)
 
     def _fresh(self) -> tuple[str, str]:
-        """A value that nobody else writes, and the id of the request that does."""
+        """Return a unique value and a request ID for writing it."""
         self._number += 1
         return f"{self._name}.{self._number}", f"{self._name}-{self._number}"

@@ -26,7 +26,7 @@ TIMEOUT_S: Final = 600.0  # only a drill that fails waits so long
 _SLEEP: Final = "sleep 86417"
 """What tasks do, by which their processes are counted."""
 _READY: Final = {"Ready"}
-_PASSING: Final = ("Ask again", "does not have a leader")
+_PASSING: Final = ("Ask again", "Try again in a moment", "does not have a leader")
 """What a command says that has changed nothing, because managers elect a leader."""
 
 

@@ -149,7 +149,7 @@ async def run(commands: Connection) -> None:
     manager = Manager(config["node_id"], mine, Path(config["directory"]), port=config["port"])
     manager.raft_port = config["raft_port"]
     manager.tuning = Tuning(log_entries=config["log_entries"])
-    manager.told = lambda leads: say("leads" if leads else "follows")
+    manager.on_leadership = lambda leads: say("leads" if leads else "follows")
     if "join" in config:
         leader = Manager(config["join"][0], mine, Path())
         leader.port = int(config["join"][1].rpartition(":")[2])

@@ -139,7 +139,7 @@ def test_a_leader_that_is_stopped_hands_over_while_writes_go_on(shore: Island) -
         eventually(lambda: len(writer.accepted) > before + 20)
     assert writer.errors == []
     logs = "".join((each.folder / "log").read_text() for each in managers)
-    assert "leadership not handed over" not in logs
+    assert "leadership transfer timed out" not in logs
     assert "standing for election" not in logs, "the others found out by themselves"
 
 

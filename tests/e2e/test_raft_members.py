@@ -182,7 +182,7 @@ async def test_a_removed_manager_does_not_stand_against_the_leader_that_removed_
         await leader.node.remove_member(gone.node_id)
         await until(lambda: not gone.node.reachable(leader.node_id))
         term, engine = leader.node._engine._raft.term, gone.node._engine
-        await until(lambda: engine._election._asked_term is not None)
+        await until(lambda: engine._election._pre_vote_term is not None)
         await made.put(b"after")
         assert (leader.node._engine._raft.term, engine._raft.term) == (term, term)
 
@@ -199,7 +199,7 @@ async def test_strangers_and_workers_are_refused(tmp_path: Path) -> None:
             for_another = raft_pb2.RaftJoinRequest(
                 member=message_of(Member(name_of(7), "127.0.0.1:1", "127.0.0.1:2"))
             )
-            with pytest.raises(grpc.aio.AioRpcError, match="for itself only"):
+            with pytest.raises(grpc.aio.AioRpcError, match="can only add or remove itself"):
                 await raft_pb2_grpc.RaftStub(channel).Join(for_another)
 
 

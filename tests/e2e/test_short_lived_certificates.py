@@ -80,7 +80,7 @@ def test_they_are_renewed_in_time_and_no_stream_breaks(shore: Island) -> None:
         lines = said(host, began[host.address])
         broken = [line for line in lines if any(f'event="{each}"' in line for each in RECONNECTS)]
         assert broken == [], host.address
-        assert not [line for line in lines if "not renewed or reported" in line]
+        assert not [line for line in lines if "cannot renew or report" in line]
     assert (tasks(first), sleepers()) == (running, processes)
     listed = json.loads(first.ok("node", "inspect", *first.ok("node", "ls", "-q").split()))
     assert [each["Status"]["State"] for each in listed] == ["ready"] * 4

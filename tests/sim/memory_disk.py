@@ -1,4 +1,4 @@
-"""A disk in memory whose power can be cut: what was not synced is then there, in part, or not at all."""
+"""An in-memory disk that simulates power loss: unsynced writes may be complete, partial or missing."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ SECTOR_BYTES: Final = 512
 
 
 class PowerCut(BaseException):
-    """Raised by every operation from the cut until `restart`: nothing may catch it but the test."""
+    """Raised by every operation from the power loss until `restart`. Only the test may catch it."""
 
 
 @dataclass(slots=True)
 class _Inode:
-    """`changes` came after `synced`: (offset, bytes) of a write, (size, None) of a new size."""
+    """A file with its unsynced `changes`: (offset, bytes) for a write, (size, None) for a resize."""
 
     number: int = field(default_factory=count().__next__)
     synced: bytearray = field(default_factory=bytearray)
@@ -33,10 +33,10 @@ _NameChange = Callable[[dict[Path, _Inode]], object]
 
 @dataclass
 class MemoryDisk:
-    """A `swarmnet.manager.raft.storage.disk.Disk`.
+    """An in-memory implementation of `swarmnet.manager.raft.storage.disk.Disk`.
 
-    `capacity_bytes` may be changed at any time. `cut_after`: the power goes when that many more operations
-    were done. `fault` is asked before each operation (its name, its path) and may raise. `syncs` counts.
+    `capacity_bytes` may be changed at any time. The power fails after `cut_after` more operations. `fault` is
+    called with each operation's name and path, and may raise. `syncs` counts the syncs.
     """
 
     random: Random = field(default_factory=lambda: Random(0))
@@ -119,19 +119,19 @@ class MemoryDisk:
         self._locked.add(path)
         return _MemoryLock(self, path)
 
-    # The test's side
+    # Controls for tests
 
     def used_bytes(self) -> int:
         return sum(len(inode.content) for inode in self._files.values())
 
     def kill(self) -> None:
-        """SIGKILL of the process: what it wrote stays, synced or not; its open files and locks are gone."""
+        """Simulate SIGKILL: all writes remain, synced or not, and open files and locks are gone."""
         self.cut_after = None
         self._boot += 1
         self._locked.clear()
 
     def copy(self) -> MemoryDisk:
-        """What `cp -a` of all that is on it makes."""
+        """Return a copy of the disk as `cp -a` makes it, with new inodes."""
         made = MemoryDisk(Random(self.random.getrandbits(32)), self.capacity_bytes)
         made._folders = set(self._folders)
         for path, inode in self._files.items():
@@ -140,7 +140,7 @@ class MemoryDisk:
         return made
 
     def snapshot(self) -> MemoryDisk:
-        """What a hypervisor keeps of a disk: the same files, not copies of them."""
+        """Return a block-level snapshot of the disk, with the same inodes."""
         made = self.copy()
         for path, inode in self._files.items():
             made._files[path].number = inode.number
@@ -148,7 +148,7 @@ class MemoryDisk:
         return made
 
     def restart(self) -> None:
-        """The power was cut and is back: of what was not synced, `random` says what is left."""
+        """Simulate a power loss and reboot. `random` decides which unsynced changes survive."""
         self.kill()
         self.boots += 1
         files = dict(self._synced_files)
@@ -162,23 +162,23 @@ class MemoryDisk:
 
     def _tear(self, inode: _Inode) -> None:
         left = inode.synced
-        for place, data in inode.changes:
+        for position, data in inode.changes:
             match self.random.choice(("lost", "kept", "begun", "sectors")):
                 case "lost":
                     pass
                 case "kept":
-                    _apply(left, place, data)
+                    _apply(left, position, data)
                 case "begun" if data is not None:
-                    _apply(left, place, data[: self.random.randint(0, len(data))])
+                    _apply(left, position, data[: self.random.randint(0, len(data))])
                 case "sectors" if data is not None:
                     for start in range(0, len(data), SECTOR_BYTES):
                         if self.random.random() < 0.5:
-                            _apply(left, place + start, data[start : start + SECTOR_BYTES])
+                            _apply(left, position + start, data[start : start + SECTOR_BYTES])
                 case _:
                     pass
         inode.content, inode.changes = bytearray(left), []
 
-    # Inside
+    # Private methods
 
     def _do(self, operation: str, path: Path) -> None:
         if self.cut_after is not None and self.cut_after <= 0:
@@ -211,7 +211,7 @@ class _MemoryFile:
         self._boot = disk._boot
 
     def write(self, offset: int, data: bytes) -> None:
-        """As much as there is room for, and ENOSPC if that is not all."""
+        """Write as much as fits, and raise ENOSPC if that is not all."""
         self._begin("write")
         grows = offset + len(data) - len(self._inode.content)
         lacks = max(0, grows - self._disk.free_bytes(self._path.parent))
@@ -234,8 +234,8 @@ class _MemoryFile:
     def sync(self) -> None:
         self._begin("sync")
         self._disk.syncs += 1
-        for place, data in self._inode.changes:
-            _apply(self._inode.synced, place, data)
+        for position, data in self._inode.changes:
+            _apply(self._inode.synced, position, data)
         self._inode.changes.clear()
 
     def close(self) -> None:
@@ -245,9 +245,9 @@ class _MemoryFile:
         assert self._boot == self._disk._boot, "a file of a process that is dead"
         self._disk._do(operation, self._path)
 
-    def _change(self, place: int, data: bytes | None) -> None:
-        _apply(self._inode.content, place, data)
-        self._inode.changes.append((place, data))
+    def _change(self, position: int, data: bytes | None) -> None:
+        _apply(self._inode.content, position, data)
+        self._inode.changes.append((position, data))
 
     def _refuse(self) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
@@ -262,12 +262,12 @@ class _MemoryLock:
         self.disk._locked.discard(self.path)
 
 
-def _apply(content: bytearray, place: int, data: bytes | None) -> None:
-    """Write `data` at `place`, or make the content `place` bytes long."""
-    end = place if data is None else place + len(data)
+def _apply(content: bytearray, position: int, data: bytes | None) -> None:
+    """Write `data` at `position`, or resize the content to `position` bytes if `data` is None."""
+    end = position if data is None else position + len(data)
     if end > len(content):
         content.extend(bytes(end - len(content)))
     if data is None:
-        del content[place:]
+        del content[position:]
     else:
-        content[place:end] = data
+        content[position:end] = data

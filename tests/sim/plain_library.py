@@ -1,7 +1,7 @@
-"""pysyncobj as it comes, stepped by hand over the same wire as our engines (tests/unit/raft_replay.py).
+"""Unmodified pysyncobj, stepped manually over the same network as the engine in tests/unit/raft_replay.py.
 
-What our library.py replaces in its module is put back for the time of a test. Its files are its own journal,
-meta and dump; a kill leaves what the kernel has, as SIGKILL does.
+The globals that library.py replaces are restored for the duration of a test. The library uses its own
+journal, meta and dump files. A kill leaves the page cache intact, as SIGKILL does.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, journal, replicated, se
 from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
-from tests.unit.raft_replay import NEVER_S, Played
+from tests.unit.raft_replay import NEVER_S, SteppedCluster
 
 
-def as_it_comes(patch: pytest.MonkeyPatch) -> None:
-    """Put the library's own parts back, and stop its clock: nothing is sent or given up by itself."""
+def use_unpatched_library(patch: pytest.MonkeyPatch) -> None:
+    """Restore the library's own globals and freeze its clock, so that nothing happens on a timer."""
     patch.setattr(syncobj, "createJournal", journal.createJournal)
     patch.setattr(syncobj, "Serializer", serializer.Serializer)
     patch.setattr(syncobj, "pickle", pysyncobj.pickle)
@@ -39,7 +39,7 @@ class _Wire(Transport):  # type: ignore[misc]  # untyped
 
 
 class _Words(SyncObj):  # type: ignore[misc]  # untyped
-    """A list of words. `poison` cannot be applied."""
+    """A replicated list of words. Applying `poison` raises an error."""
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -55,7 +55,7 @@ class _Words(SyncObj):  # type: ignore[misc]  # untyped
 
 
 class PlainReplica:
-    """One node of the library, with the settings that our engine gives it wherever it has them."""
+    """One unmodified pysyncobj node, with the same settings as the engine where they apply."""
 
     def __init__(self, net: PlainNet, node_id: str, folder: Path) -> None:
         self.acknowledged: list[bytes] = []
@@ -88,7 +88,7 @@ class PlainReplica:
         self._wire._onNodeConnected(Node(other))
 
     def step(self) -> None:
-        """Two ticks, as an engine's step: one takes in what came, one sends at once."""
+        """Run the equivalent of an engine step: one tick to process input and one to send."""
         self.library.doTick(0.0)
         self.library._SyncObj__newAppendEntriesTime = 0
         self.library.doTick(0.0)
@@ -98,11 +98,11 @@ class PlainReplica:
         self.library.doTick(0.0)
 
     def put(self, command: bytes) -> None:
-        def told(_result: object, reason: int) -> None:
+        def on_result(_result: object, reason: int) -> None:
             if reason == FAIL_REASON.SUCCESS:
                 self.acknowledged.append(command)
 
-        self.library.replicate(command, callback=told)
+        self.library.replicate(command, callback=on_result)
         self.step()
 
     def receive(self, source: str, messages: list[bytes]) -> None:
@@ -116,7 +116,7 @@ class PlainReplica:
         self.library.doTick(0.0)
 
     def hold_dump(self) -> int:
-        """Leave the fork that writes the dump unheard until `take_dump`; its process id."""
+        """Hide the completion of the forked dump writer until `take_dump`, and return its pid."""
         held = self.library._SyncObj__serializer
         held.checkSerializing = lambda: (SERIALIZER_STATE.SERIALIZING, None)
         pid: int = held._Serializer__pid
@@ -127,14 +127,14 @@ class PlainReplica:
         del self.library._SyncObj__serializer.checkSerializing
 
     def kill(self) -> None:
-        """Forget the process, not its files: the kernel has what was written to the mapped journal."""
+        """Drop the node but keep its files, including all writes to the mapped journal."""
         self.library._SyncObj__raftLog._destroy()
 
     def limit_batches(self, size: int) -> None:
         self.library.conf.appendEntriesBatchSizeBytes = size
 
 
-class PlainNet(Played[PlainReplica]):
+class PlainNet(SteppedCluster[PlainReplica]):
     def __init__(self, names: str, folder: Path) -> None:
         self._folder = folder
         super().__init__(names)

@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated cluster, and what operators do meanwhile."""
+"""Faults and operator actions for a simulated cluster."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from functools import partial
 
 from tests.sim.memory_disk import MemoryDisk
 from tests.sim.raft_machine import Machine, Process
-from tests.sim.raft_net import Network, Weather
+from tests.sim.raft_net import Conditions, Network
 from tests.sim.raft_world import World
 
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.member import Age, Member
 
-_FEWEST_MEMBERS, _MOST_MEMBERS = 3, 6
+_MIN_MEMBERS, _MAX_MEMBERS = 3, 6
 
 
 @dataclass(frozen=True, slots=True)
 class _Snapshot:
-    """Of a machine that goes on with the disk `followed_by`."""
+    """A VM snapshot of a machine, which continued to run on the disk `followed_by`."""
 
     followed_by: MemoryDisk
     disk: MemoryDisk
@@ -29,7 +29,9 @@ class _Snapshot:
 
     @property
     def age_then(self) -> Age:
-        """When it is back: another process, or the same, which may write before it hears anybody."""
+        """The machine's age after a restore: of a new process, or of the same one, which may first write
+        more.
+        """
         if self.process is None:
             return self.age._replace(written_at_start=self.age.written, process=0)
         return self.age._replace(written=self.age.written + (2 << 32))
@@ -74,14 +76,14 @@ class Faults:
         if changes_members:
             self._kinds += [self._change_members] * 6
         if copies:
-            self._kinds += [self._copy, self._put_back, self._put_back] * 3
+            self._kinds += [self._back_up, self._restore_backup, self._restore_backup] * 3
         if snapshots:
-            self._kinds += [self._keep_snapshot, self._go_back, self._go_back] * 3
+            self._kinds += [self._take_snapshot, self._restore_snapshot, self._restore_snapshot] * 3
         self._backups: dict[str, tuple[MemoryDisk, MemoryDisk]] = {}
         self._snapshots: dict[str, _Snapshot] = {}
 
     def one(self) -> None:
-        """Let something happen; not to those who are about to tell a machine that it went back."""
+        """Inject a random fault, unless a restored machine has yet to be told of its rollback."""
         if any(each.is_unaware and each.is_wanted for each in self._machines.values()):
             return
         act = self._world.random.choice(self._kinds)
@@ -90,10 +92,10 @@ class Faults:
         self._start_missing()
 
     def end(self) -> None:
-        """The last fault is over: all that is still under way ends now."""
+        """End all faults and restart all members."""
         self._over = True
         self._world.note("", "all is well again")
-        self._network.weather = Weather()
+        self._network.conditions = Conditions()
         self._network.heal()
         for machine in self._machines.values():
             machine.disk.cut_after = None
@@ -107,7 +109,7 @@ class Faults:
         self._keep_started()
 
     def members(self) -> list[str]:
-        """Who they are by the manager that leads; by none, nobody."""
+        """Return the members according to the leader, or none if there is no leader."""
         leader = self._leader()
         return [] if leader is None else sorted(leader.members)
 
@@ -133,7 +135,7 @@ class Faults:
             self._restart_soon(machine)
 
     def _crash_in_an_operation(self) -> None:
-        """Its power goes at one of the next times that it uses the disk; maybe while it starts."""
+        """Cut a machine's power during one of its next disk operations, possibly during start-up."""
         if (running := self._running()) != []:
             machine = self._world.random.choice(running)
             if self._world.chance(0.3):
@@ -154,44 +156,44 @@ class Faults:
         if machine.process is None and machine.is_wanted:
             self._world.after(self._world.random.uniform(*self._down_s), partial(self._restart, machine))
 
-    # Operators with backups of directories
+    # Backups of directories
 
-    def _copy(self) -> None:
-        """Of one that is up."""
+    def _back_up(self) -> None:
+        """Back up the directory of a running machine."""
         if (running := self._running()) != []:
             machine = self._world.random.choice(running)
             self._backups[machine.name] = machine.disk, machine.disk.copy()
 
-    def _put_back(self) -> None:
-        """One disk, unless another manager still lacks what it forgot that way."""
+    def _restore_backup(self) -> None:
+        """Restore one backup, unless another manager is still recovering from a restore."""
         kept = [name for name, (disk, _) in self._backups.items() if self._machines[name].disk is disk]
-        lacking = [each for each in self._machines.values() if each.is_wanted and each.is_lacking]
+        lacking = [each for each in self._machines.values() if each.is_wanted and each.is_recovering]
         if kept and not lacking:
             machine = self._machines[self._world.random.choice(sorted(kept))]
             _, copy = self._backups.pop(machine.name)
             machine.crash(power=False)
-            machine.put_back(copy)
+            machine.restore_disk(copy)
             self._world.note(machine.name, "is put back")
             self._restart_soon(machine)
 
     # Snapshots of whole machines
 
-    def _keep_snapshot(self) -> None:
-        """Of one that is up; of its disk, or of its memory, too."""
+    def _take_snapshot(self) -> None:
+        """Take a VM snapshot of a running machine, with or without its memory."""
         if (running := self._running()) != []:
             machine = self._world.random.choice(running)
             assert machine.process is not None
             age = machine.process.engine.candidacy.age_exchange.age
             if self._world.chance(0.5):
-                disk, process = machine.disk, machine.set_aside()
+                disk, process = machine.disk, machine.suspend()
                 self._snapshots[machine.name] = _Snapshot(machine.disk, disk, age, process)
             else:
                 self._snapshots[machine.name] = _Snapshot(machine.disk, machine.disk.snapshot(), age, None)
 
-    def _go_back(self) -> None:
-        """One, if another that it can reach knows better, and none lacks still what it forgot that way."""
-        lacking = [each for each in self._machines.values() if each.is_wanted and each.is_lacking]
-        known = [name for name in sorted(self._snapshots) if self._is_known(name)]
+    def _restore_snapshot(self) -> None:
+        """Restore one VM snapshot, if a reachable peer can detect that and no manager is recovering."""
+        lacking = [each for each in self._machines.values() if each.is_wanted and each.is_recovering]
+        known = [name for name in sorted(self._snapshots) if self._is_detectable(name)]
         if known and not lacking:
             machine = self._machines[self._world.random.choice(known)]
             snapshot = self._snapshots.pop(machine.name)
@@ -202,11 +204,11 @@ class Faults:
             if snapshot.process is None:
                 snapshot.disk.restart()
             for disk in (snapshot.disk, *(each.disk for each in self._machines.values())):
-                disk.cut_after = None  # whoever is to tell it lives, and so does who is told
-            machine.go_back(snapshot.disk, snapshot.process)
+                disk.cut_after = None  # the machine and the peer that detects the rollback must stay up
+            machine.restore_snapshot(snapshot.disk, snapshot.process)
             machine.start()
 
-    def _is_known(self, name: str) -> bool:
+    def _is_detectable(self, name: str) -> bool:
         machine, snapshot = self._machines[name], self._snapshots[name]
         if machine.disk is not snapshot.followed_by:
             return False
@@ -228,7 +230,7 @@ class Faults:
         self._block(names[:at], names[at:], both=True)
 
     def _cut_off(self) -> None:
-        """Of all, the leader."""
+        """Partition the leader from all other machines."""
         if (leader := self._leader()) is not None:
             self._block([leader.name], [each for each in self._machines if each != leader.name], both=True)
 
@@ -246,7 +248,7 @@ class Faults:
     # Slowness
 
     def _pause(self) -> None:
-        """SIGSTOP, or a machine that has other things to do."""
+        """Pause a process, as SIGSTOP or an overloaded machine does."""
         if (running := self._running()) != []:
             process = self._world.random.choice(running).process
             assert process is not None
@@ -290,12 +292,12 @@ class Faults:
             leader.engine.post(leader.engine.transfer)
 
     def _change_members(self) -> None:
-        """One goes, or one comes; one that went for good comes back as a new one."""
+        """Add or remove a member. A removed machine rejoins with an empty disk."""
         if (leader := self._leader()) is None:
             return
         outside = [name for name in self._machines if name not in leader.members]
         inside = [name for name in leader.members if name != leader.name]
-        few, many = len(inside) < _FEWEST_MEMBERS, len(inside) + 1 >= _MOST_MEMBERS
+        few, many = len(inside) < _MIN_MEMBERS, len(inside) + 1 >= _MAX_MEMBERS
         if outside and not many and (few or self._world.chance(0.5)):
             self._add(leader, self._world.random.choice(outside))
         elif not few:
@@ -320,7 +322,7 @@ class Faults:
         leader.engine.post(partial(leader.engine.change, change, lambda _error: None, final))
 
     def _start_missing(self) -> None:
-        """A member that never heard that it is one asks again."""
+        """Start any member that was added but never got the reply to its join."""
         if (leader := self._leader()) is None:
             return
         for name in self.members():
@@ -332,13 +334,13 @@ class Faults:
         self._start_missing()
         self._world.after(0.2, self._keep_started)
 
-    # Who
+    # Lookups
 
     def _running(self) -> list[Machine]:
         return [each for each in self._machines.values() if each.process is not None]
 
     def _leader(self) -> Process | None:
-        """Of those that believe that they lead, the one of the latest term."""
+        """Return the process with the highest term among those that consider themselves leader."""
         leaders = [
             each.process for each in self._running() if each.process is not None and each.process.leads
         ]

@@ -1,4 +1,4 @@
-"""One simulated machine: a disk that outlives its processes, and a manager's engine running on it."""
+"""A simulated machine: a disk that outlives its processes, and a manager's engine that runs on it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _SNAPSHOT_S: Final = (0.001, 0.2)
 
 
 class Machine:
-    """`process` runs or is None; a crash leaves the disk."""
+    """One simulated machine. `process` is None while it is down; the disk survives a crash."""
 
     def __init__(
         self, name: str, world: World, network: Network, oracle: Oracle, tuning: Tuning, batch_bytes: int
@@ -51,26 +51,26 @@ class Machine:
         self.disk = MemoryDisk(Random(world.random.getrandbits(32)))
         self.process: Process | None = None
         self.restart_due = False
-        self.is_lacking = False
-        """It does not have yet what it forgot when its disk was put back."""
+        self.is_recovering = False
+        """True until the machine has recovered the entries that it lost in a restore."""
         self.is_unaware = False
-        """It went back in time, and nobody has told it yet."""
+        """True if the machine was rolled back and no peer has told it yet."""
         self._founders: list[Member] = []
         self._joined_at: LogEnd | None = None
 
     @property
     def is_wanted(self) -> bool:
-        """Whether it is to run: it was made a member, and not cleared since."""
+        """True if the machine should run: it was made a member and has not been cleared since."""
         return self._founders != []
 
     def found(self, founders: Iterable[str], joined_at: LogEnd | None = None) -> None:
-        """Start it; should there be nothing on its disk, as one of these."""
+        """Start the machine. If its disk is empty, create a log with `founders` as the members."""
         self._founders = [Member(each, each, each) for each in founders]
         self._joined_at = joined_at
         self.start()
 
     def start(self) -> None:
-        """Go on from the disk; nothing if it runs, or is not wanted."""
+        """Start the manager from its disk, unless it is running or is not a member."""
         self.restart_due = False
         if self.process is not None or not self.is_wanted:
             return
@@ -82,7 +82,7 @@ class Machine:
             self.disk.restart()
             return
         except OSError as error:
-            self.excuse(error)
+            self.check_disk_error(error)
             self.disk.kill()
             return
         except SwarmnetError as error:
@@ -103,40 +103,42 @@ class Machine:
             self.disk.kill()
 
     def clear(self) -> None:
-        """Stop it and empty its disk: it is no member any more."""
+        """Stop the machine and erase its disk, after its removal from the cluster."""
         self.crash(power=False)
         self._founders = []
-        self.is_lacking = self.is_unaware = False
+        self.is_recovering = self.is_unaware = False
         self.disk = MemoryDisk(Random(self.world.random.getrandbits(32)))
         self.oracle.durable[self.name] = {}
 
-    def put_back(self, disk: MemoryDisk) -> None:
-        """It was stopped, and has an older copy of its disk now."""
+    def restore_disk(self, disk: MemoryDisk) -> None:
+        """Replace the stopped machine's disk with an older copy."""
         self.oracle.forgotten[self.name] = dict(self.oracle.durable[self.name])
-        self.is_lacking = True
+        self.is_recovering = True
         self.disk = disk
 
-    def set_aside(self) -> Process:
-        """What a hypervisor keeps of a machine, with its memory. The machine goes on with a new process."""
+    def suspend(self) -> Process:
+        """Suspend and return the process, as a VM snapshot with memory. A new process takes over."""
         process = self.process
         assert process is not None
         self.world.note(self.name, "is set aside")
-        self.process, process.aside_since = None, self.world.now
+        self.process, process.suspended_since = None, self.world.now
         self.network.gone(self.name)
         self.disk = self.disk.snapshot()
         self.start()
         return process
 
-    def go_back(self, disk: MemoryDisk, process: Process | None) -> None:
-        """It was stopped, and is what it was earlier: the disk alone, or memory as well."""
-        self.put_back(disk)
+    def restore_snapshot(self, disk: MemoryDisk, process: Process | None) -> None:
+        """Restore the stopped machine from a VM snapshot: its disk, and its memory if `process` is given."""
+        self.restore_disk(disk)
         self.is_unaware = True
         if process is not None:
             self.process = process
-            process.wake_up()
+            process.resume()
 
-    def excuse(self, error: OSError) -> None:
-        """A full disk may stop a manager; nothing else may."""
+    def check_disk_error(self, error: OSError) -> None:
+        """Fail the simulation unless a full disk caused the error, the only valid reason for a manager to
+        stop.
+        """
         if self.disk.capacity_bytes > self.disk.used_bytes() + 4096:
             self.world.fail(f"{self.name} stops for its disk: {error}")
         self.world.note(self.name, f"stops: {error}")
@@ -151,7 +153,7 @@ class Machine:
 
 
 class Process:
-    """A manager from its start to its end: results.EngineEvents, thread.Paces and raft_net.Host."""
+    """One run of a manager. Implements results.EngineEvents, thread.StepScheduler and raft_net.Host."""
 
     def __init__(self, machine: Machine, stored: Storage) -> None:
         self.machine = machine
@@ -161,7 +163,7 @@ class Process:
         self.state = State()
         self.members: Mapping[str, Member] = stored.journal.members()
         self._known = self.members
-        self.aside_since: float | None = None
+        self.suspended_since: float | None = None
         self._asleep_s = 0.0
         self._left: list[Callable[[], None]] = []
         self.paused_until = 0.0
@@ -183,7 +185,7 @@ class Process:
             machine.tuning,
             clock=self._world.clock,
             uniform=self._world.random.uniform,
-            run_aside=self.run_aside,
+            run_in_background=self.run_in_background,
             run_on_loop=self.on_loop,
             pacer=self,
         )
@@ -194,11 +196,11 @@ class Process:
         self.machine.network.joined(self)
         self.wake()
 
-    def wake_up(self) -> None:
-        """As if no time had passed, but all connections are broken."""
-        assert self.aside_since is not None
-        self._asleep_s += self._world.now - self.aside_since
-        self.aside_since, self._step_at = None, None
+    def resume(self) -> None:
+        """Resume a suspended process as if no time had passed, with all its connections broken."""
+        assert self.suspended_since is not None
+        self._asleep_s += self._world.now - self.suspended_since
+        self.suspended_since, self._step_at = None, None
         left, self._left = self._left, []
         for act in left:
             act()
@@ -211,16 +213,16 @@ class Process:
     def wake(self) -> None:
         self._step_within(self._world.random.uniform(*_WAKE_S))
 
-    nudge = run = wake
+    wake_local = run = wake
 
     def stop(self) -> None: ...
 
-    def run_aside(self, work: Callable[[], None]) -> None:
-        """The thread that writes snapshots."""
+    def run_in_background(self, work: Callable[[], None]) -> None:
+        """Simulate the thread that writes snapshots."""
         self._world.after(self._world.random.uniform(*_SNAPSHOT_S), partial(self._guarded, work))
 
     def on_loop(self, act: Callable[[], None]) -> None:
-        """The event loop: at once, unless it has something else to do."""
+        """Simulate the event loop: run `act` immediately, unless the loop is busy."""
         if self.dead:
             return
         if self._on_loop or self._world.now < self.loop_free_at:
@@ -230,7 +232,7 @@ class Process:
             act()
 
     def _run_loop(self) -> None:
-        if self.aside_since is not None:
+        if self.suspended_since is not None:
             self._left.append(self._run_loop)
             return
         while self._on_loop and not self.dead and self._world.now >= self.loop_free_at:
@@ -243,7 +245,7 @@ class Process:
             self._world.at(when, partial(self._step, when))
 
     def _step(self, planned: float) -> None:
-        if self.dead or planned != self._step_at or self.aside_since is not None:
+        if self.dead or planned != self._step_at or self.suspended_since is not None:
             return
         self._step_at = None
         if self._world.now < self.paused_until:
@@ -255,15 +257,15 @@ class Process:
                 self.machine.is_unaware = False
             elif not self.machine.is_unaware:
                 self.machine.oracle.forgotten.pop(self.name, None)
-                self.machine.is_lacking &= not self._journal.complete
+                self.machine.is_recovering &= not self._journal.complete
             self._check()
             self._step_within(self.engine._pause_s() + 0.0001)
 
     def _guarded(self, work: Callable[[], None]) -> None:
-        """What a thread of this process does: it may end by its disk, and in no other way."""
+        """Run one thread's work. Only a disk error or power loss may end the process."""
         if self.dead:
             return
-        if self.aside_since is not None:
+        if self.suspended_since is not None:
             self._left.append(partial(self._guarded, work))
             return
         self._world.asleep_s = self._asleep_s
@@ -272,7 +274,7 @@ class Process:
         except PowerCut:
             self.machine.crash(power=True)
         except OSError as error:
-            self.machine.excuse(error)
+            self.machine.check_disk_error(error)
             self.machine.crash(power=False)
         except Exception as error:
             self._world.fail(f"{self.name} breaks: {type(error).__name__}: {error}")
@@ -305,7 +307,7 @@ class Process:
             self._checked = raft_.commit_index
         self._counted = counted
 
-    # The network's side
+    # Called by the network
 
     def knows(self, peer: str) -> bool:
         return peer in self._known
@@ -319,7 +321,7 @@ class Process:
     def received(self, peer: str, message: raft.RaftMessage) -> None:
         self.engine.post(partial(self.engine.received, peer, message.term, codec.decode(message)))
 
-    # The engine's side
+    # Called by the engine
 
     def transmit(self, messages: list[tuple[str, raft.RaftMessage]]) -> None:
         for target, message in messages:
@@ -347,17 +349,17 @@ class Process:
         self._known = {**members, **presumed_members}
         self.machine.network.placed(self.name)
 
-    def failed_with(self, error: Exception) -> None:
+    def on_failure(self, error: Exception) -> None:
         self._world.fail(f"{self.name} cannot take over what was agreed on: {error!r}")
 
-    # What the disk shows
+    # Erasure checks
 
     def renew_data_key(self) -> None:
         self.engine.post(self.engine.renew_data_key)
 
     @property
     def data_key(self) -> int:
-        """The newest one's number."""
+        """The number of the newest data key."""
         return self._keys.newest.number
 
     @property
@@ -365,7 +367,7 @@ class Process:
         return len(self._keys.old)
 
     def has_old_data(self) -> bool:
-        """Whether an entry on the disk was in the state already when the newest data key was made."""
+        """Report whether the disk holds an entry that was applied before the newest data key was made."""
         disk, newest = self.machine.disk, self._keys.newest
         for path, raw in files_of(_FOLDER, disk).items():
             if path.parent.name == "journal" and not path.name.startswith("spare"):
@@ -375,29 +377,29 @@ class Process:
                     return True
         return False
 
-    # The clients' side
+    # Client operations
 
     def propose(self, command: bytes) -> None:
-        def told(error: SwarmnetError | None) -> None:
+        def on_result(error: SwarmnetError | None) -> None:
             if error is None:
-                self.machine.oracle.told_done(command, self.state.index)
+                self.machine.oracle.acknowledge(command, self.state.index)
             elif not isinstance(error, OutcomeUnknown):
-                self.machine.oracle.told_refused(command)
+                self.machine.oracle.reject(command)
 
-        self.engine.post(partial(self.engine.propose, command, told))
+        self.engine.post(partial(self.engine.propose, command, on_result))
 
     def read(self) -> None:
         floor = self.machine.oracle.shown_index
 
-        def told(current: bool) -> None:
+        def on_result(current: bool) -> None:
             if current:
                 self.machine.oracle.read(self.name, self.state, floor)
 
-        self.engine.post(partial(self.engine.read, told))
+        self.engine.post(partial(self.engine.read, on_result))
 
 
 def _watch(journal: Journal, machine: Machine) -> None:
-    """Tell the oracle what is written and what is on disk."""
+    """Patch the journal to report its appends and syncs to the oracle."""
     append, sync = journal.append, journal.sync
 
     def watched_append(entry: Entry) -> None:

@@ -1,7 +1,7 @@
-"""The managers' network in memory: a stream per direction and pair, as wire.py keeps them.
+"""An in-memory network between managers, with one stream per pair and direction, as in wire.py.
 
-A stream delivers in order or breaks, and takes what is under way along. A harsh network does what wire.py
-rules out, too: it reorders, doubles, and delivers from streams long broken.
+A stream delivers in order or breaks, losing the messages in flight. A harsh network also does what wire.py
+rules out: it reorders, duplicates, and delivers messages from streams that broke long ago.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Host(Protocol):
     name: str
 
     def knows(self, peer: str) -> bool:
-        """Whether that is a member, as far as it has heard."""
+        """Report whether this manager considers `peer` a member or presumed member."""
 
     def connected(self, peer: str) -> None: ...
     def disconnected(self, peer: str, *, refused: bool) -> None: ...
@@ -33,17 +33,17 @@ class Host(Protocol):
 
 
 @dataclass(slots=True)
-class Weather:
-    """Seconds; probabilities of each message."""
+class Conditions:
+    """Network conditions: delays in seconds, and probabilities per message."""
 
     delay: tuple[float, float] = (0.0003, 0.002)
     spike: float = 0.0
     spike_s: float = 0.5
     disorder: float = 0.0
-    doubled: float = 0.0
+    duplicated: float = 0.0
     stale: float = 0.0
-    patience: tuple[float, float] = (0.2, 3.0)
-    """How long a stream lasts on which nothing gets through."""
+    timeout: tuple[float, float] = (0.2, 3.0)
+    """How long a blocked stream lasts before it breaks."""
 
 
 @dataclass(slots=True)
@@ -57,33 +57,33 @@ class _Link:
 
 
 class Network:
-    def __init__(self, world: World, weather: Weather, names: Iterable[str]) -> None:
-        self.weather = weather
+    def __init__(self, world: World, conditions: Conditions, names: Iterable[str]) -> None:
+        self.conditions = conditions
         self.hosts: dict[str, Host] = {}
         self._world = world
         self._links = {pair: _Link() for pair in permutations(names, 2)}
         self._blocked: set[tuple[str, str]] = set()
 
-    # The managers' side
+    # Called by managers
 
     def joined(self, host: Host) -> None:
-        """It runs now; it dials all the others, and hears of those that are its members."""
+        """Register a started manager and begin dialing its peers."""
         self.hosts[host.name] = host
         for source, target in self._links:
             if source == host.name:
                 self._dial(source, target)
 
     def gone(self, name: str) -> None:
-        """It crashed: its streams end at once, those to it when their senders notice."""
+        """Unregister a crashed manager. Its streams end now, and streams to it when their senders notice."""
         del self.hosts[name]
         for (source, target), link in self._links.items():
             if source == name:
                 self._end(link)
             elif target == name and link.up:
-                self._later((0.0, 0.01), source, target, link.session)
+                self._break_later((0.0, 0.01), source, target, link.session)
 
     def placed(self, source: str) -> None:
-        """Its members changed: keep a stream to each, and to no others."""
+        """Close a manager's streams to hosts that are no longer its members."""
         for target in {each for one, each in self._links if one == source}:
             if not self.hosts[source].knows(target):
                 self._break(source, target, refused=False)
@@ -100,14 +100,14 @@ class Network:
     def is_open(self, one: str, other: str) -> bool:
         return self._blocked.isdisjoint(((one, other), (other, one)))
 
-    # The faults' side
+    # Called by faults
 
     def block(self, source: str, target: str) -> None:
-        """Nothing gets through that way; in time the stream is given up."""
+        """Block one direction of a link. Its stream breaks after a timeout."""
         if (source, target) not in self._blocked:
             self._blocked.add((source, target))
             if (link := self._links[source, target]).up:
-                self._later(self.weather.patience, source, target, link.session)
+                self._break_later(self.conditions.timeout, source, target, link.session)
 
     def heal(self) -> None:
         blocked, self._blocked = self._blocked, set()
@@ -117,10 +117,10 @@ class Network:
                     self._carry(source, target, link, message)
                 link.held.clear()
 
-    # Inside
+    # Private methods
 
     def _dial(self, source: str, target: str) -> None:
-        """Try to open the stream, again and again while `source` runs."""
+        """Try to open the stream, and keep retrying while `source` runs."""
         link = self._links[source, target]
         session = link.session
         self._world.after(
@@ -140,16 +140,16 @@ class Network:
         here.connected(target)
 
     def _carry(self, source: str, target: str, link: _Link, message: raft.RaftMessage) -> None:
-        weather, world = self.weather, self._world
-        delay = world.random.uniform(*weather.delay)
-        if weather.spike and world.chance(weather.spike):
-            delay += world.random.uniform(0.0, weather.spike_s)
+        conditions, world = self.conditions, self._world
+        delay = world.random.uniform(*conditions.delay)
+        if conditions.spike and world.chance(conditions.spike):
+            delay += world.random.uniform(0.0, conditions.spike_s)
         arrival = world.now + delay
-        if not (weather.disorder and world.chance(weather.disorder)):
+        if not (conditions.disorder and world.chance(conditions.disorder)):
             arrival = link.free_at = max(arrival, link.free_at)
         session = link.session
         world.at(arrival, lambda: self._arrive(source, target, link, session, message))
-        if weather.doubled and world.chance(weather.doubled):
+        if conditions.duplicated and world.chance(conditions.duplicated):
             again = arrival + world.random.uniform(0.0, _STALE_S)
             world.at(again, lambda: self._arrive(source, target, link, session, message))
 
@@ -157,20 +157,22 @@ class Network:
         host = self.hosts.get(target)
         if host is None:
             return
-        if link.session != session and not (self.weather.stale and self._world.chance(self.weather.stale)):
+        if link.session != session and not (
+            self.conditions.stale and self._world.chance(self.conditions.stale)
+        ):
             return
         if host.knows(source):
             host.received(source, message)
         elif link.session == session:
             self._break(source, target, refused=True)
 
-    def _later(self, within: tuple[float, float], source: str, target: str, session: int) -> None:
-        """Break the stream after a while, unless it is another one by then or all is well again."""
+    def _break_later(self, within: tuple[float, float], source: str, target: str, session: int) -> None:
+        """Break the stream after a delay, unless it has been replaced or the fault has ended by then."""
         link = self._links[source, target]
 
         def broken() -> None:
-            hopeless = target not in self.hosts or (source, target) in self._blocked
-            if link.session == session and link.up and hopeless:
+            still_down = target not in self.hosts or (source, target) in self._blocked
+            if link.session == session and link.up and still_down:
                 self._break(source, target, refused=False)
 
         self._world.after(self._world.random.uniform(*within), broken)

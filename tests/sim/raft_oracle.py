@@ -1,4 +1,4 @@
-"""What must hold of a cluster of managers, checked whenever one of them did something."""
+"""Raft's safety invariants, checked after each action of a simulated manager."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _STATE: Final = struct.Struct("<QQI")
 
 @dataclass(slots=True)
 class State:
-    """A state machine: where it stands, and a digest of all that it applied, in order."""
+    """A state machine that keeps its applied index and a digest of all commands in order."""
 
     index: int = 0
     count: int = 0
     digest: int = 0
 
     def encode(self) -> bytes:
-        """As a snapshot, with some ballast."""
+        """Encode the state as a snapshot, with padding of varying length."""
         return _STATE.pack(self.index, self.count, self.digest) + bytes(self.count % 300)
 
     @classmethod
@@ -34,7 +34,7 @@ class State:
 
 
 class Oracle:
-    """Knows what any manager ever led, committed, applied or told a client."""
+    """Records every election, commit, applied command and client reply, and cross-checks them."""
 
     def __init__(self, world: World) -> None:
         self.shown_index = 0
@@ -42,19 +42,20 @@ class Oracle:
         self.refused: set[bytes] = set()
         self.durable: dict[str, dict[int, int]] = {}
         self.forgotten: dict[str, dict[int, int]] = {}
-        """What was on a disk that was put back, until its manager knows what it lacks: others vouch for it.
+        """The entries that a restored disk lost. They count towards quorums until its manager starts
+        recovery.
         """
         self._world = world
         self._leaders: dict[int, str] = {}
         self._entries: dict[tuple[int, int], bytes] = {}
-        self._committed: dict[int, tuple[int, int]] = {}  # index: its term, the term in which it was heard
+        self._committed: dict[int, tuple[int, int]] = {}  # index: the entry's term, the term of its commit
         self._applied: dict[int, tuple[bytes, int, int]] = {}
-        self._places: dict[bytes, int] = {}
+        self._indexes: dict[bytes, int] = {}
 
-    # What a manager did
+    # Actions of managers
 
     def leads(self, name: str, term: int, journal: Journal) -> None:
-        """One leader a term, and it has all that was committed in earlier terms."""
+        """Check that a term has one leader, and that it has all entries committed in earlier terms."""
         known = self._leaders.setdefault(term, name)
         if known != name:
             self._world.fail(f"{known} and {name} both lead in term {term}")
@@ -63,13 +64,13 @@ class Oracle:
                 self._world.fail(f"{name} leads in term {term} without the committed entry {index}")
 
     def appended(self, name: str, entry: Entry) -> None:
-        """What has the same index and term is the same."""
+        """Check that entries with the same index and term are equal."""
         command, index, term = entry
         if self._entries.setdefault((index, term), command) != command:
             self._world.fail(f"{name} has another entry {index} of term {term}")
 
     def synced(self, name: str, journal: Journal) -> None:
-        """Remember what is on this manager's disk."""
+        """Record which entries are durable on this manager's disk."""
         durable = self.durable.setdefault(name, {})
         for entry in reversed(journal.entries):
             if durable.get(entry[1]) == entry[2]:
@@ -88,9 +89,10 @@ class Oracle:
         leads: bool,
         members: Collection[Collection[str]],
     ) -> None:
-        """An entry is committed for good, and by a leader only once it is on a majority's disks.
+        """Check that committed entries never change, and that a leader commits only what a quorum has on
+        disk.
 
-        `members`: who they were before this step, and after it.
+        `members` holds the member sets before and after this step.
         """
         for index in indexes:
             term = journal.term_at(index)
@@ -105,11 +107,11 @@ class Oracle:
                 self._world.fail(f"entry {index} of term {known} was committed; {name} has term {term}")
 
     def applied(self, name: str, state: State, index: int, command: bytes) -> None:
-        """Everybody applies the same commands at the same places, each once."""
+        """Check that all managers apply the same commands at the same indexes, each once."""
         if index <= state.index:
             self._world.fail(f"{name} applies {index} after {state.index}")
-        if self._places.setdefault(command, index) != index:
-            self._world.fail(f"{name} applies {command[:12]!r} twice: {self._places[command]}, {index}")
+        if self._indexes.setdefault(command, index) != index:
+            self._world.fail(f"{name} applies {command[:12]!r} twice: {self._indexes[command]}, {index}")
         state.index, state.count = index, state.count + 1
         state.digest = zlib.crc32(command, state.digest)
         known = self._applied.setdefault(index, (command, state.count, state.digest))
@@ -121,35 +123,35 @@ class Oracle:
         if known[1:] != (state.count, state.digest):
             self._world.fail(f"{name} restores a state of {state.index} that nobody had")
 
-    # What a client was told
+    # Replies to clients
 
-    def told_done(self, command: bytes, applied_index: int) -> None:
-        place = self._places.get(command)
-        if place is None or place > applied_index:
+    def acknowledge(self, command: bytes, applied_index: int) -> None:
+        index = self._indexes.get(command)
+        if index is None or index > applied_index:
             self._world.fail(f"{command[:12]!r} is acknowledged, but was not applied")
             return
-        self.acknowledged[command] = place
-        self.shown_index = max(self.shown_index, place)
+        self.acknowledged[command] = index
+        self.shown_index = max(self.shown_index, index)
 
-    def told_refused(self, command: bytes) -> None:
+    def reject(self, command: bytes) -> None:
         self.refused.add(command)
 
     def read(self, name: str, state: State, floor: int) -> None:
-        """A read sees all that anybody was shown before it was asked for."""
+        """Check that a read sees everything that any client saw before the read started."""
         if state.index < floor:
             self._world.fail(f"{name} answers a read from {state.index}; {floor} was shown before")
         self.shown_index = max(self.shown_index, state.index)
 
-    def at_the_end(self, states: Mapping[str, State]) -> None:
-        """All managers are alike; what was acknowledged is there, what was refused is not."""
+    def check_final_states(self, states: Mapping[str, State]) -> None:
+        """Check that all states are equal, and contain every acknowledged command and no rejected one."""
         if len({(each.index, each.count, each.digest) for each in states.values()}) != 1:
             self._world.fail(f"the managers differ: {states}")
         end = next(iter(states.values())).index
-        for command, place in self.acknowledged.items():
-            if place > end or self._applied[place][0] != command:
+        for command, index in self.acknowledged.items():
+            if index > end or self._applied[index][0] != command:
                 self._world.fail(f"{command[:12]!r} was acknowledged, and is lost")
-        if (made := [each for each in self.refused if each in self._places]) != []:
-            self._world.fail(f"{made[0][:12]!r} was refused for good, and was done")
+        if (made := [each for each in self.refused if each in self._indexes]) != []:
+            self._world.fail(f"{made[0][:12]!r} was rejected, but was applied")
 
     def _check_majority(self, name: str, index: int, term: int, members: Collection[Collection[str]]) -> None:
         kept = (self.durable, self.forgotten)

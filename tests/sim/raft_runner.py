@@ -1,4 +1,4 @@
-"""`make sim-raft SEEDS=10000`: many stories on all cores. `make sim-raft SEED=7`: that one, told."""
+"""Runs Raft simulations: `make sim-raft SEEDS=10000` on all cores, or `make sim-raft SEED=7` with a trace."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CHUNK: Final = 25
 
 
 def run_all(seeds: Iterable[int]) -> list[Outcome]:
-    """These stories, one after the other, in this process."""
+    """Run the simulations for these seeds sequentially in this process."""
 
     async def on_a_loop() -> list[Outcome]:
         return [run(seed) for seed in seeds]
@@ -29,7 +29,7 @@ def run_all(seeds: Iterable[int]) -> list[Outcome]:
 
 
 def quiet() -> None:
-    """What the managers of a story log is of no use: it has another time."""
+    """Disable the managers' logs, whose timestamps are unrelated to simulated time."""
     logging.disable(logging.CRITICAL)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
@@ -47,20 +47,20 @@ def quietly() -> Iterator[None]:
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="sim-raft")
-    parser.add_argument("--seed", type=int, help="tell this story")
+    parser.add_argument("--seed", type=int, help="run this seed and print its trace")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=10_000)
     chosen = parser.parse_args(arguments)
     quiet()
     if chosen.seed is not None:
-        return _tell(chosen.seed)
+        return _run_one(chosen.seed)
     return _run_many(range(chosen.first, chosen.first + chosen.seeds))
 
 
-def _tell(seed: int) -> int:
+def _run_one(seed: int) -> int:
     (outcome,) = run_all([seed])
     print(outcome.story)
-    print(f"seed {seed}: {outcome.violation or 'ends well'}; {outcome.acknowledged} writes acknowledged")
+    print(f"seed {seed}: {outcome.violation or 'passed'}; {outcome.acknowledged} writes acknowledged")
     return 1 if outcome.violation else 0
 
 

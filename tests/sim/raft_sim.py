@@ -1,7 +1,7 @@
-"""A cluster of managers under random faults: our engines, guards and journals on disks and wires in memory.
+"""A deterministic simulation of managers under random faults: real engines on in-memory disks and networks.
 
-`run(seed)` is one story, the same each time. It ends well when, the last fault over, a client's write is
-accepted within `WRITABLE_S`, all managers come to the same state, and raft_oracle.py never objected.
+`run(seed)` passes if, after the last fault, a write succeeds within `WRITABLE_S`, all managers reach the same
+state, and no invariant of raft_oracle.py was violated.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from typing import Final
 
 from tests.sim.raft_faults import Faults
 from tests.sim.raft_machine import Machine, Process
-from tests.sim.raft_net import Network, Weather
+from tests.sim.raft_net import Conditions, Network
 from tests.sim.raft_oracle import Oracle
-from tests.sim.raft_world import Violation, World, time_of
+from tests.sim.raft_world import Violation, World, patched_library
 
 from swarmnet.manager.raft.library import Tuning
 
 WRITABLE_S: Final = 5.0
-_ALIKE_S: Final = 15.0
+_CONVERGE_S: Final = 15.0
 _ERASED_S: Final = 15.0
-_MOST_SPARES: Final = 2
+_SPARE_MACHINES: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What kind of story a seed tells."""
+    """The parameters of one simulation, drawn from its seed."""
 
     size: int
     harsh: bool
     changes_members: bool
-    weather: Weather
+    conditions: Conditions
     tuning: Tuning
     batch_bytes: int
     calm_s: float
@@ -46,18 +46,18 @@ class Plan:
     def drawn(cls, world: World) -> Plan:
         draw = world.random
         harsh = draw.random() < 0.4
-        weather = Weather(
+        conditions = Conditions(
             delay=(0.0003, draw.choice((0.001, 0.005, 0.03))),
             spike=draw.choice((0.0, 0.01, 0.05)),
             disorder=draw.choice((0.02, 0.2)) if harsh else 0.0,
-            doubled=draw.choice((0.02, 0.1)) if harsh else 0.0,
+            duplicated=draw.choice((0.02, 0.1)) if harsh else 0.0,
             stale=draw.choice((0.1, 0.9)) if harsh else 0.0,
         )
         return cls(
             size=draw.choice((3, 3, 3, 5)),
             harsh=harsh,
             changes_members=draw.random() < 0.4,
-            weather=weather,
+            conditions=conditions,
             tuning=Tuning(log_entries=draw.choice((8, 20, 60, 10_000)), log_age_s=draw.choice((1.0, 600.0))),
             batch_bytes=draw.choice((150, 400, 1_000_000)),
             calm_s=draw.choice((0.0, 2.0, 2.0, 2.0)),
@@ -70,7 +70,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """`violation` is None for a story that ends well; `digest` is of all that happened."""
+    """A simulation's result. `violation` is None if it passed; `digest` covers all its events."""
 
     seed: int
     violation: str | None
@@ -86,15 +86,15 @@ class Simulation:
         self.world = World(seed)
         self.plan = Plan.drawn(self.world)
         self.oracle = Oracle(self.world)
-        names = [f"m{number}" for number in range(self.plan.size + _MOST_SPARES)]
+        names = [f"m{number}" for number in range(self.plan.size + _SPARE_MACHINES)]
         self.founders = names[: self.plan.size]
-        self.network = Network(self.world, self.plan.weather, names)
+        self.network = Network(self.world, self.plan.conditions, names)
         self.machines = {name: self._machine(name) for name in names}
         self._numbers = count(1)
         self._writing = True
 
-    def tell(self) -> None:
-        """From the first start to the end. Violation."""
+    def execute(self) -> None:
+        """Run the simulation to its end. Raise Violation if an invariant fails."""
         for name in self.founders:
             self.machines[name].found(self.founders)
         self._write()
@@ -123,7 +123,7 @@ class Simulation:
         return Machine(name, self.world, self.network, self.oracle, plan.tuning, plan.batch_bytes)
 
     def _write(self) -> None:
-        """Clients: a few writes at once to one manager, mostly one that leads; now and then reads."""
+        """Simulate clients: a few writes to one manager, usually a leader, and occasional reads."""
         if not self._writing:
             return
         draw = self.world.random
@@ -144,14 +144,16 @@ class Simulation:
         if not world.run(WRITABLE_S, lambda: len(oracle.acknowledged) > before):
             world.fail(f"no write is accepted within {WRITABLE_S} s of the last fault")
         self._writing = False
-        if not world.run(_ALIKE_S, lambda: faults.all_members_run() and self._alike(faults.members())):
-            world.fail(f"the managers are not alike within {_ALIKE_S} s: {self._positions()}")
+        if not world.run(
+            _CONVERGE_S, lambda: faults.all_members_run() and self._have_converged(faults.members())
+        ):
+            world.fail(f"the managers did not converge within {_CONVERGE_S} s: {self._positions()}")
         self._erase(faults.members())
         states = {name: self._process(name).state for name in faults.members()}
-        oracle.at_the_end(states)
+        oracle.check_final_states(states)
 
     def _erase(self, names: Iterable[str]) -> None:
-        """One more data key: nothing from before it may be left."""
+        """Rotate the data keys and check that no data under older keys is left."""
         world, processes = self.world, [self._process(name) for name in names]
         if not world.run(_ERASED_S, lambda: not any(each.keys_to_destroy for each in processes)):
             world.fail(f"old data keys are still there {_ERASED_S} s after the last fault")
@@ -173,7 +175,7 @@ class Simulation:
         assert process is not None
         return process
 
-    def _alike(self, names: Iterable[str]) -> bool:
+    def _have_converged(self, names: Iterable[str]) -> bool:
         processes = [self._process(name) for name in names]
         return (
             len({(each.raft.commit_index, each.raft.applied_index, each.state.index) for each in processes})
@@ -188,11 +190,13 @@ class Simulation:
 
 
 def run(seed: int, *, copies: bool = False, snapshots: bool = False) -> Outcome:
-    """One story; with `copies` disks are put back to what they were, too, with `snapshots` whole machines.
-    Needs a running event loop, because the engine asks for one."""
+    """Run one simulation. `copies` adds restores of directories, and `snapshots` restores of whole machines.
+
+    The engine needs a running event loop.
+    """
     simulation = Simulation(seed, copies=copies, snapshots=snapshots)
     world = simulation.world
-    with time_of(world), contextlib.suppress(Violation):
-        simulation.tell()
+    with patched_library(world), contextlib.suppress(Violation):
+        simulation.execute()
     acknowledged = len(simulation.oracle.acknowledged)
     return Outcome(seed, world.violation, world.story(), world.digest, acknowledged)

@@ -1,4 +1,4 @@
-"""Time, chance and memory of a simulated cluster of managers: all of it comes from the seed."""
+"""The clock, randomness and event trace of a simulated cluster, all determined by the seed."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from swarmnet.manager.raft.storage import snapshot
 
 _TRACE_EVENTS: Final = 120
 _CHUNK_BYTES: Final = 100
-"""Of a snapshot on the wire: small, so that it comes in several."""
+"""The snapshot chunk size, small enough that every snapshot needs several chunks."""
 
 
 class Violation(Exception):
-    """Something happened that must never happen."""
+    """An invariant was violated."""
 
 
 class World:
-    """The clock, what will happen, and the last of what did."""
+    """The simulated clock, the queue of scheduled events, and a trace of recent ones."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.random = Random(seed)
         self.now = 1.0
         self.asleep_s = 0.0
-        """How long the machine that acts now had been set aside, with its clock."""
+        """How long the currently running machine was suspended, during which its clock stood still."""
         self.violation: str | None = None
         self.digest = 0
-        self._coming: list[tuple[float, int, Callable[[], None]]] = []
+        self._scheduled: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         self._trace: deque[tuple[float, str, str]] = deque(maxlen=_TRACE_EVENTS)
 
@@ -46,7 +46,7 @@ class World:
         return self.now - self.asleep_s
 
     def at(self, when: float, act: Callable[[], None]) -> None:
-        heapq.heappush(self._coming, (when, next(self._order), act))
+        heapq.heappush(self._scheduled, (when, next(self._order), act))
 
     def after(self, delay_s: float, act: Callable[[], None]) -> None:
         self.at(self.now + delay_s, act)
@@ -59,15 +59,17 @@ class World:
         self._trace.append((self.now, who, what))
 
     def fail(self, what: str) -> None:
-        """Kept as well as raised: the library and the engine catch exceptions in places."""
+        """Record and raise a violation. It is recorded because the library and the engine catch some
+        exceptions.
+        """
         self.violation = self.violation or what
         raise Violation(what)
 
     def run(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
-        """Let time pass; True as soon as `until` holds. Violation."""
+        """Advance time by `seconds`, or until `until` holds, and return its value. May raise Violation."""
         end = self.now + seconds
-        while self._coming and self._coming[0][0] <= end:
-            self.now, _, act = heapq.heappop(self._coming)
+        while self._scheduled and self._scheduled[0][0] <= end:
+            self.now, _, act = heapq.heappop(self._scheduled)
             act()
             if self.violation is not None:
                 raise Violation(self.violation)
@@ -77,12 +79,12 @@ class World:
         return until()
 
     def story(self) -> str:
-        """The last events, a line each."""
+        """Return the recent events, one per line."""
         return "\n".join(f"{when:9.4f}  {who:<4} {what}" for when, who, what in self._trace)
 
 
 class _Files:
-    """In place of `os`: the library looks for its dump itself; ours is on no disk that it knows."""
+    """A replacement for `os` in pysyncobj, which looks for its dump file on the real disk."""
 
     class path:  # noqa: N801
         @staticmethod
@@ -96,8 +98,8 @@ class _NoSockets:
 
 
 @contextmanager
-def time_of(world: World) -> Iterator[None]:
-    """Let pysyncobj take its time and chance from the world; names hash alike in every process."""
+def patched_library(world: World) -> Iterator[None]:
+    """Make pysyncobj use the world's clock and randomness, and hash node names deterministically."""
     with (
         patch.object(syncobj, "monotonicTime", world.clock),
         patch.object(syncobj, "random", Random(world.random.getrandbits(32))),

@@ -1,5 +1,7 @@
-"""The ways in which pysyncobj alone loses acknowledged writes or stands still, each played twice: the plain
-library must fail, or the scenario shows nothing; our engine must not."""
+"""Scenarios in which unmodified pysyncobj loses acknowledged writes or gets stuck.
+
+Each runs twice: the plain library must fail, which validates the scenario, and the engine must pass.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from pysyncobj import journal
-from tests.sim.plain_library import PlainNet, PlainReplica, as_it_comes
+from tests.sim.plain_library import PlainNet, PlainReplica, use_unpatched_library
 from tests.unit.raft_replay import Net, Replica
 
 from swarmnet.manager.raft.guard import Guard, Message, Verdict
@@ -22,13 +24,13 @@ from swarmnet.manager.raft.storage.journal import LAYOUT
 from swarmnet.manager.raft.storage.segments import Layout
 
 TINY = Layout(segment_bytes=1280, reserve_bytes=256, frame_bytes=512)
-"""Several segments, so that there is something to cut."""
+"""A layout with several segments, so that compaction has something to delete."""
 Nets = PlainNet | Net
 Scenario = Callable[[Nets], list[bytes]]
 
 
 def lost(net: Nets, acknowledged: list[bytes], names: Sequence[str]) -> list[bytes]:
-    """What was acknowledged and is in the state of none of these managers."""
+    """Return the acknowledged commands that none of these managers has applied."""
     return [each for each in acknowledged if not any(each in net[name].applied for name in names)]
 
 
@@ -38,7 +40,7 @@ def led_by_a(net: Nets) -> None:
 
 
 def needless_truncation(net: Nets) -> list[bytes]:
-    """Early acks make the leader send later entries again, in parts: a follower drops what it had."""
+    """Early acks make the leader resend entries in parts, and a follower truncates acknowledged ones."""
     led_by_a(net)
     for name in net.names:
         net[name].limit_batches(65_536)
@@ -59,7 +61,7 @@ def needless_truncation(net: Nets) -> list[bytes]:
 
 
 def acks_without_a_term(net: Nets) -> list[bytes]:
-    """An append reply comes late, when its receiver leads again: other entries stand at that index now."""
+    """A delayed append reply reaches a re-elected leader that now has different entries at that index."""
     led_by_a(net)
     net.drop_all()
     for number in range(5):
@@ -98,7 +100,7 @@ def acks_without_a_term(net: Nets) -> list[bytes]:
 
 
 def snapshot_outlives_its_process(net: Nets) -> list[bytes]:
-    """All are killed while they compact, after more was acknowledged than the snapshot holds."""
+    """All managers are killed during compaction, after acknowledging more than the snapshot holds."""
     finish, acknowledged = written_on_while_compacting(net)
     net.kill("ABC")
     for done in finish:
@@ -107,7 +109,7 @@ def snapshot_outlives_its_process(net: Nets) -> list[bytes]:
 
 
 def written_on_while_compacting(net: Nets) -> tuple[list[Callable[[], object]], list[bytes]]:
-    """How each snapshot comes to its end, and what was acknowledged before that."""
+    """Keep writing during snapshots. Return functions that finish them, and the acknowledged writes."""
     led_by_a(net)
     for number in range(30):
         net["A"].put(b"%d" % number)
@@ -124,7 +126,7 @@ def written_on_while_compacting(net: Nets) -> tuple[list[Callable[[], object]], 
 
 
 def start_snapshot(replica: PlainReplica | Replica) -> Callable[[], object]:
-    """Returns what to do once the processes are dead: let that which outlives them come to its end."""
+    """Start a snapshot. Return a function that lets it finish, even after the process is killed."""
     if isinstance(replica, Replica):
         return hold_snapshot(replica)
     replica.compact()
@@ -133,7 +135,7 @@ def start_snapshot(replica: PlainReplica | Replica) -> Callable[[], object]:
 
 
 def hold_snapshot(replica: Replica) -> Callable[[], None]:
-    """Start it; it counts as unfinished until what is returned is called."""
+    """Take a snapshot that counts as unfinished until the returned function is called."""
     held = patch.object(replica.engine._snapshots, "status", return_value=(SnapshotStatus.WRITING, None))
     replica.raft.compact()
     replica.step()
@@ -143,7 +145,7 @@ def hold_snapshot(replica: Replica) -> Callable[[], None]:
 
 
 def killed_while_cutting_the_log(net: Nets) -> list[bytes]:
-    """The library cuts by emptying its file and writing it again."""
+    """Managers are killed while compacting, which the library does by emptying and rewriting its file."""
     finish, acknowledged = written_on_while_compacting(net)
     for name, done in zip(net.names, finish, strict=True):
         done()
@@ -153,11 +155,11 @@ def killed_while_cutting_the_log(net: Nets) -> list[bytes]:
 
 
 class Killed(BaseException):
-    """Here the process ended."""
+    """Simulates the death of the process at this point."""
 
 
 def die_while_cutting(replica: PlainReplica | Replica) -> None:
-    """The snapshot is on disk; the process ends in the midst of the step that cuts the log."""
+    """Kill the process during the step that compacts the log, after the snapshot is on disk."""
     if isinstance(replica, Replica):
         with patch.object(disk.RealDisk, "remove", Mock(side_effect=Killed)), pytest.raises(Killed):
             replica.step()
@@ -175,7 +177,7 @@ def die_while_cutting(replica: PlainReplica | Replica) -> None:
 
 
 def catch_up_with_another_tail(net: Nets) -> list[bytes]:
-    """A follower has another tail and is more than one append behind: what does it never get?"""
+    """A follower with a conflicting tail is more than one append behind. Return the writes it never gets."""
     led_by_a(net)
     for name in net.names:
         net[name].limit_batches(65_536)
@@ -220,7 +222,7 @@ CASES: list[tuple[Scenario, str]] = [
 async def test_the_plain_library_loses_acknowledged_writes(
     scenario: Scenario, names: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    as_it_comes(monkeypatch)
+    use_unpatched_library(monkeypatch)
     net = PlainNet(names, tmp_path)
     try:
         assert scenario(net) != []
@@ -229,7 +231,7 @@ async def test_the_plain_library_loses_acknowledged_writes(
 
 
 @pytest.mark.parametrize(("scenario", "names"), CASES, ids=[case.__name__ for case, _ in CASES])
-async def test_our_engine_keeps_them(scenario: Scenario, names: str, tmp_path: Path) -> None:
+async def test_the_engine_keeps_acknowledged_writes(scenario: Scenario, names: str, tmp_path: Path) -> None:
     net = Net(names, tmp_path, layout=TINY if scenario is killed_while_cutting_the_log else LAYOUT)
     try:
         assert scenario(net) == []
@@ -238,11 +240,9 @@ async def test_our_engine_keeps_them(scenario: Scenario, names: str, tmp_path: P
 
 
 @pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
-async def test_the_plain_library_keeps_nothing_through_a_power_cut(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It never has the disk keep anything, so what the power cut leaves of its files is up to the kernel."""
-    as_it_comes(monkeypatch)
+async def test_the_plain_library_never_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without any sync, its files' contents after a power loss are up to the kernel."""
+    use_unpatched_library(monkeypatch)
     synced = Mock()
 
     class Mapped(mmap.mmap):
@@ -263,11 +263,11 @@ async def test_the_plain_library_keeps_nothing_through_a_power_cut(
 
 
 @pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
-async def test_the_plain_library_tries_what_cannot_be_applied_for_ever(
+async def test_the_plain_library_retries_a_failing_command_forever(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And applies nothing after it; tests/e2e/test_raft_members.py shows what ours does."""
-    as_it_comes(monkeypatch)
+    """It also applies nothing after that command. tests/e2e/test_raft_members.py covers the engine."""
+    use_unpatched_library(monkeypatch)
     net = PlainNet("ABC", tmp_path)
     led_by_a(net)
     for _ in range(10):
@@ -312,7 +312,7 @@ NEEDED = [
 
 @pytest.mark.sources
 @pytest.mark.parametrize(("scenario", "names", "without"), NEEDED, ids=[each.__name__ for *_, each in NEEDED])
-async def test_without_its_rule_the_guard_keeps_no_more_than_the_library(
+async def test_engine_loses_writes_without_each_guard_rule(
     scenario: Scenario,
     names: str,
     without: Callable[[pytest.MonkeyPatch], None],

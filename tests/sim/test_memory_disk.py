@@ -1,4 +1,4 @@
-"""The disk of the simulations loses what a real one may lose, and nothing else."""
+"""The simulated disk loses exactly what a real disk may lose."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def new(seed: int = 0) -> MemoryDisk:
     return disk
 
 
-def test_a_power_cut_takes_only_what_was_not_synced() -> None:
+def test_power_loss_affects_only_unsynced_writes() -> None:
     tails = set()
     for seed in range(50):
         disk = new(seed)
@@ -36,7 +36,7 @@ def test_a_power_cut_takes_only_what_was_not_synced() -> None:
     assert any(b"\0" in each for each in tails), "sectors in the middle are lost, too"
 
 
-def test_names_are_undone_unless_the_folder_was_synced() -> None:
+def test_directory_entries_may_be_lost_unless_the_directory_was_synced() -> None:
     kept = set()
     for seed in range(20):
         disk = new(seed)
@@ -48,7 +48,7 @@ def test_names_are_undone_unless_the_folder_was_synced() -> None:
     assert kept == {(), ("file",)}
 
 
-def test_a_replaced_file_is_the_old_or_the_new_whenever_the_power_goes() -> None:
+def test_replace_file_is_atomic_under_power_loss() -> None:
     for seed in range(20):
         after = 0
         while True:
@@ -68,7 +68,7 @@ def test_a_replaced_file_is_the_old_or_the_new_whenever_the_power_goes() -> None
         assert after == 5
 
 
-def test_a_killed_process_leaves_what_it_wrote_and_no_lock() -> None:
+def test_kill_keeps_writes_and_releases_locks() -> None:
     disk = new()
     replace_file(disk, PATH, b"one")
     disk.lock(FOLDER / "lock")
@@ -83,7 +83,7 @@ def test_a_killed_process_leaves_what_it_wrote_and_no_lock() -> None:
         file.sync()
 
 
-def test_a_full_disk_refuses_and_takes_again_when_there_is_room() -> None:
+def test_full_disk_rejects_writes_until_space_is_freed() -> None:
     disk = new()
     disk.capacity_bytes = 100
     file = disk.create(PATH)
@@ -98,7 +98,7 @@ def test_a_full_disk_refuses_and_takes_again_when_there_is_room() -> None:
     assert disk.free_bytes(FOLDER) == 0
 
 
-def test_faults_are_what_the_test_says() -> None:
+def test_injected_faults_are_raised() -> None:
     disk = new()
 
     def fault(operation: str, path: Path) -> None:

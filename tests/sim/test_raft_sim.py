@@ -1,6 +1,6 @@
-"""Clusters of managers under random faults: none may break a rule, and every protection is needed for that.
+"""Simulated clusters under random faults violate no invariant, and each safeguard is needed for that.
 
-A failing test names its seed; `make sim-raft SEED=<it>` tells that story.
+A failing test names its seed; `make sim-raft SEED=<seed>` prints the trace.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from swarmnet.manager.raft.storage.disk import File
 from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.storage.segments import Segments, _Segment
 
-TOLD = (*range(20), 102, 121, 192, 285, 908)
-TOLD_WITH_COPIES = (*range(10), *range(46, 51))
-TOLD_WITH_SNAPSHOTS = (*range(6), *range(26, 32))
-"""Among them are the stories in which a protection is missed when it is taken away: see below."""
+SEEDS = (*range(20), 102, 121, 192, 285, 908)
+SEEDS_WITH_COPIES = (*range(10), *range(46, 51))
+SEEDS_WITH_SNAPSHOTS = (*range(6), *range(26, 32))
+"""These include the seeds that fail below when a safeguard is removed."""
 
 
 @pytest.fixture(autouse=True)
@@ -36,15 +36,15 @@ def silence() -> Iterator[None]:
 
 
 @pytest.mark.slow
-async def test_no_fault_breaks_a_rule() -> None:
-    for seed in TOLD:
+async def test_random_faults_violate_no_invariant() -> None:
+    for seed in SEEDS:
         outcome = run(seed)
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
 
 @pytest.mark.slow
-async def test_no_disk_that_is_put_back_breaks_a_rule() -> None:
-    for seed in TOLD_WITH_COPIES:
+async def test_restored_directories_violate_no_invariant() -> None:
+    for seed in SEEDS_WITH_COPIES:
         outcome = run(seed, copies=True)
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
@@ -53,7 +53,7 @@ async def test_no_disk_that_is_put_back_breaks_a_rule() -> None:
 @pytest.mark.parametrize(
     ("where", "name", "seeds"), [(directory, "is_copy", range(5, 11)), (Journal, "join_at", range(50, 56))]
 )
-async def test_a_disk_that_is_put_back_would_break_one(
+async def test_restored_directory_violates_an_invariant_without_recovery(
     where: object, name: str, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(where, name, lambda *_: False)
@@ -61,24 +61,26 @@ async def test_a_disk_that_is_put_back_would_break_one(
 
 
 @pytest.mark.slow
-async def test_no_machine_that_goes_back_in_time_breaks_a_rule() -> None:
-    for seed in TOLD_WITH_SNAPSHOTS:
+async def test_restored_machines_violate_no_invariant() -> None:
+    for seed in SEEDS_WITH_SNAPSHOTS:
         outcome = run(seed, snapshots=True)
         assert outcome.violation is None, f"SEED={seed}: {outcome.violation}\n{outcome.story}"
 
 
 @pytest.mark.sources
-async def test_a_machine_that_goes_back_in_time_would_break_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restored_machine_violates_an_invariant_without_rollback_detection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Ages, "reminder", lambda *_: None)
     assert any(run(seed, snapshots=True).violation for seed in range(29, 35))
 
 
-async def test_a_seed_always_tells_the_same_story() -> None:
+async def test_simulation_is_deterministic() -> None:
     assert run(3).digest == run(3).digest != run(4).digest
 
 
-# Each of these takes one protection away. Some seed must show that it is missed. (Those that only a rare
-# coincidence needs are missed in test_lost_writes.py.)
+# Each of these removes one safeguard, and some seed must then fail. Safeguards against rare coincidences are
+# covered in test_lost_writes.py.
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -108,11 +110,11 @@ def read_without_asking(patch: pytest.MonkeyPatch) -> None:
 
 
 def begin_two_changes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Acceptance, "_change_refusal", lambda _acceptance: None)
+    patch.setattr(Acceptance, "_check_no_pending_change", lambda _acceptance: None)
 
 
 def make_changes_again(patch: pytest.MonkeyPatch) -> None:
-    """When they are applied, as the library does."""
+    """Apply membership changes a second time when they commit, as the plain library does."""
     apply = library._Library._SyncObj__doApplyCommand
     again = SyncObj._SyncObj__doApplyCommand
 
@@ -123,7 +125,7 @@ def make_changes_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def follow_members_only(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(PresumedMembers, "may_say", lambda *_: False)
+    patch.setattr(PresumedMembers, "accepts", lambda *_: False)
 
 
 PROTECTIONS: list[tuple[Patch, range]] = [
@@ -139,7 +141,7 @@ PROTECTIONS: list[tuple[Patch, range]] = [
 
 @pytest.mark.sources
 @pytest.mark.parametrize(("without", "seeds"), PROTECTIONS, ids=[each.__name__ for each, _ in PROTECTIONS])
-async def test_the_simulation_misses_a_protection(
+async def test_simulation_fails_without_each_safeguard(
     without: Patch, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     without(monkeypatch)

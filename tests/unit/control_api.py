@@ -46,7 +46,7 @@ class MadeUpRaft:
     def heard_ago_s(self, node_id: str) -> float | None:
         return 1.5 if node_id == "node-m2" else None
 
-    def double(self, node_id: str) -> str:
+    def duplicate_of(self, node_id: str) -> str:
         return self.doubles.get(node_id, "")
 
     async def transfer(self, node_id: str | None = None) -> str:

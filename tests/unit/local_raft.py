@@ -1,4 +1,4 @@
-"""A swarm of one manager in memory: what the control loops need, without Raft, disks or clocks."""
+"""An in-memory swarm of one manager, for testing control loops without Raft, disks or clocks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PERIOD_S = 12 * 3600.0
 
 
 class LocalRaft:
-    """Applies what is proposed at once; `failures` are raised first, one for each proposal."""
+    """A fake Raft that applies proposals immediately. Each proposal first raises the next of `failures`."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -38,7 +38,7 @@ class LocalRaft:
 
 
 def commit(state: State, decide: Callable[[Transaction], T], now: float = NOW) -> T:
-    """One transaction, applied."""
+    """Run `decide` in a transaction, apply it, and return the result."""
     transaction = Transaction(state)
     result = decide(transaction)
     if (command := transaction.command(stamp(now))) is not None:
@@ -54,13 +54,13 @@ def apply(state: State, command: bytes) -> Applied:
 
 
 def settle(state: State, *plans: Plan, now: float = NOW) -> float | None:
-    """Run the plans by turns until none changes anything; the earliest time that one wants to run again."""
+    """Run the plans in turn until none changes the state. Return the earliest time at which one is due."""
     for _ in range(500):
         before = state.index
         due = [commit(state, lambda t, plan=plan: plan(t, now), now) for plan in plans]  # type: ignore[misc]
         if state.index == before and AGAIN not in due:
             return min((each for each in due if each is not None), default=None)
-    raise AssertionError("the plans never come to rest")
+    raise AssertionError("the plans do not converge")
 
 
 def put(state: State, *objects: object) -> None:
@@ -94,7 +94,7 @@ def remove(state: State, kind: type[M], id_: str) -> None:
 
 
 def node(name: str, index: int, **fields: object) -> types.Node:
-    """A ready worker with ESP and the image "host", id "node-NAME"."""
+    """Return a ready worker with ESP, the image "host" and the ID "node-NAME"."""
     made = types.Node(
         meta=types.Meta(id=f"node-{name}"),
         role=types.ROLE_WORKER,
@@ -110,7 +110,7 @@ def node(name: str, index: int, **fields: object) -> types.Node:
 
 
 def network(name: str, cidr: str = "10.0.1.0/24", index: int = 1, *, encrypted: bool = True) -> types.Network:
-    """Allocated, id "net-NAME"."""
+    """Return an allocated network with the ID "net-NAME"."""
     return types.Network(
         meta=types.Meta(id=f"net-{name}"),
         name=name,
@@ -124,14 +124,14 @@ def network(name: str, cidr: str = "10.0.1.0/24", index: int = 1, *, encrypted: 
 
 
 def service(name: str, replicas: int = 1, networks: Iterable[str] = (), **spec: object) -> types.Service:
-    """Replicated, id "svc-NAME", image "host"."""
+    """Return a replicated service with the image "host" and the ID "svc-NAME"."""
     made = types.ServiceSpec(name=name, image="host", replicas=replicas, networks=networks)
     made.MergeFrom(types.ServiceSpec(**spec))  # type: ignore[arg-type]
     return types.Service(meta=types.Meta(id=f"svc-{name}"), spec=made, spec_version=1)
 
 
 def fill(state: State, *objects: object, version: int = 0) -> None:
-    """A cluster with its secrets and the gossip scope, and these objects; networks get their key scopes.
+    """Store a cluster with its secrets, these objects, and the key scopes of gossip and all networks.
 
     `version` is the cluster version. The default admits nodes of every release.
     """
@@ -157,10 +157,10 @@ def set_version(state: State, version: int) -> None:
 
 
 def tasks(state: State, *, ended: bool = False) -> list[types.Task]:
-    """Those that have not ended, or all."""
+    """Return the tasks that have not ended, or all tasks if `ended`."""
     return [t for t in state.all(types.Task) if ended or t.state < types.TASK_STATE_COMPLETE]
 
 
 def report(state: State, task_id: str, to: types.TaskState.ValueType) -> None:
-    """As if the worker had reported it."""
+    """Set a task's state as if its worker had reported it."""
     edit(state, types.Task, task_id, lambda t: setattr(t, "state", to))

@@ -1,4 +1,4 @@
-"""Managers' Raft over real mutual TLS on loopback, in one process: certificates, nodes that restart."""
+"""A test cluster of restartable Raft nodes in one process, with real mutual TLS on loopback."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KEK = SecretBytes(b"k" * 32)
 
 
 def name_of(number: int) -> str:
-    """A node id."""
+    """Return the node ID of manager `number`."""
     return f"m{number}".ljust(25, "0")
 
 
@@ -46,8 +46,7 @@ def certificate(root: Authority, node_id: str, role: CallerRole = CallerRole.MAN
 
 
 class Lines:
-    """A state machine: the commands, in order, without what follows a zero byte: padding for the log.
-    `poison` cannot be applied."""
+    """A state machine that lists its commands, each cut at the first zero byte. Applying `poison` raises."""
 
     def __init__(self) -> None:
         self.lines: list[bytes] = []
@@ -70,7 +69,7 @@ class Lines:
 
 @dataclass
 class Manager:
-    """One manager: its certificate and directory stay over `stop` and `start`."""
+    """One manager, whose certificate and directory persist across `stop` and `start`."""
 
     node_id: str
     credentials: Identity
@@ -85,7 +84,7 @@ class Manager:
     wire: Wire | None = None
     running: RaftNode | None = None
     refused: Counter[str] = field(default_factory=Counter)
-    told: Callable[[bool], None] = field(default=lambda _leads: None)
+    on_leadership: Callable[[bool], None] = field(default=lambda _leads: None)
 
     @property
     def node(self) -> RaftNode:
@@ -100,7 +99,7 @@ class Manager:
         return node_channel(self.credentials, member.address, member.node_id)
 
     async def serve(self) -> None:
-        """Open the ports; Raft may come later."""
+        """Open the API and Raft ports without starting the Raft node."""
         self.server = grpc.aio.server(interceptors=[Interceptor(nodes_door(CLUSTER))], options=SERVER_OPTIONS)
         raft_pb2_grpc.add_RaftServicer_to_server(self.service, self.server)
         self.server.add_secure_port(self.member.address, nodes_server(lambda: self.credentials))
@@ -121,7 +120,7 @@ class Manager:
             dial=self.channel,
             bootstrap=bootstrap,
             join=join,
-            on_leadership=self.told,
+            on_leadership=self.on_leadership,
             servicer=self.service,
             tuning=self.tuning,
         )
@@ -137,7 +136,7 @@ class Manager:
             self.server = None
 
     async def join(self, other: Manager) -> None:
-        """Become a member by asking `other`, the leader."""
+        """Join the cluster through `other`, which must be the leader."""
         if self.server is None:
             await self.serve()
         async with self.channel(other.member) as channel:
@@ -164,12 +163,12 @@ class Cluster:
         return [each for each in self.managers if each.running is not None and each.running.is_leader]
 
     async def leader(self) -> Manager:
-        """The one leader, once there is one."""
+        """Wait until there is exactly one leader, and return it."""
         await until(lambda: len(self.leaders()) == 1)
         return self.leaders()[0]
 
     async def put(self, command: bytes) -> object:
-        """Propose, by whoever leads, or comes to lead."""
+        """Propose a command on the current leader, retrying if the leader changes."""
 
         async def propose() -> object:
             return await (await self.leader()).node.propose(command)
@@ -177,7 +176,7 @@ class Cluster:
         return await eventually(propose, NotLeader)
 
     async def grow(self, size: int) -> Manager:
-        """Found a cluster and let others join until it has `size` managers; returns the leader."""
+        """Found a cluster, add managers until it has `size`, and return the leader."""
         first = self.new()
         await first.start(bootstrap=True)
         while len(self.managers) < size:
@@ -186,7 +185,9 @@ class Cluster:
         return await self.leader()
 
     async def add(self) -> Manager:
-        """One more, by whoever leads: one steps down while a second manager, on a slow machine, starts."""
+        """Add a manager, with retries: on a slow machine the leader may step down while the second one
+        starts.
+        """
         new = self.new()
 
         async def join() -> None:
@@ -208,7 +209,7 @@ async def cluster(folder: Path, size: int = 0, tuning: Tuning | None = None) -> 
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait until it holds. TimeoutError."""
+    """Wait until `condition` is true. Raise TimeoutError otherwise."""
 
     async def check() -> None:
         if not condition():
@@ -218,7 +219,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def eventually(act: Callable[[], Awaitable[T]], error: type[Exception]) -> T:
-    """What `act` returns once it no longer raises `error`. TimeoutError."""
+    """Retry `act` until it stops raising `error`, and return its result. Re-raise on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + TIMEOUT_S
     while True:

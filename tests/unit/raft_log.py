@@ -1,4 +1,4 @@
-"""Entries, small journals and snapshots for the tests of what Raft keeps on disk."""
+"""Entries, small journals and snapshots for tests of Raft's storage."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from swarmnet.manager.raft.storage.journal import LAYOUT, Journal
 from swarmnet.manager.raft.storage.seal import DataKey, DataKeys
 from swarmnet.manager.raft.storage.segments import Layout
 
-KEY = DataKeys([DataKey(SecretBytes(b"d" * 32))], keep=lambda _keys: None)
+KEY = DataKeys([DataKey(SecretBytes(b"d" * 32))], write=lambda _keys: None)
 KEK = SecretBytes(b"k" * 32)
 ME = Member("me", "192.0.2.1:2377", "192.0.2.1:2374")
 OTHER = Member("other", "192.0.2.2:2377", "192.0.2.2:2374")
 SMALL = Layout(segment_bytes=4096, reserve_bytes=1024, frame_bytes=1024)
-"""About sixteen entries of 100 bytes, each synced by itself, fill a segment."""
+"""A layout whose segments hold about sixteen separately synced entries of 100 bytes."""
 
 
 def command(index: int, text: bytes = b"", term: int = 1) -> Entry:
@@ -30,14 +30,14 @@ def change(index: int, member: Member, *, remove: bool = False, term: int = 1) -
 
 
 def put(journal: Journal, count: int, text: bytes = b"", term: int = 1) -> None:
-    """Add that many entries, each synced by itself."""
+    """Append `count` entries, syncing after each."""
     for _ in range(count):
         journal.append(command(journal.last.index + 1, text, term))
         journal.sync()
 
 
 def filled(disk: Disk, folder: Path, count: int, text: bytes = b"", layout: Layout = LAYOUT) -> Journal:
-    """Entries 1 to count + 1."""
+    """Return a new journal with the entries 1 to `count` + 1."""
     journal = Journal.create(disk, folder, KEY, [ME], layout)
     put(journal, count, text)
     return journal

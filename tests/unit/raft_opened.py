@@ -1,4 +1,4 @@
-"""What is in a manager's Raft directory for whoever has the files and the key-encryption key."""
+"""Decryption of a Raft directory, as by someone who has its files and the key-encryption key."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from swarmnet.manager.raft.storage.snapshot import _CONTEXT
 
 
 def files_of(directory: Path, disk: Disk = REAL_DISK) -> dict[Path, bytes]:
-    """Every file in it, byte for byte."""
+    """Return the contents of all files in a Raft directory."""
     files = {each: directory / each for each in disk.names(directory) if each not in {"journal", "lock"}}
     segments = {each: directory / "journal" / each for each in disk.names(directory / "journal")}
     return {path: disk.read(path) for path in (*files.values(), *segments.values())}
 
 
 def keys_in(directory: Path, kek: SecretBytes, disk: Disk = REAL_DISK) -> DataKeys:
-    """All the data keys that are on this manager's disk."""
+    """Return all data keys on this manager's disk."""
     return seal.load_data_keys(disk, directory / "data.keys", kek)
 
 
 def opened(files: Mapping[Path, bytes], keys: DataKeys) -> bytes:
-    """All that these keys open of these files, whatever number a file says its key has."""
+    """Return everything in `files` that any of the keys decrypts, ignoring the key numbers in the files."""
     return b"\n".join(each for key in (*keys.old, keys.newest) for each in _opened_with(key, files))
 
 
@@ -44,7 +44,7 @@ def _opened_with(key: DataKey, files: Mapping[Path, bytes]) -> Iterator[bytes]:
 
 def _frames(path: Path, raw: bytes, key: DataKey) -> list[bytes]:
     number = frames.Header(*frames._HEADER.unpack_from(raw)[1:]).key
-    named = DataKeys([DataKey(key.secret, number)], keep=lambda _keys: None)
+    named = DataKeys([DataKey(key.secret, number)], write=lambda _keys: None)
     try:
         return frames.read(path, raw, named).bodies
     except Internal:
@@ -52,5 +52,5 @@ def _frames(path: Path, raw: bytes, key: DataKey) -> list[bytes]:
 
 
 def holds(directory: Path, word: bytes, kek: SecretBytes, disk: Disk = REAL_DISK) -> bool:
-    """Whether the word is in the directory's files, opened with every key that is there."""
+    """Report whether `word` can be decrypted from the directory's files with the keys stored there."""
     return word in opened(files_of(directory, disk), keys_in(directory, kek, disk))

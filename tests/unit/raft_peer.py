@@ -1,4 +1,4 @@
-"""The other end of Raft's connections, by hand: to say what no manager of ours would."""
+"""A scripted Raft peer, for sending messages that a real manager would not."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Peer:
 
     @classmethod
     async def connect(cls, mine: Identity, to: Member, context: ssl.SSLContext | None = None) -> Peer:
-        """With `mine`, at `to`'s Raft address."""
+        """Connect to the Raft address of `to`, with the identity `mine`."""
         context = context or PeerSecurity(lambda: mine).client()
         host, port = host_and_port(to.raft_address)
         reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=to.node_id)
@@ -41,7 +41,7 @@ class Peer:
         self.send(raft.RaftHello(member=message_of(me)))
 
     async def welcome(self) -> raft.RaftWelcome | None:
-        """Whether it is, and not who is known where; None when the connection ended instead."""
+        """Return the next RaftWelcome without its `known` addresses, or None if the connection ended."""
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 (length,) = struct.unpack("<I", await self.reader.readexactly(4))

@@ -1,6 +1,6 @@
-"""Engines stepped by hand over a wire in memory: messages can be delayed, dropped and delivered late.
+"""Manually stepped engines on an in-memory network that can delay and drop messages.
 
-Their clock stands still and the library's period never ends, so a pause of this machine changes no play.
+Their clock is frozen and the library's timers never expire, so tests do not depend on this machine's speed.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from swarmnet.manager.raft.transport import codec
 
 KEK = SecretBytes(b"k" * 32)
 NEVER_S = 1e6
-PATIENT = Tuning(
+NO_TIMEOUTS = Tuning(
     election_min_s=NEVER_S,
     election_max_s=2 * NEVER_S,
     fallback_s=NEVER_S,
     heartbeat_s=NEVER_S / 10,
-    spared_s=0.0,
+    defer_s=0.0,
 )
 
 
-def at_once(act: Callable[[], None]) -> None:
-    """In the place of another thread."""
+def run_inline(act: Callable[[], None]) -> None:
+    """Run `act` immediately, in place of another thread."""
     act()
 
 
 class Stepped(Protocol):
-    """One manager of a Played cluster. `acknowledged`: what it told its clients is kept."""
+    """One manager of a `SteppedCluster`. `acknowledged` lists the writes that it confirmed to clients."""
 
     acknowledged: list[bytes]
 
@@ -56,7 +56,7 @@ P = TypeVar("P", bound=Stepped)
 
 
 class Replica:
-    """One manager. `applied` is its state machine."""
+    """One manager with a real engine. `applied` is its state machine."""
 
     def __init__(
         self,
@@ -80,7 +80,13 @@ class Replica:
         self.leading: list[bool] = []
         me = Member(node_id, node_id, node_id)
         self.engine = Engine(
-            me, self.stored, self, PATIENT, clock=lambda: net.now, run_aside=at_once, run_on_loop=at_once
+            me,
+            self.stored,
+            self,
+            NO_TIMEOUTS,
+            clock=lambda: net.now,
+            run_in_background=run_inline,
+            run_on_loop=run_inline,
         )
         self.raft = self.engine._raft
 
@@ -106,38 +112,38 @@ class Replica:
     ) -> None:
         pass
 
-    def failed_with(self, error: Exception) -> None:
+    def on_failure(self, error: Exception) -> None:
         raise error
 
     def step(self) -> None:
-        """One step, with what followers lack sent now."""
+        """Run one step that also replicates pending entries."""
         self.raft.append_soon()
         self.engine._step()
 
     def campaign(self) -> None:
-        """As if its leader had handed over to it: others vote although they still hear that leader."""
+        """Campaign as in a leadership transfer, so that peers vote even though they hear the leader."""
         self.engine._handed_over = True
         self.raft.campaign()
         self.engine._step()
 
     def forget_leader(self) -> None:
-        """As if its connection to the leader had broken."""
-        self.engine._election.lost(self.net.now, 1_000_000)
+        """Simulate a broken connection to the leader, without campaigning."""
+        self.engine._election.leader_lost(self.net.now, 1_000_000)
 
     def miss_leader(self) -> None:
-        """As if it had not heard of a leader for too long."""
+        """Simulate an election timeout."""
         self.forget_leader()
-        self.engine._election.hurry(self.net.now)
+        self.engine._election.expire(self.net.now)
         self.engine._step()
 
     def put(self, command: bytes) -> None:
-        def told(error: SwarmnetError | None) -> None:
+        def on_result(error: SwarmnetError | None) -> None:
             if error is None:
                 self.acknowledged.append(command)
             else:
                 self.refused.append(error)
 
-        self.engine.propose(command, told)
+        self.engine.propose(command, on_result)
         self.engine._step()
 
     def connect(self, other: str) -> None:
@@ -153,19 +159,19 @@ class Replica:
         self.stored.close()
 
     def limit_batches(self, size: int) -> None:
-        """Bytes of an append, at most; not our own limit, but the library's."""
+        """Set the library's limit on the size of one append, in bytes."""
         self.raft._library.conf.appendEntriesBatchSizeBytes = size
 
     def read(self) -> list[bool]:
-        """Where the answer will be."""
+        """Start a linearizable read. Return the list to which its result will be appended."""
         answers: list[bool] = []
         self.engine.read(answers.append)
         self.engine._step()
         return answers
 
 
-class Played(Generic[P]):
-    """All managers are connected; what they send waits in `queues` (from, to) until it is delivered."""
+class SteppedCluster(Generic[P]):
+    """Fully connected managers whose messages wait in `queues[source, target]` until they are delivered."""
 
     def __init__(self, names: Sequence[str]) -> None:
         self.names = names
@@ -178,14 +184,14 @@ class Played(Generic[P]):
         raise NotImplementedError
 
     def start(self, name: str) -> None:
-        """Start it, or start it again with what its disk has."""
+        """Start or restart a manager from its disk."""
         replica = self.replicas[name] = self.make(name)
         for other in self.names:
             if other != name:
                 replica.connect(other)
 
     def kill(self, names: Sequence[str]) -> None:
-        """SIGKILL: what they had sent is gone, too."""
+        """Kill these managers, and drop their queued messages."""
         for name in names:
             self.replicas.pop(name).kill()
             for link in [each for each in self.queues if name in each]:
@@ -195,7 +201,7 @@ class Played(Generic[P]):
         return self.replicas[name]
 
     def deliver(self, source: str, target: str, most: int = 1_000_000) -> None:
-        """Let up to `most` messages through, and let the receiver act on them."""
+        """Deliver up to `most` messages and let the receiver process them."""
         queue = self.queues[source, target]
         messages = [queue.popleft() for _ in range(min(most, len(queue)))]
         self.replicas[target].receive(source, messages)
@@ -213,7 +219,7 @@ class Played(Generic[P]):
             queue.clear()
 
     def settle(self, names: Sequence[str] = "", rounds: int = 6) -> None:
-        """Let these (or all) managers talk until there is nothing new."""
+        """Step these managers (default: all) and deliver their messages, for several rounds."""
         names = names or self.names
         for _ in range(rounds):
             for name in names:
@@ -227,8 +233,8 @@ class Played(Generic[P]):
         self.kill(list(self.replicas))
 
 
-class Net(Played[Replica]):
-    """Our engines."""
+class Net(SteppedCluster[Replica]):
+    """A `SteppedCluster` of real engines."""
 
     def __init__(
         self,

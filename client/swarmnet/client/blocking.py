@@ -1,11 +1,10 @@
-"""The control API for programs without an event loop.
+"""A blocking client of the control API, for programs without an event loop.
 
     with BlockingClient(["10.0.0.1:2377", "10.0.0.2:2377"], Identity.in_folder(Path("operator"))) as swarm:
         config = swarm.GetConfig(GetRequest(ref="web"))
 
-The same calls as `Client` has, and the same promises when a manager is lost. Each goes by itself: a program
-that makes many at once is better off with `Client`. gRPC is imported with the first call, because the command
-line answers much without it.
+It has the same methods and the same failover as `Client`. Calls are not batched, so `Client` is faster for
+many concurrent calls. gRPC is imported on the first call, because many CLI commands do not need it.
 """
 
 from __future__ import annotations
@@ -16,10 +15,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, cast
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.client.control import A, Control, Dialogue, Q, Rpc, Stream
-from swarmnet.client.failures import Ended, Lost, manager_error, no_manager, unreachable
-from swarmnet.client.nearest import first_in_reach
-from swarmnet.client.tries import TIMEOUT_S, Pages, Place, Tries
+from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
+from swarmnet.client.failures import Lost, RpcFailure, manager_error, no_manager, unreachable
+from swarmnet.client.nearest import first_reachable
+from swarmnet.client.tries import TIMEOUT_S, Pages, RetryState, WatchCursor
 from swarmnet.core.errors import Conflict, DeadlineExceeded, SwarmnetError, Unavailable
 
 if TYPE_CHECKING:
@@ -31,21 +30,23 @@ _CONNECT_S: Final = 2.0
 
 
 class Dial(Protocol):
-    """How a client gets to a manager, and what it makes of a call that failed."""
+    """A strategy for connecting to managers and translating their gRPC errors."""
 
     def open(self) -> grpc.Channel:
-        """A channel to a manager that is there. NotSent when it cannot be reached: the next try is at another
-        one."""
+        """Return a connected channel to a manager.
+
+        Raise NotSent if the manager is unreachable; the next attempt uses another one.
+        """
 
     def move_on(self) -> None:
-        """The next channel goes to another manager, if there is one."""
+        """Select the next manager, if there is one, for the next `open`."""
 
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
-        """What the manager said, or what became of the call."""
+        """Convert a gRPC error to the manager's own error, or to one that describes the transport failure."""
 
 
 class BlockingClient(Control):
-    """Connects with the first call. For one thread at a time."""
+    """A blocking control API client that connects on its first call. Not thread-safe."""
 
     def __init__(
         self,
@@ -54,16 +55,18 @@ class BlockingClient(Control):
         timeout_s: float = TIMEOUT_S,
         *,
         dial: Dial | None = None,
-        pause_after: Callable[[Tries, SwarmnetError, float], float] = Tries.pause_after,
+        pause_after: Callable[[RetryState, SwarmnetError, float], float] = RetryState.pause_after,
     ) -> None:
-        """The arguments are those of `Client`; a program other than a user's gives its own way to the
-        managers, or its own patience."""
+        """Take the same arguments as `Client`.
+
+        `dial` overrides how managers are reached, and `pause_after` overrides the retry policy.
+        """
         self._dial = dial or _ByAddress(managers, identity)
         self._pause_after = pause_after
         self._timeout_s = timeout_s
         self._channel: grpc.Channel | None = None
         self.should_renew = False
-        """Whether a manager has said that the client's certificate is to be renewed."""
+        """True once a manager has asked this client to renew its certificate."""
 
     def __enter__(self) -> Self:
         return self
@@ -77,54 +80,53 @@ class BlockingClient(Control):
             self._channel = None
 
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
-        """What a failure means is told at `Tries`."""
+        """Call a unary RPC with retries and join its pages. See `RetryState` for the errors."""
         ends_at = time.monotonic() + (self._timeout_s if timeout_s is None else timeout_s)
         if not rpc.in_pages:
-            return rpc.answer.FromString(self._answer(Tries(rpc, request, ends_at)))
+            return rpc.answer.FromString(self._call_with_retries(RetryState(rpc, request, ends_at)))
         pages, whole = Pages(rpc, request), None
         while whole is None:
             try:
-                whole = pages.take(self._answer(Tries(rpc, pages.request, ends_at)))
-                ends_at = (
-                    ends_at if timeout_s is not None else time.monotonic() + self._timeout_s
-                )  # for each page
+                whole = pages.take(self._call_with_retries(RetryState(rpc, pages.request, ends_at)))
+                if timeout_s is None:  # the default timeout applies to each page
+                    ends_at = time.monotonic() + self._timeout_s
             except Conflict as error:
                 pages.begin_again(error)
         return whole
 
-    def _answer(self, tries: Tries) -> bytes:
+    def _call_with_retries(self, retry: RetryState) -> bytes:
         while True:
             try:
-                return self._ask(tries)
+                return self._attempt(retry)
             except SwarmnetError as error:
-                pause_s = self._pause_after(tries, error, time.monotonic())
+                pause_s = self._pause_after(retry, error, time.monotonic())
             self.leave()
             time.sleep(pause_s)
 
     def watch(self, *kinds: control.ObjectKind.ValueType, after: int = 0) -> Generator[control.WatchEvent]:
-        """Yields what `Client.watch` does."""
-        place = Place(kinds, after, self._timeout_s, time.monotonic())
+        """Yield changes to objects of the given kinds, like `Client.watch`."""
+        cursor = WatchCursor(kinds, after, self._timeout_s, time.monotonic())
         while True:
             try:
-                for event in self.Watch(place.request):
-                    place.told(event, time.monotonic())
+                for event in self.Watch(cursor.request):
+                    cursor.advance(event, time.monotonic())
                     yield event
                 raise Unavailable("the manager ended the watch", hint="Watch again.")
             except SwarmnetError as error:
-                pause_s = place.pause_after(error, time.monotonic())
+                pause_s = cursor.pause_after(error, time.monotonic())
             self.leave()
             time.sleep(pause_s)
 
     def stream(self, rpc: Stream[Q, A], request: Q) -> Generator[A]:
-        """The answers of one manager, until it has sent all or the connection is lost."""
-        return self._streamed(rpc, "unary_stream", request)
+        """Call a server-streaming RPC on one manager and yield its responses, without retries."""
+        return self._open_stream(rpc, "unary_stream", request)
 
-    def talk(self, rpc: Dialogue[Q, A], requests: Iterable[Q]) -> Generator[A]:
-        """The answers of one manager, as `stream` gives them, to a call that sends many requests."""
-        return self._streamed(rpc, "stream_stream", iter(requests))
+    def talk(self, rpc: BidiStream[Q, A], requests: Iterable[Q]) -> Generator[A]:
+        """Call a bidirectional streaming RPC on one manager and yield its responses, without retries."""
+        return self._open_stream(rpc, "stream_stream", iter(requests))
 
-    def _streamed(
-        self, rpc: Stream[Q, A] | Dialogue[Q, A], kind: str, requests: Q | Iterator[Q]
+    def _open_stream(
+        self, rpc: Stream[Q, A] | BidiStream[Q, A], kind: str, requests: Q | Iterator[Q]
     ) -> Generator[A]:
         import grpc
 
@@ -141,36 +143,36 @@ class BlockingClient(Control):
         finally:
             answers.cancel()
 
-    def _ask(self, tries: Tries) -> bytes:
-        """Makes one try at one manager."""
+    def _attempt(self, retry: RetryState) -> bytes:
+        """Make one attempt at one manager and return the encoded response."""
         channel = self.channel()
         import grpc
 
-        call: Any = channel.unary_unary(tries.rpc.path)
+        call: Any = channel.unary_unary(retry.rpc.path)
         try:
-            answer, done = call.with_call(tries.request, timeout=max(tries.ends_at - time.monotonic(), 0.0))
+            answer, done = call.with_call(retry.request, timeout=max(retry.ends_at - time.monotonic(), 0.0))
         except grpc.RpcError as error:
             raise self._dial.explain(error) from None
         if trailer := done.trailing_metadata():
-            from swarmnet.core.status import RENEW  # with google.rpc, as in failures.py
+            from swarmnet.core.status import RENEW  # imports google.rpc, so load it late
 
             self.should_renew |= any(key == RENEW for key, _ in trailer)
         return cast("bytes", answer)
 
     def channel(self) -> grpc.Channel:
-        """The channel that calls go by. NotSent as from `Dial.open`."""
+        """Return the current channel, connecting if needed. Raise NotSent if the manager is unreachable."""
         if self._channel is None:
             self._channel = self._dial.open()
         return self._channel
 
     def leave(self) -> None:
-        """The next call goes to another manager, if one is named."""
+        """Close the connection, so that the next call goes to the next manager."""
         self.close()
         self._dial.move_on()
 
 
 class _ByAddress:
-    """Connects to managers by their addresses: host:port each, or unix:PATH."""
+    """A `Dial` for a list of manager addresses, each host:port or unix:PATH."""
 
     def __init__(self, managers: Sequence[str], identity: Identity | None) -> None:
         if not managers:
@@ -182,7 +184,7 @@ class _ByAddress:
         from swarmnet.client.managers import blocking_channel
 
         if len(self._addresses) > 1 and not any(each.startswith("unix:") for each in self._addresses):
-            found, _ = first_in_reach(self._addresses)
+            found, _ = first_reachable(self._addresses)
             self._addresses.rotate(-self._addresses.index(found or self._addresses[0]))
         channel = blocking_channel(self._addresses[0], self._identity)
         if not _is_ready(channel):
@@ -194,16 +196,16 @@ class _ByAddress:
         self._addresses.rotate(-1)
 
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
-        ended = cast("Ended", error)  # every failed call is both
-        if (told := manager_error(ended)) is not None:
-            return told
-        if ended.code().name == "DEADLINE_EXCEEDED":
-            return DeadlineExceeded("the manager did not answer in time", hint="Ask again.")
-        return Lost(f"the connection to the manager broke during the call ({ended.details()})")
+        failure = cast("RpcFailure", error)  # every error of a call also implements grpc.Call
+        if (reported := manager_error(failure)) is not None:
+            return reported
+        if failure.code().name == "DEADLINE_EXCEEDED":
+            return DeadlineExceeded("the manager did not answer in time", hint="Try again.")
+        return Lost(f"the connection to the manager broke during the call ({failure.details()})")
 
 
 def _is_ready(channel: grpc.Channel) -> bool:
-    """Whether the channel's first attempt to connect succeeds, in time."""
+    """Report whether the channel's first connection attempt succeeds within the timeout."""
     from queue import Empty, SimpleQueue
 
     import grpc
@@ -221,4 +223,4 @@ def _is_ready(channel: grpc.Channel) -> bool:
     except Empty:
         return False
     finally:
-        channel.unsubscribe(note)  # else a thread asks for the state until after the channel's end
+        channel.unsubscribe(note)  # otherwise gRPC's polling thread outlives the channel

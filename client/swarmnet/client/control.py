@@ -1,6 +1,7 @@
-"""The control API's calls, by the names of control.proto: `await client.GetConfig(GetRequest(ref="web"))`.
+"""The RPCs of control.proto as client methods: `await client.GetConfig(GetRequest(ref="web"))`.
 
-Each stands here once. Whether it is awaited or waited for is up to the client: `Asking` or `Waiting`.
+Each RPC is declared once, as a descriptor. It is asynchronous on an `AsyncInvoker` and blocks on a
+`BlockingInvoker`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ _SERVICE = control.DESCRIPTOR.services_by_name["Control"]
 
 
 class Call(Protocol[_Q_contra, _A_co]):
-    """Ends with the answer, or as a SwarmnetError. `timeout_s` over all tries; None: that of the client."""
+    """A unary RPC bound to an asyncio client. It returns the response or raises SwarmnetError.
+
+    `timeout_s` covers all attempts; None selects the client's default.
+    """
 
     def __call__(
         self, request: _Q_contra, /, timeout_s: float | None = None
@@ -34,25 +38,25 @@ class Call(Protocol[_Q_contra, _A_co]):
 
 
 class BlockingCall(Protocol[_Q_contra, _A_co]):
-    """A `Call` that returns its answer instead of a coroutine."""
+    """A unary RPC bound to a blocking client: a `Call` that returns the response directly."""
 
     def __call__(self, request: _Q_contra, /, timeout_s: float | None = None) -> _A_co: ...
 
 
-class Asking(Protocol):
-    """A client on an event loop."""
+class AsyncInvoker(Protocol):
+    """The methods with which an asyncio client executes RPCs."""
 
     async def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A: ...
     def stream(self, rpc: Stream[Q, A], request: Q) -> AsyncGenerator[A]: ...
-    def talk(self, rpc: Dialogue[Q, A], requests: AsyncIterable[Q]) -> AsyncGenerator[A]: ...
+    def talk(self, rpc: BidiStream[Q, A], requests: AsyncIterable[Q]) -> AsyncGenerator[A]: ...
 
 
-class Waiting(Protocol):
-    """A client that blocks."""
+class BlockingInvoker(Protocol):
+    """The methods with which a blocking client executes RPCs."""
 
     def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A: ...
     def stream(self, rpc: Stream[Q, A], request: Q) -> Generator[A]: ...
-    def talk(self, rpc: Dialogue[Q, A], requests: Iterable[Q]) -> Generator[A]: ...
+    def talk(self, rpc: BidiStream[Q, A], requests: Iterable[Q]) -> Generator[A]: ...
 
 
 class _Method(Generic[Q, A]):
@@ -60,66 +64,68 @@ class _Method(Generic[Q, A]):
         self.request = request
         self.answer = answer
         self.name = self.path = ""
-        """The method's name, and its path in gRPC."""
+        """The RPC's name and its full gRPC path."""
 
     def __set_name__(self, owner: type[Control], name: str) -> None:
         self.name, self.path = name, f"/{_SERVICE.full_name}/{name}"
 
     @property
-    def _described(self) -> MethodDescriptor:
+    def _descriptor(self) -> MethodDescriptor:
         return _SERVICE.methods_by_name[self.name]
 
 
 class Rpc(_Method[Q, A]):
-    """A call with one answer. `repeatable`: once or twice is the same, or can be made so."""
+    """A unary RPC. `reads`: it has no side effects. `repeatable`: it is idempotent or takes a request ID."""
 
     def __init__(self, request: type[Q], answer: type[A]) -> None:
         super().__init__(request, answer)
         self.takes_id = "request_id" in request.DESCRIPTOR.fields_by_name
         self.in_pages = "next_page_token" in answer.DESCRIPTOR.fields_by_name
-        """Whether the answer grows with the swarm, and comes in pages (tries.py)."""
+        """True if the response is paginated."""
         self.reads = self.repeatable = False
 
     def __set_name__(self, owner: type[Control], name: str) -> None:
         super().__set_name__(owner, name)
-        level = self._described.GetOptions().idempotency_level
+        level = self._descriptor.GetOptions().idempotency_level
         self.reads = level == MethodOptions.NO_SIDE_EFFECTS
         self.repeatable = self.takes_id or level != MethodOptions.IDEMPOTENCY_UNKNOWN
 
     @overload
-    def __get__(self, client: Asking, owner: type[Control]) -> Call[Q, A]: ...
+    def __get__(self, client: AsyncInvoker, owner: type[Control]) -> Call[Q, A]: ...
     @overload
-    def __get__(self, client: Waiting, owner: type[Control]) -> BlockingCall[Q, A]: ...
+    def __get__(self, client: BlockingInvoker, owner: type[Control]) -> BlockingCall[Q, A]: ...
     def __get__(self, client: Any, owner: type[Control]) -> Any:
         return partial(client.invoke, self)
 
 
 class Stream(_Method[Q, A]):
-    """A call with many answers, from one manager: SwarmnetError when they end too soon."""
+    """A server-streaming RPC. Iterating raises SwarmnetError if the stream ends early."""
 
     @overload
-    def __get__(self, client: Asking, owner: type[Control]) -> Callable[[Q], AsyncGenerator[A]]: ...
+    def __get__(self, client: AsyncInvoker, owner: type[Control]) -> Callable[[Q], AsyncGenerator[A]]: ...
     @overload
-    def __get__(self, client: Waiting, owner: type[Control]) -> Callable[[Q], Generator[A]]: ...
+    def __get__(self, client: BlockingInvoker, owner: type[Control]) -> Callable[[Q], Generator[A]]: ...
     def __get__(self, client: Any, owner: type[Control]) -> Any:
         return lambda request: client.stream(self, request)
 
 
-class Dialogue(_Method[Q, A]):
-    """A call with many requests, too, sent as they come. A blocking client reads them in a thread."""
+class BidiStream(_Method[Q, A]):
+    """A bidirectional streaming RPC. A blocking client consumes the requests in a separate thread."""
 
     @overload
     def __get__(
-        self, client: Asking, owner: type[Control]
+        self, client: AsyncInvoker, owner: type[Control]
     ) -> Callable[[AsyncIterable[Q]], AsyncGenerator[A]]: ...
     @overload
-    def __get__(self, client: Waiting, owner: type[Control]) -> Callable[[Iterable[Q]], Generator[A]]: ...
+    def __get__(
+        self, client: BlockingInvoker, owner: type[Control]
+    ) -> Callable[[Iterable[Q]], Generator[A]]: ...
     def __get__(self, client: Any, owner: type[Control]) -> Any:
         return lambda requests: client.talk(self, requests)
 
 
 class Control:
-    """All calls but `Pipeline`, which carries the others."""
+    """All RPCs of the Control service except `Pipeline`, which carries the others."""
 
     GetCluster = Rpc(control.GetClusterRequest, control.GetClusterResponse)
     UpdateCluster = Rpc(control.UpdateClusterRequest, control.GetClusterResponse)
@@ -160,7 +166,7 @@ class Control:
     ScaleService = Rpc(control.ScaleServiceRequest, control.ServiceView)
     RemoveService = Rpc(control.GetRequest, control.RemoveResponse)
     ExecTask = Rpc(control.ExecTaskRequest, control.ExecTaskResponse)
-    ExecSession = Dialogue(execution.ExecInput, execution.ExecOutput)
+    ExecSession = BidiStream(execution.ExecInput, execution.ExecOutput)
     GetTaskUsage = Rpc(control.GetTaskUsageRequest, control.GetTaskUsageResponse)
     ListTasks = Rpc(control.ListTasksRequest, control.ListTasksResponse)
     GetTask = Rpc(control.GetRequest, types.Task)
@@ -185,3 +191,9 @@ class Control:
     ListEvents = Rpc(control.EventsRequest, control.ListEventsResponse)
     Watch = Stream(control.WatchRequest, control.WatchEvent)
     Backup = Stream(control.BackupRequest, control.BackupPiece)
+
+
+# Names from earlier releases, kept for compatibility.
+Asking = AsyncInvoker
+Waiting = BlockingInvoker
+Dialogue = BidiStream

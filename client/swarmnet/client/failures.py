@@ -1,4 +1,4 @@
-"""What may become of a call, besides the managers' own errors."""
+"""Client-side errors of a call, and the translation of gRPC errors."""
 
 from __future__ import annotations
 
@@ -9,41 +9,46 @@ from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, SwarmnetError,
 
 
 class NotSent(Unavailable):
-    """The call did not get as far as a manager: it surely did nothing."""
+    """The call never reached a manager, so it had no effect."""
 
 
 class Lost(OutcomeUnknown):
-    """The connection ended, or the time was over, before the answer came."""
+    """The connection broke or the call timed out before the response arrived."""
 
 
 def no_manager() -> InvalidArgument:
-    return InvalidArgument("no manager is named", hint="Name one as HOST:2377, or better several.")
+    return InvalidArgument("no manager address was given", hint="Give one or more addresses as HOST:2377.")
 
 
 def unreachable(address: str) -> NotSent:
     return NotSent(
         f"cannot connect to the manager at {address}",
-        hint="Is it running? Did this swarm issue the certificate, and is it still valid?",
+        hint="Check that it is running, and that the client certificate is from this swarm and not expired.",
     )
 
 
-class Ended(Protocol):
-    """The error that gRPC raises for a call, with an event loop or without."""
+class RpcFailure(Protocol):
+    """A failed gRPC call, from either the blocking or the asyncio API."""
 
     def code(self) -> Any: ...
     def details(self) -> str | None: ...
     def trailing_metadata(self) -> Iterable[Any] | None: ...
 
 
-def manager_error(ended: Ended) -> SwarmnetError | None:
-    """The manager's own error, if it was one."""
-    from swarmnet.core import status  # with google.rpc, which only errors need
+def manager_error(ended: RpcFailure) -> SwarmnetError | None:
+    """Return the error that the manager put in the call's trailing metadata, or None."""
+    from swarmnet.core import status  # imports google.rpc, which only errors need
 
     return status.error_in(ended.trailing_metadata())
 
 
-def why(ended: Ended) -> SwarmnetError:
-    """What the manager said, or what became of the connection."""
+def translate_error(ended: RpcFailure) -> SwarmnetError:
+    """Return the manager's own error for a failed call, or Unavailable with the gRPC status."""
     if (error := manager_error(ended)) is not None:
         return error
-    return Unavailable(f"{ended.code().name}: {ended.details()}", hint="Ask again, or another manager.")
+    return Unavailable(f"{ended.code().name}: {ended.details()}", hint="Retry, or try another manager.")
+
+
+# Names from earlier releases, kept for compatibility.
+Ended = RpcFailure
+why = translate_error

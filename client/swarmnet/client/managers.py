@@ -1,4 +1,4 @@
-"""The managers a client knows, and its one stream to one of them."""
+"""A client's credentials, and its connection to one of several managers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),  # no limit: a watch may be silent for long
+    ("grpc.http2.max_pings_without_data", 0),  # no limit: a watch may be idle for a long time
     ("grpc.max_receive_message_length", MAX_ANSWER_BYTES),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.ssl_target_name_override", "swarmnet-manager"),
@@ -36,7 +36,7 @@ _OPTIONS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A client's certificate (role swarmnet-client), its key, and the cluster's root; all PEM."""
+    """A client certificate (role swarmnet-client), its private key and the swarm's root CA, all in PEM."""
 
     root_pem: bytes
     certificate_pem: bytes
@@ -44,24 +44,24 @@ class Identity:
 
     @classmethod
     def in_folder(cls, folder: Path) -> Identity:
-        """The three files that `swarmnet swarm credentials` makes; InvalidArgument if one cannot be read."""
+        """Load the files written by `swarmnet swarm credentials`. Raise InvalidArgument if unreadable."""
         return cls.in_files(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
 
     @classmethod
     def in_files(cls, *files: Path | str) -> Identity:
-        """Reads root, certificate and key from three files."""
+        """Load the root CA, the certificate and the key from three files, in that order."""
         try:
             root, certificate, key = (Path(each).read_bytes() for each in files)
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {error.filename}: {error.strerror}",
-                hint="`swarmnet swarm credentials DIR` on a manager makes the files.",
+                hint="Run `swarmnet swarm credentials DIR` on a manager to create the files.",
             ) from None
         return cls(root, certificate, SecretBytes(key))
 
 
 @dataclass(frozen=True, slots=True)
-class _Line:
+class _Connection:
     channel: grpc.aio.Channel
     pipe: Pipe
 
@@ -73,22 +73,24 @@ class _Line:
 
 
 class Managers:
-    """Event loop only."""
+    """A connection to one of several managers, with failover. Use it on one event loop only."""
 
     def __init__(self, addresses: Sequence[str], identity: Identity | None) -> None:
-        """`addresses`: host:port each; or unix:PATH, for root on that host, who needs no identity."""
+        """Each address is host:port, or unix:PATH for root on the local host, who needs no identity."""
         if not addresses:
             raise no_manager()
         self._addresses = tuple(addresses)
         self._identity = identity
-        self._at = 0
-        self._line: _Line | None = None
-        self._connecting: asyncio.Task[_Line] | None = None
+        self._current = 0
+        self._connection: _Connection | None = None
+        self._connecting: asyncio.Task[_Connection] | None = None
         self._closing: set[asyncio.Task[None]] = set()
 
     async def pipe(self) -> Pipe:
-        """The stream of all calls; a new one if there is none. NotSent when that manager cannot be reached:
-        the next try is at another one."""
+        """Return the stream that all calls share, connecting if needed.
+
+        Raise NotSent if the current manager is unreachable; the next attempt uses another one.
+        """
         if (pipe := self.open_pipe()) is not None:
             return pipe
         if self._connecting is None:
@@ -97,25 +99,25 @@ class Managers:
         return (await asyncio.shield(self._connecting)).pipe
 
     async def channel(self) -> tuple[Pipe, grpc.aio.Channel]:
-        """A channel for streams, to the manager that the calls go to. NotSent as `pipe`."""
+        """Return the shared stream and its channel, for streaming RPCs. Raise NotSent like `pipe`."""
         await self.pipe()
-        assert self._line is not None
-        return self._line.pipe, self._line.channel
+        assert self._connection is not None
+        return self._connection.pipe, self._connection.channel
 
     def open_pipe(self) -> Pipe | None:
-        """The pipe that is open, or None."""
-        if self._line is not None and self._line.pipe.ended is not None:
-            self.leave(self._line.pipe)
-        return self._line.pipe if self._line is not None else None
+        """Return the shared stream if it is open, or None. Never connects."""
+        if self._connection is not None and self._connection.pipe.ended is not None:
+            self.leave(self._connection.pipe)
+        return self._connection.pipe if self._connection is not None else None
 
     def leave(self, pipe: Pipe) -> None:
-        """The next call goes to another manager, if one is named; those under way are waited for here."""
-        if self._line is None or pipe is not self._line.pipe:
+        """Fail over from `pipe` to the next manager, if any. Calls in flight get time to finish."""
+        if self._connection is None or pipe is not self._connection.pipe:
             return
         if pipe.ended is not None or len(self._addresses) > 1:
-            self._retire(self._line, _GRACE_S)
-            self._line = None
-            self._move_on()
+            self._close_later(self._connection, _GRACE_S)
+            self._connection = None
+            self._select_next()
 
     async def close(self) -> None:
         if self._connecting is not None:
@@ -123,57 +125,59 @@ class Managers:
             await asyncio.wait((self._connecting,))
         for task in self._closing:
             task.cancel()
-        if self._line is not None:
-            self._retire(self._line, 0.0)
-            self._line = None
+        if self._connection is not None:
+            self._close_later(self._connection, 0.0)
+            self._connection = None
         await asyncio.gather(*self._closing, return_exceptions=True)
 
-    def _retire(self, line: _Line, grace_s: float) -> None:
-        closing = asyncio.create_task(line.close(grace_s))
+    def _close_later(self, connection: _Connection, grace_s: float) -> None:
+        closing = asyncio.create_task(connection.close(grace_s))
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
-    def _move_on(self) -> None:
-        self._at = (self._at + 1) % len(self._addresses)
+    def _select_next(self) -> None:
+        self._current = (self._current + 1) % len(self._addresses)
 
-    async def _connect(self) -> _Line:
-        address = await self._next_in_reach()
+    async def _connect(self) -> _Connection:
+        address = await self._next_reachable()
         channel = _channel(address, self._identity)
         try:
             async with asyncio.timeout(_CONNECT_S):
-                await _ready(channel)
+                await _wait_ready(channel)
         except (TimeoutError, ConnectionError):
             await channel.close()
             raise unreachable(address) from None
-        return _Line(channel, Pipe(channel))
+        return _Connection(channel, Pipe(channel))
 
-    async def _next_in_reach(self) -> str:
-        """The next manager whose host answers, if there is a choice."""
+    async def _next_reachable(self) -> str:
+        """Return the address of the next manager, trying hosts that do not respond last."""
         if len(self._addresses) == 1 or any(each.startswith("unix:") for each in self._addresses):
-            return self._addresses[self._at]
-        async with aclosing(in_reach(self._addresses[self._at :] + self._addresses[: self._at])) as round_:
-            address, _ = await anext(round_)
-        self._at = self._addresses.index(address)
+            return self._addresses[self._current]
+        async with aclosing(
+            in_reach(self._addresses[self._current :] + self._addresses[: self._current])
+        ) as probes:
+            address, _ = await anext(probes)
+        self._current = self._addresses.index(address)
         return address
 
-    def _connected(self, connecting: asyncio.Task[_Line]) -> None:
+    def _connected(self, connecting: asyncio.Task[_Connection]) -> None:
         self._connecting = None
         if connecting.cancelled():
             return
         if connecting.exception() is None:
-            self._line = connecting.result()
+            self._connection = connecting.result()
         else:
-            self._move_on()
+            self._select_next()
 
 
 def _credentials(address: str, identity: Identity | None) -> grpc.ChannelCredentials | None:
-    """None for a unix socket. InvalidArgument for a client who needs a certificate and has none."""
+    """Return TLS credentials, or None for a Unix socket. Raise InvalidArgument if `identity` is missing."""
     if address.startswith("unix:"):
         return None
     if identity is None:
         raise InvalidArgument(
             f"no client certificate for {address}",
-            hint="`swarmnet swarm credentials DIR` on a manager makes one.",
+            hint="Run `swarmnet swarm credentials DIR` on a manager to create one.",
         )
     return grpc.ssl_channel_credentials(
         identity.root_pem, identity.key_pem.reveal(), identity.certificate_pem
@@ -181,7 +185,7 @@ def _credentials(address: str, identity: Identity | None) -> grpc.ChannelCredent
 
 
 def blocking_channel(address: str, identity: Identity | None) -> grpc.Channel:
-    """InvalidArgument as `_credentials`."""
+    """Return a blocking channel to a manager. Raise InvalidArgument if a TCP address has no identity."""
     if (credentials := _credentials(address, identity)) is None:
         return grpc.insecure_channel(address, _OPTIONS)
     return grpc.secure_channel(address, credentials, _OPTIONS)
@@ -193,8 +197,8 @@ def _channel(address: str, identity: Identity | None) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(address, credentials, _OPTIONS)
 
 
-async def _ready(channel: grpc.aio.Channel) -> None:
-    """ConnectionError as soon as the first attempt has failed."""
+async def _wait_ready(channel: grpc.aio.Channel) -> None:
+    """Wait until the channel is connected. Raise ConnectionError if the first attempt fails."""
     state = channel.get_state(try_to_connect=True)
     while state is not grpc.ChannelConnectivity.READY:
         if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:

@@ -1,5 +1,4 @@
-"""Which of several managers can be reached, for programs without an event loop (with one:
-host/reachability.py)."""
+"""Blocking search for a reachable manager. host/reachability.py is the asyncio equivalent."""
 
 from __future__ import annotations
 
@@ -13,42 +12,47 @@ from typing import Final
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
 
-_ALONE_S: Final = 0.25
-_SILENT_S: Final = 3.0
+_STAGGER_S: Final = 0.25
+_CONNECT_TIMEOUT_S: Final = 3.0
 
 
-def first_in_reach(addresses: Iterable[str]) -> tuple[str, str]:
-    """The first address (host:port) where connections are taken; or an empty one, and why the last has none.
+def first_reachable(addresses: Iterable[str]) -> tuple[str, str]:
+    """Return (address, "") for the first host:port that accepts a TCP connection, or ("", last error).
 
-    Each is asked a moment after the one before, or when that has refused: nobody waits for a silent host.
+    Each attempt starts shortly after the previous one, or as soon as that one fails, so an unresponsive host
+    does not delay the others.
     """
-    answers: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
+    results: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
 
-    def ask(address: str) -> None:
-        answers.put((address, _refusal(address)))
+    def probe(address: str) -> None:
+        results.put((address, _connect_error(address)))
 
-    asked, why = 0, ""
+    pending, reason = 0, ""
     for address in addresses:
-        threading.Thread(target=ask, args=(address,), daemon=True).start()
-        asked += 1
+        threading.Thread(target=probe, args=(address,), daemon=True).start()
+        pending += 1
         with suppress(queue.Empty):
-            endpoint, why = answers.get(timeout=_ALONE_S)
-            asked -= 1
-            if not why:
+            endpoint, reason = results.get(timeout=_STAGGER_S)
+            pending -= 1
+            if not reason:
                 return endpoint, ""
-    for _ in range(asked):
-        endpoint, why = answers.get()
-        if not why:
+    for _ in range(pending):
+        endpoint, reason = results.get()
+        if not reason:
             return endpoint, ""
-    return "", why
+    return "", reason
 
 
-def _refusal(address: str) -> str:
-    """Empty when connections are taken there."""
+def _connect_error(address: str) -> str:
+    """Try a TCP connection to the address. Return the error text, or an empty string on success."""
     try:
-        socket.create_connection(hostport.split(address, 0), _SILENT_S).close()
+        socket.create_connection(hostport.split(address, 0), _CONNECT_TIMEOUT_S).close()
     except InvalidArgument as error:
         return error.message
     except OSError as error:
         return (error.strerror or str(error) or type(error).__name__).lower()
     return ""
+
+
+# Names from earlier releases, kept for compatibility.
+first_in_reach = first_reachable

@@ -1,7 +1,7 @@
-"""The calling end of a pipeline: one stream to one manager for all calls that are made at once.
+"""The client side of the Pipeline RPC, which multiplexes concurrent calls over one stream to a manager.
 
-The calls of one turn of the event loop become one message, and while a message is on its way the next one
-gathers. Managers use this among themselves, too: a follower sends on to the leader what its clients ask.
+Calls made in one iteration of the event loop, or while the previous message is being sent, are batched into
+one message. Followers also use this to forward requests to the leader.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.client.failures import Lost, NotSent, why
+from swarmnet.client.failures import Lost, NotSent, translate_error
 from swarmnet.core.errors import (
     Internal,
     PermissionDenied,
@@ -30,12 +30,12 @@ from swarmnet.host.outbox import Outbox
 from swarmnet.host.streams import keeping_status
 
 PIPELINE: Final = "/swarmnet.api.v1.Control/Pipeline"
-_LATE_S: Final = 0.2
-"""How much later than the manager this end gives up a call: the manager's word is the better one."""
+_TIMEOUT_MARGIN_S: Final = 0.2
+"""Added to a call's timeout on the client, so that the manager's more precise error arrives first."""
 
 
 class Pipe:
-    """Lives as long as its stream; then `ended` says why, and another one is to be made. Event loop only."""
+    """One Pipeline stream. Once it ends, `ended` holds the error and it cannot be reused. Not thread-safe."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         open_stream: Any = channel.stream_stream(PIPELINE)
@@ -43,7 +43,7 @@ class Pipe:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._outbox = Outbox(control.PipelineRequest)
-        self._deadlines = Deadlines(self._overdue)
+        self._deadlines = Deadlines(self._time_out)
         self._number = 0
         self._closing = False
         self.ended: SwarmnetError | None = None
@@ -57,26 +57,29 @@ class Pipe:
         timeout_s: float | None = None,
         forwarded: control.PipelineCaller | None = None,
     ) -> bytes:
-        """The encoded answer. NotSent, Lost; ResourceExhausted if it is too large; the manager's error."""
+        """Send an encoded request and return the encoded response.
+
+        Raise NotSent, Lost, ResourceExhausted (the request is too large), or the manager's error.
+        """
         if self.ended is not None or self._closing:
-            raise NotSent("the connection to the manager is closed", hint="Ask again.")
+            raise NotSent("the connection to the manager is closed", hint="Try again.")
         if len(request) > PIPELINE_CALL_BYTES:
             raise ResourceExhausted(
                 f"a request of {len(request)} bytes is above the limit of {PIPELINE_CALL_BYTES}",
-                hint="Make it in smaller steps.",
+                hint="Split it into smaller requests.",
             )
         number, answer = self._expect()
         self._add(number, method, request, timeout_s, forwarded)
         if timeout_s is None:
             return await answer
-        self._deadlines.add(number, timeout_s + _LATE_S)
+        self._deadlines.add(number, timeout_s + _TIMEOUT_MARGIN_S)
         try:
             return await answer
         finally:
             self._deadlines.discard(number)
 
     async def close(self, grace_s: float = 1.0) -> None:
-        """Wait for what is under way that long, then end the stream."""
+        """Wait up to `grace_s` for calls in flight, then end the stream."""
         self._closing = True
         self._outbox.close()
         await asyncio.wait((self._reading,), timeout=grace_s)
@@ -102,9 +105,8 @@ class Pipe:
             id=number, method=method, request=request, timeout_ms=timeout_ms, forwarded=forwarded
         )
 
-    def _overdue(self, number: int) -> None:
-        """Gives up a call. The manager, which knows the deadline, would have answered by then: it is gone, or
-        hangs."""
+    def _time_out(self, number: int) -> None:
+        """Fail a call that timed out. The manager knows the deadline, so it must be down or hung."""
         if (answer := self._waiting.pop(number, None)) is not None and not answer.done():
             answer.set_exception(Lost("the manager did not answer in time"))
 
@@ -114,53 +116,51 @@ class Pipe:
                 await self._stream.write(message.SerializeToString())
             await self._stream.done_writing()
         except (grpc.RpcError, asyncio.InvalidStateError):
-            return  # the reader learns why
+            return  # the reader task gets the error
 
     async def _read(self) -> None:
-        ended: SwarmnetError = Unavailable("the manager ended the connection", hint="Ask again.")
+        ended: SwarmnetError = Unavailable("the manager ended the connection", hint="Try again.")
         try:
             while (raw := await self._stream.read()) is not grpc.aio.EOF:
                 for each in control.PipelineResponse.FromString(raw).answers:
-                    self._answered(each)
+                    self._deliver(each)
         except grpc.aio.AioRpcError as error:
-            ended = why(error)
+            ended = translate_error(error)
         except DecodeError:
-            ended = Internal("the manager's answer is no PipelineResponse")
+            ended = Internal("cannot decode the manager's response as a PipelineResponse")
         except asyncio.CancelledError:
-            pass  # by `close`, or by that of the channel
+            pass  # cancelled by `close`, or the channel was closed
         finally:
             self._end(ended)
 
-    def _answered(self, answer: control.PipelineAnswer) -> None:
+    def _deliver(self, answer: control.PipelineAnswer) -> None:
         waiting = self._waiting.pop(answer.id, None)
         if waiting is None or waiting.done():
             return
         if answer.HasField("error"):
-            said = decode(answer.error) or Internal(
-                "the manager answered with an error that is none of its own"
-            )
-            waiting.set_exception(said)
+            error = decode(answer.error) or Internal("the manager returned an error in an unknown format")
+            waiting.set_exception(error)
         else:
             waiting.set_result(answer.response)
 
-    def _end(self, why: SwarmnetError) -> None:
-        self.ended = why
+    def _end(self, cause: SwarmnetError) -> None:
+        self.ended = cause
         self._writing.cancel()
         self._deadlines.close()
         unsent = {each.id for message in self._outbox.left() for each in message.calls}
         waiting, self._waiting = self._waiting, {}
         for number, answer in waiting.items():
             if not answer.done():
-                answer.set_exception(_fate(why, sent=number not in unsent))
+                answer.set_exception(_unanswered_error(cause, sent=number not in unsent))
 
 
-def _fate(why: SwarmnetError, *, sent: bool) -> SwarmnetError:
-    """The error for a call that has no answer when the stream ends."""
-    if isinstance(why, PermissionDenied | Unauthenticated):
-        return type(why)(why.message, hint=why.hint)
+def _unanswered_error(cause: SwarmnetError, *, sent: bool) -> SwarmnetError:
+    """Return the error for a call that was still unanswered when the stream ended."""
+    if isinstance(cause, PermissionDenied | Unauthenticated):
+        return type(cause)(cause.message, hint=cause.hint)
     if not sent:
-        return NotSent(why.message, hint=why.hint)
+        return NotSent(cause.message, hint=cause.hint)
     return Lost(
-        f"the connection to the manager broke during the call ({why.message})",
-        hint="It may or may not have taken effect. Look first, or repeat it with the same request id.",
+        f"the connection to the manager broke during the call ({cause.message})",
+        hint="The call may have taken effect. Check first, or repeat it with the same request id.",
     )

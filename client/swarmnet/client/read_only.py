@@ -9,7 +9,7 @@ from typing import Any
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import options_pb2 as options
 from swarmnet.client.client import Client
-from swarmnet.client.control import A, Dialogue, Q, Rpc, Stream
+from swarmnet.client.control import A, BidiStream, Q, Rpc, Stream
 from swarmnet.core.errors import PermissionDenied
 from swarmnet.core.store.secrecy import redact
 
@@ -17,9 +17,10 @@ _METHODS = control.DESCRIPTOR.services_by_name["Control"].methods_by_name
 
 
 class ReadOnlyClient(Client):
-    """Wraps a client for the read-only Docker socket and the dashboard, which usually run as an operator.
+    """A wrapper that restricts a client to read-only calls, for the read-only Docker socket and the
+    dashboard.
 
-    It applies the managers' rules for readers: the roles of each rpc, and `redact` on every answer.
+    It applies the managers' rules for readers: the roles of each RPC, and `redact` on every response.
     """
 
     def __init__(self, client: Client) -> None:
@@ -41,7 +42,7 @@ class ReadOnlyClient(Client):
         _check_allowed(rpc.name)
         return _redacted(self._client.stream(rpc, request))
 
-    def talk(self, rpc: Dialogue[Q, A], requests: AsyncIterable[Q]) -> AsyncGenerator[A]:
+    def talk(self, rpc: BidiStream[Q, A], requests: AsyncIterable[Q]) -> AsyncGenerator[A]:
         _check_allowed(rpc.name)
         return _redacted(self._client.talk(rpc, requests))
 

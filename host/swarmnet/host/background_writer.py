@@ -1,6 +1,6 @@
-"""Files that only the next process reads: written on a thread of their own, for which nobody waits.
+"""Best-effort writes, on a dedicated thread, of files that are only read after a restart.
 
-asyncio's own threads may all be busy unpacking images, and a disk may take seconds.
+asyncio's default executor may be busy unpacking images, and a disk write can take seconds.
 """
 
 from __future__ import annotations
@@ -19,22 +19,25 @@ _CLOSE_S: Final = 5.0
 
 
 class BackgroundWriter(Generic[T]):
-    """`write` blocks until a value is in its file; `kept` is what is there already. Event loop only."""
+    """Saves the latest value in the background with the blocking function `write`. Event loop only.
 
-    def __init__(self, write: Callable[[T], None], kept: T) -> None:
+    `saved` is the value that the file already holds.
+    """
+
+    def __init__(self, write: Callable[[T], None], saved: T) -> None:
         self._write = write
-        self._kept = self._newest = kept
+        self._saved = self._newest = saved
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keeper")
         self._job: asyncio.Task[None] | None = None
 
     def keep(self, value: T) -> None:
-        """The newest value counts. What cannot be written is tried again with the next call."""
+        """Schedule a write of `value`, replacing any pending one. The next call retries a failed write."""
         self._newest = value
-        if self._job is None and value != self._kept:
+        if self._job is None and value != self._saved:
             self._job = asyncio.create_task(self._write_newest())
 
     async def close(self) -> None:
-        """Wait for what is being written, unless the disk does not answer."""
+        """Wait a few seconds at most for the current write, then stop the thread."""
         if self._job is not None:
             await asyncio.wait((self._job,), timeout=_CLOSE_S)
         self._thread.shutdown(wait=False)
@@ -42,10 +45,10 @@ class BackgroundWriter(Generic[T]):
     async def _write_newest(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            while (value := self._newest) != self._kept:
+            while (value := self._newest) != self._saved:
                 await loop.run_in_executor(self._thread, self._write, value)
-                self._kept = value
+                self._saved = value
         except OSError as error:
-            log.warning("not kept for the next worker on this host", error=str(error))
+            log.warning("cannot save state for the next start", error=str(error))
         finally:
             self._job = None

@@ -1,4 +1,4 @@
-"""Work that somebody else may end, and that hears why."""
+"""Cancellation of a block of asyncio code with a specific exception."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any, Self
 
 
 class Cancellable:
-    """Around what one task does: `end` has the block raise that error, whatever it waits for."""
+    """A context manager whose block another task can interrupt: `end(error)` makes it raise `error`."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[Any] | None = None
-        self._why: Exception | None = None
+        self._error: Exception | None = None
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
@@ -22,12 +22,12 @@ class Cancellable:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         task, self._task = self._task, None
-        if self._why is not None and task is not None and isinstance(error, asyncio.CancelledError):
+        if self._error is not None and task is not None and isinstance(error, asyncio.CancelledError):
             task.uncancel()
-            raise self._why from None
+            raise self._error from None
 
-    def end(self, why: Exception) -> None:
-        """Once: what is ending already keeps its reason."""
-        if self._task is not None and self._why is None:
-            self._why = why
+    def end(self, error: Exception) -> None:
+        """Cancel the block and make it raise `error`. Only the first call has an effect."""
+        if self._task is not None and self._error is None:
+            self._error = error
             self._task.cancel()

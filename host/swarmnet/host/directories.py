@@ -1,4 +1,4 @@
-"""A daemon's directories: there, its own, and of a release that this one can go on with."""
+"""Creation of a daemon's directories, and the check that this release can read their state format."""
 
 from __future__ import annotations
 
@@ -20,31 +20,36 @@ RELEASE_FILE: Final = "release.json"
 """A file in a state directory that names its format and the release that used it last."""
 
 
-def prepare(directory: Path, what: str, mode: int, daemon: str) -> None:
-    """Make it, with that mode if it is new or holds state. FailedPrecondition if it cannot be written."""
+def prepare(directory: Path, kind: str, mode: int, daemon: str) -> None:
+    """Create the state or run directory (`kind`). Raise FailedPrecondition if it is not writable.
+
+    `mode` is applied to a new directory, and always to the state directory.
+    """
     probe = directory / f".writable.{os.getpid()}"
     try:
         directory.mkdir(mode=mode, parents=True, exist_ok=True)
-        if what == "state":
+        if kind == "state":
             directory.chmod(mode)
         probe.touch()
         probe.unlink()
     except OSError as error:
         raise FailedPrecondition(
-            f"the {what} directory {directory} is not writable: {error.strerror}",
-            hint=f"Run {daemon} as root, or choose another: --{what}-dir DIR.",
+            f"the {kind} directory {directory} is not writable: {error.strerror}",
+            hint=f"Run {daemon} as root, or choose another: --{kind}-dir DIR.",
         ) from error
 
 
 def claim(state_dir: Path, daemon: str) -> None:
-    """Record that this release uses the directory. Raise FailedPrecondition, without a change, if the
-    directory has a newer format."""
+    """Record that this release uses the state directory.
+
+    Raise FailedPrecondition, and change nothing, if the directory has a newer format.
+    """
     written, release = _read_stamp(state_dir)
     if written > STATE_FORMAT:
         raise FailedPrecondition(
             f"{state_dir} was used by {daemon} {release}, whose format {written} this release "
             f"({version('swarmnet')}, format {STATE_FORMAT}) cannot read",
-            hint=f"Install {release} or later: it goes on with this state. If you have to go back: "
+            hint=f"Install {release} or later to keep using this state. To downgrade, see "
             f'{page("installing.md")}, "Downgrading".',
         )
     if release != version("swarmnet"):

@@ -1,4 +1,4 @@
-"""How long a host's disk takes until a write is safe, and how full it is."""
+"""Free space and sync latency of a disk."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _KEPT_FREE_BYTES: Final = 1 << 30
 
 
 def explained(error: OSError, folder: Path) -> str:
-    """What to do, if it is for want of room in there."""
+    """Return the error's text, or advice to free space if the disk of `folder` is full."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"the disk of {folder} is full: make room there"
+        return f"the disk of {folder} is full: free some space"
     return str(error)
 
 
 class Room(NamedTuple):
-    """`low_bytes`: so much is to stay free, 1 GiB or a twentieth of the disk if that is less."""
+    """The space on a disk. `low_bytes` is the low-space threshold: the lesser of 1 GiB and 5% of the disk."""
 
     free_bytes: int
     low_bytes: int
@@ -35,15 +35,15 @@ class Room(NamedTuple):
 
 
 def room(folder: Path) -> Room:
-    """The free space of the disk that holds the folder, for a user other than root."""
+    """Return the space available to non-root users on the disk that holds `folder`."""
     statistics = os.statvfs(folder)
-    free = statistics.f_bavail if statistics.f_favail or not statistics.f_files else 0  # no file can be made
+    free = statistics.f_bavail if statistics.f_favail or not statistics.f_files else 0  # 0 if out of inodes
     total = statistics.f_blocks * statistics.f_frsize
     return Room(free * statistics.f_frsize, min(_KEPT_FREE_BYTES, total // 20), total)
 
 
 def sync_s(folder: Path) -> float:
-    """The median of some small writes. Blocks; OSError if the folder cannot be written."""
+    """Return the median duration of a few small synced writes in `folder`. Blocks; may raise OSError."""
     with tempfile.TemporaryFile(dir=folder) as file:
         times = []
         for _ in range(_SYNCS):

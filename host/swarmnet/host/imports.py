@@ -1,4 +1,4 @@
-"""Importing less than a library would like to: what starts a hundred times a day should start quickly."""
+"""Skipping or deferring the imports of third-party libraries, to shorten start-up."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from typing import Any
 
 @contextmanager
 def without(module: str) -> Generator[None]:
-    """What is imported meanwhile finds `module` missing, and has to know how to do without. One that was
-    imported before stays."""
+    """Make importing `module` fail inside the block, so that libraries skip this optional dependency.
+
+    Does nothing if the module is already imported.
+    """
     if module in sys.modules:
         yield
         return
-    sys.modules[module] = None  # type: ignore[assignment]  # import's own mark of a module that is missing
+    sys.modules[module] = None  # type: ignore[assignment]  # None makes import raise ImportError
     try:
         yield
     finally:
@@ -26,28 +28,31 @@ def without(module: str) -> Generator[None]:
 
 @contextmanager
 def hollow(module: str, **names: Any) -> Generator[None]:
-    """What is imported meanwhile gets a `module` with these `names` alone; the whole one is imported when
-    another is used. Whoever imports it later gets the whole one. One that was imported before stays."""
+    """Replace `module` inside the block with a stub that has only `names`.
+
+    Using any other attribute of the stub imports the real module, as do imports after the block. Does nothing
+    if the module is already imported.
+    """
     if module in sys.modules:
         yield
         return
-    shell = ModuleType(module)
+    stub = ModuleType(module)
 
-    def whole(name: str) -> Any:
-        _forget(shell)
+    def load_attribute(name: str) -> Any:
+        _remove_stub(stub)
         return getattr(import_module(module), name)
 
-    vars(shell).update(names, __getattr__=whole)
-    sys.modules[module] = shell
+    vars(stub).update(names, __getattr__=load_attribute)
+    sys.modules[module] = stub
     try:
         yield
     finally:
-        _forget(shell)
+        _remove_stub(stub)
 
 
-def _forget(shell: ModuleType) -> None:
-    if sys.modules.get(shell.__name__) is shell:
-        del sys.modules[shell.__name__]
-    package, _, name = shell.__name__.rpartition(".")
-    if getattr(sys.modules.get(package), name, None) is shell:
+def _remove_stub(stub: ModuleType) -> None:
+    if sys.modules.get(stub.__name__) is stub:
+        del sys.modules[stub.__name__]
+    package, _, name = stub.__name__.rpartition(".")
+    if getattr(sys.modules.get(package), name, None) is stub:
         delattr(sys.modules[package], name)

@@ -1,11 +1,10 @@
-"""What Python has no function for, or only some Pythons have: called in the C library.
+"""C library calls that Python lacks, or that only some Python builds have.
 
-A Python that was built against an old C library, as conda-forge's is, lacks `os.memfd_create`,
-`os.pidfd_open`, `signal.pidfd_send_signal` and the `setsid` of `os.posix_spawn`, on any kernel. These are the
-same everywhere.
+A Python built against an old C library, such as conda-forge's, lacks `os.memfd_create`, `os.pidfd_open`,
+`signal.pidfd_send_signal` and the `setsid` option of `os.posix_spawn` on any kernel.
 
-Every task's shim imports this: it imports little. The module `ctypes` makes some forty types when it is
-imported, which takes a third as long as the start of an interpreter, so that only who needs them has it.
+Every task's shim imports this module, so it imports little. `ctypes` creates some forty types on import,
+which adds a third to the interpreter's start-up time; only the functions that need it import it.
 """
 
 from __future__ import annotations
@@ -21,24 +20,24 @@ if TYPE_CHECKING:
     from typing import Any
 
 MNT_DETACH = 2
-"""A flag of umount2(2): the mount may be in use."""
+"""The umount2(2) flag for a lazy unmount, which works on a busy mount."""
 _MFD_CLOEXEC = 1
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _SYS_CLONE3 = 435
-"""Their numbers are the same on all machines. The C library has functions for some, and only since 2.36."""
+"""System call numbers, equal on all architectures. glibc wraps only some of them, and only since 2.36."""
 _CLONE_PARENT = 0x8000
 _CLONE_ARGUMENTS = 8
-"""The 64-bit fields of struct clone_args, the flags first."""
+"""The number of 64-bit fields in struct clone_args. The flags come first."""
 _AT_FDCWD = -100
 _STATX_INO, _STATX_BTIME = 0x100, 0x800
 _STATX_BYTES = 256
 _POSIX_SPAWN_SETSID = 0x80
 _OPAQUE_BYTES = 1024
-"""More than any C library's posix_spawnattr_t and posix_spawn_file_actions_t."""
+"""An upper bound on the sizes of posix_spawnattr_t and posix_spawn_file_actions_t."""
 
 
-class _Int(_SimpleCData):  # type: ignore[type-arg] # it takes none when it runs
+class _Int(_SimpleCData):  # type: ignore[type-arg]  # not generic at run time
     _type_ = "i"
 
 
@@ -52,13 +51,13 @@ class _Function(CFuncPtr):
 
 
 class _Library:
-    """Does what `ctypes.CDLL(None, use_errno=True)` does: it gives the functions of the C library by name."""
+    """A lightweight `ctypes.CDLL(None, use_errno=True)`: its attributes are C library functions."""
 
     def __init__(self) -> None:
-        self._handle = dlopen(None, 0)  # type: ignore[arg-type] # this program itself
+        self._handle = dlopen(None, 0)  # type: ignore[arg-type]  # None: the main program
 
     def __getattr__(self, name: str) -> Any:
-        function = _Function((name, self))  # type: ignore[arg-type] # of a library it uses the handle
+        function = _Function((name, self))  # type: ignore[arg-type]  # only `_handle` is used
         setattr(self, name, function)
         return function
 
@@ -67,18 +66,18 @@ libc = _Library()
 
 
 def numbers(size_bytes: int, *values: int) -> bytes:
-    """An array of integers, for functions that only read it."""
-    every_bit = (1 << 8 * size_bytes) - 1
-    return b"".join((each & every_bit).to_bytes(size_bytes, sys.byteorder) for each in values)
+    """Pack integers of `size_bytes` each into a read-only C array."""
+    mask = (1 << 8 * size_bytes) - 1
+    return b"".join((each & mask).to_bytes(size_bytes, sys.byteorder) for each in values)
 
 
 def pointer(text: bytes) -> bytes:
-    """The address of the text, for a structure. It is valid as long as `text` exists."""
+    """Return the address of `text`, packed for a C struct. It is valid as long as `text` exists."""
     return bytes(_Text(text))
 
 
 def check(result: int, what: str) -> int:
-    """What a call returned; OSError with its reason if it failed."""
+    """Return a C function's result. If it is negative, raise OSError from errno, prefixed with `what`."""
     if result < 0:
         errno = get_errno()
         raise OSError(errno, f"{what}: {os.strerror(errno)}")
@@ -86,34 +85,36 @@ def check(result: int, what: str) -> int:
 
 
 def memfd_create(name: str) -> int:
-    """A file that is in memory alone, closed by the next exec."""
+    """Create an anonymous in-memory file and return its close-on-exec descriptor."""
     return check(libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC), "memfd_create")
 
 
 def pidfd_open(pid: int) -> int:
-    """Readable once the process has ended. ProcessLookupError if there is none."""
+    """Return a descriptor that becomes readable when the process exits. May raise ProcessLookupError."""
     return check(libc.syscall(_SYS_PIDFD_OPEN, pid, 0), "pidfd_open")
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
-    """ProcessLookupError if the process has ended."""
+    """Send a signal to the process of a pidfd. Raise ProcessLookupError if it has exited."""
     check(libc.syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0), "pidfd_send_signal")
 
 
 def fork_sibling() -> int:
-    """Does what fork(2) does, but the new process is a child of this one's parent. Call it only in a process
-    with a single thread."""
+    """Fork, making the new process a child of this process's parent. The caller must be single-threaded."""
     arguments = numbers(8, _CLONE_PARENT, *(0,) * (_CLONE_ARGUMENTS - 1))
     return check(libc.syscall(_SYS_CLONE3, arguments, len(arguments)), "clone3")
 
 
 def syncfs(descriptor: int) -> None:
-    """Returns once all of the file system that the open file is on is safe from a power cut."""
+    """Flush the whole file system that contains the open file to disk."""
     check(libc.syncfs(descriptor), "syncfs")
 
 
 def birth(path: str) -> str:
-    """Which file it is and when it was made (statx(2)), which no copy has; empty where that is not known."""
+    """Return a file's inode number and creation time (statx(2)), which distinguish it from any copy.
+
+    Return an empty string if the creation time is unavailable.
+    """
     import ctypes
 
     buffer = ctypes.create_string_buffer(_STATX_BYTES)
@@ -130,30 +131,32 @@ def birth(path: str) -> str:
 
 
 def spawn(command: Sequence[str], actions: Sequence[tuple[Any, ...]]) -> int:
-    """Start a program by its path, in a session of its own and without variables; its pid.
+    """Start a program by path, in a new session and with an empty environment, and return its pid.
 
-    `actions` are as `os.posix_spawn` takes them. OSError if it cannot be started.
+    `actions` are file actions as for `os.posix_spawn`. Raise OSError if the program cannot be started.
     """
     import ctypes
 
     attributes, files = (ctypes.create_string_buffer(_OPAQUE_BYTES) for _ in range(2))
     arguments = (ctypes.c_char_p * (len(command) + 1))(*map(os.fsencode, command))
     pid, path = ctypes.c_int(), os.fsencode(command[0])
-    _succeed(libc.posix_spawnattr_init(attributes), path)
-    _succeed(libc.posix_spawn_file_actions_init(files), path)
+    _check_errno(libc.posix_spawnattr_init(attributes), path)
+    _check_errno(libc.posix_spawn_file_actions_init(files), path)
     try:
-        _succeed(libc.posix_spawnattr_setflags(attributes, _POSIX_SPAWN_SETSID), path)
+        _check_errno(libc.posix_spawnattr_setflags(attributes, _POSIX_SPAWN_SETSID), path)
         for action in actions:
-            _succeed(_add(files, *action), path)
-        no_variables = (ctypes.c_char_p * 1)()
-        _succeed(libc.posix_spawn(ctypes.byref(pid), path, files, attributes, arguments, no_variables), path)
+            _check_errno(_add_file_action(files, *action), path)
+        empty_environment = (ctypes.c_char_p * 1)()
+        _check_errno(
+            libc.posix_spawn(ctypes.byref(pid), path, files, attributes, arguments, empty_environment), path
+        )
     finally:
         libc.posix_spawn_file_actions_destroy(files)
         libc.posix_spawnattr_destroy(attributes)
     return pid.value
 
 
-def _add(files: ctypes.Array[ctypes.c_char], kind: int, descriptor: int, *more: Any) -> int:
+def _add_file_action(files: ctypes.Array[ctypes.c_char], kind: int, descriptor: int, *more: Any) -> int:
     if kind == os.POSIX_SPAWN_OPEN:
         path, flags, mode = more
         added: int = libc.posix_spawn_file_actions_addopen(files, descriptor, os.fsencode(path), flags, mode)
@@ -164,7 +167,7 @@ def _add(files: ctypes.Array[ctypes.c_char], kind: int, descriptor: int, *more: 
     return added
 
 
-def _succeed(errno: int, path: bytes) -> None:
-    """These functions return the error itself."""
+def _check_errno(errno: int, path: bytes) -> None:
+    """Raise OSError if a posix_spawn function returned a non-zero error number."""
     if errno:
         raise OSError(errno, os.strerror(errno), os.fsdecode(path))

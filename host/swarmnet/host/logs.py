@@ -1,7 +1,8 @@
-"""How the daemons log: one line an event to stderr, as logfmt for people or JSON for machines.
+"""Logging for the daemons: one line per event on stderr, as logfmt or JSON.
 
-Events are short phrases, everything that varies is a field. Secrets are SecretBytes, whose repr hides them;
-tracebacks carry no local variables. What others wrote commands no terminal and begins no line.
+An event is a short fixed phrase; variable data goes into fields. Secrets are SecretBytes, whose repr hides
+them, and tracebacks omit local variables. Control characters in untrusted text are neutralized, so they
+cannot drive a terminal or forge a line.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from typing import Final
 from swarmnet.core.text.plain import plain
 from swarmnet.host.imports import without
 
-with without("rich"):  # for consoles, which daemons do not have: a quarter of what their start takes
+with without("rich"):  # daemons have no console, and importing rich takes a quarter of their start-up
     import structlog
     from structlog.typing import Processor
 
 FORMATS: Final = ("logfmt", "json")
 LEVELS: Final = ("debug", "info", "warning", "error")
-_ALWAYS: Final[Sequence[Processor]] = (
+_PROCESSORS: Final[Sequence[Processor]] = (
     structlog.contextvars.merge_contextvars,
     structlog.stdlib.add_log_level,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
@@ -30,32 +31,34 @@ _ALWAYS: Final[Sequence[Processor]] = (
 )
 
 RECENT_LINES: Final = 500
-_MAX_BEHIND: Final = 10_000
-"""Lines; who reads more slowly than the process logs misses the oldest."""
+_MAX_BACKLOG: Final = 10_000
+"""The number of lines buffered for a subscriber. A slower reader loses the oldest."""
 _recent: Final[deque[str]] = deque(maxlen=RECENT_LINES)
-_listeners: Final[list[tuple[deque[str], Callable[[], object]]]] = []
+_subscribers: Final[list[tuple[deque[str], Callable[[], object]]]] = []
 
 
 @contextmanager
 def listening(wake: Callable[[], object]) -> Generator[deque[str]]:
-    """The last lines that this process logged, to which those to come are added; then `wake` is called, in
-    whichever thread logs."""
-    lines = deque(_recent, maxlen=_MAX_BEHIND)
-    listener = lines, wake
-    _listeners.append(listener)
+    """Subscribe to the log: yield a queue of the recent lines, to which new lines are appended.
+
+    `wake` is called after each new line, on the thread that logged it.
+    """
+    lines = deque(_recent, maxlen=_MAX_BACKLOG)
+    subscriber = lines, wake
+    _subscribers.append(subscriber)
     try:
         yield lines
     finally:
-        _listeners.remove(listener)
+        _subscribers.remove(subscriber)
 
 
-def _kept(renderer: Processor) -> Processor:
-    """Passes each line on to a listener, unchanged."""
+def _with_subscribers(renderer: Processor) -> Processor:
+    """Wrap a renderer so that each line also goes to the recent lines and to all subscribers."""
 
     def render(logger: object, name: str, event: structlog.typing.EventDict) -> str:
         line = str(renderer(logger, name, event))
         _recent.append(line)
-        for lines, wake in tuple(_listeners):
+        for lines, wake in tuple(_subscribers):
             lines.append(line)
             wake()
         return line
@@ -64,11 +67,11 @@ def _kept(renderer: Processor) -> Processor:
 
 
 def configure(form: str, level: str) -> None:
-    """Send structlog and the standard library's logging to stderr. KeyError for another level."""
+    """Send structlog and standard library logging to stderr. Raise KeyError for an unknown level."""
     threshold = logging.getLevelNamesMapping()[level.upper()]
-    renderer = _kept(_renderer(form))
+    renderer = _with_subscribers(_renderer(form))
     structlog.configure(
-        processors=[*_ALWAYS, renderer],
+        processors=[*_PROCESSORS, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(threshold),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
@@ -77,7 +80,7 @@ def configure(form: str, level: str) -> None:
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, renderer],
-            foreign_pre_chain=_ALWAYS,
+            foreign_pre_chain=_PROCESSORS,
         )
     )
     logging.basicConfig(handlers=[handler], level=threshold, force=True)

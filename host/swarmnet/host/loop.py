@@ -1,9 +1,9 @@
-"""An event loop on which gRPC keeps going while there is much to do.
+"""An event loop that keeps gRPC from stalling under load.
 
-gRPC has a thread of its own that puts what happened into a queue, and each time writes a byte to a pair of
-sockets. Its reader on the loop takes all of the queue, but one byte. What a busy loop leaves over adds up to
-the some 280 bytes that the sockets hold; then that thread stops, and with it every connection of the process:
-nothing is received, accepted or kept alive until the loop has turned some 200 times. (grpcio 1.85)
+gRPC's poller thread queues each event and writes one byte to a socket pair. The reader on the event loop
+drains the whole queue but reads only one byte. On a busy loop the unread bytes fill the socket (about 280
+bytes), which blocks the poller and with it every connection of the process, until the loop has run some 200
+more iterations. (grpcio 1.85)
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVarTuple
 Ts = TypeVarTuple("Ts")
 
 _READER: Final = "_handle_events"
-_MOST_BYTES: Final = 65536
+_MAX_BYTES: Final = 65536
 
 
 class HasFileno(Protocol):
@@ -32,19 +32,19 @@ class GrpcLoop(asyncio.SelectorEventLoop):
 
 
 def taking_all(fd: int | HasFileno, callback: Callable[[*Ts], Any]) -> Callable[[*Ts], Any]:
-    """What to call in the place of a reader: the same, but of gRPC's."""
-    if not isinstance(fd, socket.socket) or not _is_grpcs(callback):
+    """Wrap gRPC's reader callback so that it drains the wake-up socket. Return other callbacks unchanged."""
+    if not isinstance(fd, socket.socket) or not _is_grpc_reader(callback):
         return callback
     read = fd
 
-    def take_all(*args: *Ts) -> None:
-        """The bytes of everything that is in the queue by now but one, which is the reader's."""
-        if more := len(read.recv(_MOST_BYTES, socket.MSG_PEEK)) - 1:
+    def drain_and_call(*args: *Ts) -> None:
+        """Discard all pending wake-up bytes but one, then call gRPC's reader, which reads that one."""
+        if more := len(read.recv(_MAX_BYTES, socket.MSG_PEEK)) - 1:
             read.recv(more)
         callback(*args)
 
-    return take_all
+    return drain_and_call
 
 
-def _is_grpcs(callback: Callable[..., Any]) -> bool:
+def _is_grpc_reader(callback: Callable[..., Any]) -> bool:
     return isinstance(callback, partial) and getattr(callback.func, "__name__", "") == _READER

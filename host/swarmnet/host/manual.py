@@ -1,4 +1,4 @@
-"""Where the manual is on this host, for messages that name a page of it."""
+"""Paths of the manual's pages, for messages that refer to them."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Final
 
 _INSTALLED: Final = Path("/usr/share/doc/swarmnet")
-"""Where the Debian package has it."""
+"""The directory in which the Debian package installs the manual."""
 
 
 def page(name: str) -> str:
-    """The path of a page; as it is in the repository where the manual is not installed."""
+    """Return the installed path of a manual page, or its path in the repository if it is not installed."""
     installed = _INSTALLED / name
     return str(installed) if installed.is_file() else f"docs/{name}"

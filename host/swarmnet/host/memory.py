@@ -1,13 +1,12 @@
-"""How a daemon's memory gives away nothing but what is in use in it, and is little more than that.
+"""Process settings that wipe freed memory, keep the heap small and disable core dumps.
 
-Secrets pass through bytes objects, protobuf's arenas, gRPC's and netlink's buffers, whose memory nobody wipes
-when it is freed. glibc can do it, in every library at once, but only from the start of a process (mallopt(3),
-M_PERTURB; its thread caches would be left out, so they are off), and Python's own allocator has to leave its
-work to it. Elsewhere than on glibc this does nothing.
+Secrets pass through bytes objects, protobuf arenas, and gRPC and netlink buffers, none of which is wiped when
+freed. glibc can wipe them for all libraries, but only if configured at process start (mallopt(3), M_PERTURB).
+Its thread caches would bypass the wiping, so they are disabled, and Python must use malloc instead of its own
+allocator. These settings have no effect with other C libraries.
 
-The stack is wiped by nobody. When a function of a library is called for the first time, ld.so puts the
-registers there to look for it (LD_BIND_NOW lets it look before the program starts), and with them what was
-copied last. hkdf.py sees to the keys that are derived.
+The stack is never wiped. Lazy binding in ld.so spills the registers, and with them recently copied data, to
+the stack; LD_BIND_NOW prevents that. hkdf.py takes care of derived keys.
 """
 
 from __future__ import annotations
@@ -31,27 +30,29 @@ _HEAP: Final = {_ARENA_MAX: 1, _MMAP_THRESHOLD: 1 << 20, _TRIM_THRESHOLD: 2 << 2
 
 
 def wiping_environment(environment: Mapping[str, str]) -> dict[str, str] | None:
-    """The environment of a process that wipes what it frees; None if this one is."""
+    """Return `environment` plus the variables that wipe freed memory, or None if it already has them."""
     if all(environment.get(name) == value for name, value in _WIPING.items()):
         return None
     return {**environment, **_WIPING}
 
 
 def keep_heap_small() -> None:
-    """Called before there are threads. glibc would give each of them a heap that stays as large as it ever
-    was, and after one large block it would take ever larger ones from there."""
+    """Limit glibc to one malloc arena with fixed thresholds. Call this before starting threads.
+
+    By default each thread gets an arena that never shrinks, and the mmap threshold rises after a large block.
+    """
     if (mallopt := getattr(libc, "mallopt", None)) is not None:
         for setting, value in _HEAP.items():
             mallopt(setting, value)
 
 
 def trim_heap() -> None:
-    """Gives the kernel the free pages in the middle of the heap."""
+    """Return the heap's free pages to the kernel."""
     if (trim := getattr(libc, "malloc_trim", None)) is not None:
         trim(0)
 
 
 def dump_no_core() -> None:
-    """Should this process crash, its memory is not written to a disk. What it starts is as it would be."""
+    """Disable core dumps for this process. Programs that it starts are not affected."""
     if ctypes.CDLL(None, use_errno=True).prctl(_SET_DUMPABLE, 0, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "core dumps of this process cannot be switched off")
+        raise OSError(ctypes.get_errno(), "cannot disable core dumps for this process")

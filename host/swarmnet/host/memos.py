@@ -1,7 +1,7 @@
-"""What functions remember of things that are gone, forgotten after some time.
+"""Periodic clearing of `lru_cache`s that hold mostly stale entries.
 
-functools.lru_cache keeps answers until it is full. Where networks and tasks come and go all day, most of what
-it holds is of no use to anybody, and a daemon's memory grows for hours.
+`lru_cache` keeps results until it is full. When networks and tasks come and go all day, most entries refer to
+deleted objects, and a daemon's memory grows for hours.
 """
 
 from __future__ import annotations
@@ -16,44 +16,43 @@ from swarmnet.host.memory import trim_heap
 
 _CACHE: Final = type(lru_cache(len))
 _PAUSE_S: Final = 1.0
-_ROUND: Final = 20
-"""So many pauses lie between two rounds: in one round, the living are to be asked about again."""
-_FEW: Final = 256
-"""Answers that may always stay."""
+_PAUSES_PER_ROUND: Final = 20
+"""The number of pauses between rounds: long enough for the entries in use to be cached again."""
+_MIN_ENTRIES: Final = 256
+"""The number of entries that a cache may always keep."""
 
 
 class Memo:
-    """One function's answers."""
+    """Tracks one function's cache and clears it when it outgrows its working set."""
 
     def __init__(self, cache: Any) -> None:
         self._cache = cache
-        self._needed: int | None = None
-        """How many it held a turn after it was emptied: what the living need."""
+        self._working_set: int | None = None
+        """The cache's size one round after it was cleared."""
 
     def turn(self) -> None:
-        """Empty it if most of what it holds can only be of the past. The living are asked about again."""
+        """Clear the cache if it has grown to more than about twice its working set."""
         info = self._cache.cache_info()
-        if self._needed is None:
-            self._needed = info.currsize
-        elif info.currsize > 2 * self._needed + _FEW:
+        if self._working_set is None:
+            self._working_set = info.currsize
+        elif info.currsize > 2 * self._working_set + _MIN_ENTRIES:
             self._cache.cache_clear()
-            self._needed = None
+            self._working_set = None
 
 
 async def forget_the_past(pause_s: float = _PAUSE_S) -> None:
-    """Never returns. Functions are looked at one after the other, so that few answers are computed anew at a
-    time."""
+    """Prune all caches periodically, forever. Take one cache at a time, to spread out the recomputation."""
     known: dict[int, Memo] = {}
     while True:
-        await asyncio.sleep(_ROUND * pause_s)
-        for cache in caches():  # some modules are loaded later
+        await asyncio.sleep(_PAUSES_PER_ROUND * pause_s)
+        for cache in caches():  # modules may be imported after start-up
             await asyncio.sleep(pause_s)
             known.setdefault(id(cache), Memo(cache)).turn()
         trim_heap()
 
 
 def caches() -> Sequence[Any]:
-    """The caches of all loaded functions of this package."""
-    ours = [module for name, module in sys.modules.items() if name.startswith("swarmnet.")]
-    found = {id(each): each for module in ours for each in vars(module).values() if type(each) is _CACHE}
+    """Return the `lru_cache` functions of all imported swarmnet modules."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("swarmnet.")]
+    found = {id(each): each for module in modules for each in vars(module).values() if type(each) is _CACHE}
     return list(found.values())

@@ -1,7 +1,7 @@
-"""/metrics, /livez and /readyz of a daemon, on its host's loopback: for Prometheus and whoever watches it.
+"""A daemon's HTTP server for /metrics, /livez and /readyz, on a loopback address.
 
-Threads of their own answer; each asks the event loop for one reading, so a loop that hangs shows as a daemon
-that is not live. Nothing in a reading is secret.
+Requests are served on separate threads. Each asks the event loop for a reading, so a hung loop fails the
+liveness check. Readings contain no secrets.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ from swarmnet.host import disk
 log = structlog.get_logger()
 
 K = TypeVar("K", bound=tuple[str, ...])
-_ANSWER_S: Final = 4.0
-_REQUEST_S: Final = 5.0
+_READING_TIMEOUT_S: Final = 4.0
+_REQUEST_TIMEOUT_S: Final = 5.0
 _TEXT: Final = "text/plain; charset=utf-8"
 
 
 class Reading(Protocol):
-    """A daemon as it is at one moment."""
+    """A point-in-time view of a daemon's readiness and metrics."""
 
     def obstacle(self) -> str:
-        """Why it is not ready; empty when it is."""
+        """Return the reason why the daemon is not ready, or an empty string if it is ready."""
 
     def families(self) -> Iterable[Metric]: ...
 
 
 class MetricsServer:
-    """Made on the event loop that `read` belongs to."""
+    """The metrics and health HTTP server. Create it on the event loop on which `read` must run."""
 
     def __init__(self, read: Callable[[], Awaitable[Reading]], state_dir: Path) -> None:
         self._read = read
@@ -55,13 +55,13 @@ class MetricsServer:
         self._server: ThreadingHTTPServer | None = None
 
     def start(self, address: str) -> None:
-        """Answer at host:port. FailedPrecondition when it cannot be listened at."""
+        """Start serving at host:port. Raise FailedPrecondition if the address cannot be bound."""
         try:
             self._server = _Server(hostport.split(address, 0), _handler(self._reading, self._state_dir))
         except OSError as error:
             raise FailedPrecondition(
                 f"cannot listen at {address} for metrics: {error.strerror}",
-                hint="Give another one on the loopback: --metrics-addr 127.0.0.1:PORT, or '' for none.",
+                hint="Choose another port with --metrics-addr 127.0.0.1:PORT, or '' to disable metrics.",
             ) from error
         threading.Thread(target=self._server.serve_forever, name="metrics", daemon=True).start()
 
@@ -71,15 +71,17 @@ class MetricsServer:
             self._server.server_close()
 
     def _reading(self) -> Reading:
-        """On a thread of the server. TimeoutError when the loop does not answer, another OSError when the
-        kernel does not; SwarmnetError."""
+        """Fetch a reading from the event loop. Runs on a server thread.
+
+        Raise TimeoutError if the loop does not respond, or the OSError or SwarmnetError of the reading.
+        """
 
         async def read() -> Reading:
             return await self._read()
 
         pending = asyncio.run_coroutine_threadsafe(read(), self._loop)
         try:
-            return pending.result(_ANSWER_S)
+            return pending.result(_READING_TIMEOUT_S)
         except futures.CancelledError:
             raise TimeoutError from None
         finally:
@@ -95,36 +97,37 @@ class _Server(ThreadingHTTPServer):
         super().__init__(address, handler)
 
     def server_bind(self) -> None:
-        """Without looking up the host's name, which can take long."""
+        """Bind without HTTPServer's host name lookup, which can be slow."""
         TCPServer.server_bind(self)
 
 
 def _handler(read: Callable[[], Reading], state_dir: Path) -> type[BaseHTTPRequestHandler]:
     class Handler(BaseHTTPRequestHandler):
-        timeout = _REQUEST_S
+        timeout = _REQUEST_TIMEOUT_S
 
         def do_GET(self) -> None:
-            status, kind, body = _answer(self.path, read, state_dir)
+            status, kind, body = _respond(self.path, read, state_dir)
             self.send_response(status)
             self.send_header("Content-Type", kind)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
 
-        def log_message(self, format: str, *args: object) -> None:  # noqa: A002  its name there
-            log.debug("metrics asked for", request=format % args)
+        # the base class's parameter name
+        def log_message(self, format: str, *args: object) -> None:  # noqa: A002
+            log.debug("metrics request", request=format % args)
 
     return Handler
 
 
-def _answer(path: str, read: Callable[[], Reading], state_dir: Path) -> tuple[int, str, bytes]:
-    """Status, content type and body."""
+def _respond(path: str, read: Callable[[], Reading], state_dir: Path) -> tuple[int, str, bytes]:
+    """Return the HTTP status, content type and body for a GET of `path`."""
     if path not in {"/metrics", "/livez", "/readyz"}:
-        return 404, _TEXT, b"/metrics, /livez and /readyz are here\n"
+        return 404, _TEXT, b"not found; use /metrics, /livez or /readyz\n"
     try:
         reading = read()
     except TimeoutError:
-        return 503, _TEXT, b"the event loop does not answer\n"
+        return 503, _TEXT, b"the event loop is not responding\n"
     except (OSError, SwarmnetError) as error:
         return 503, _TEXT, f"{error}\n".encode()
     if path == "/metrics":
@@ -135,7 +138,7 @@ def _answer(path: str, read: Callable[[], Reading], state_dir: Path) -> tuple[in
 
 
 def expose(reading: Reading, state_dir: Path) -> bytes:
-    """Prometheus' text format."""
+    """Render a reading, with process and disk metrics, in the Prometheus text format."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(_Families(reading, state_dir))
@@ -150,9 +153,9 @@ class _Families(Collector):
     def collect(self) -> Iterable[Metric]:
         yield from self._reading.families()
         room = disk.room(self._state_dir)
-        free = "What is free on the disk of the state directory."
+        free = "Free space on the disk of the state directory."
         yield GaugeMetricFamily("swarmnet_disk_free_bytes", free, value=room.free_bytes)
-        low = "With less than that free, the disk is nearly full."
+        low = "Free space below which the disk counts as nearly full."
         yield GaugeMetricFamily("swarmnet_disk_low_bytes", low, value=room.low_bytes)
 
 
@@ -163,7 +166,7 @@ def labelled(
     labels: tuple[str, ...],
     values: Mapping[K, float],
 ) -> Metric:
-    """A gauge or counter for each combination of labels."""
+    """Return a gauge or counter family with one sample for each combination of label values."""
     family = kind(name, help_, labels=labels)
     for each, value in sorted(values.items()):
         family.add_metric(each, value)
@@ -171,7 +174,10 @@ def labelled(
 
 
 def checked_loopback(text: str, default_port: int) -> str:
-    """host:port on the loopback, or empty. InvalidArgument for anything else: whoever reaches it may read."""
+    """Normalize a metrics address to host:port; an empty one stays empty.
+
+    Raise InvalidArgument unless it is a loopback address, because metrics are not authenticated.
+    """
     if not text:
         return ""
     try:
@@ -182,6 +188,6 @@ def checked_loopback(text: str, default_port: int) -> str:
     except ValueError:
         pass
     raise InvalidArgument(
-        f"metrics are served on the loopback only, and {text!r} is not there",
+        f"invalid metrics address {text!r}: metrics are served on the loopback only",
         hint=f"Give an address such as 127.0.0.1:{default_port}, or '' for no metrics.",
     )

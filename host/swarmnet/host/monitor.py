@@ -10,13 +10,13 @@ from swarmnet.host import logs
 
 
 async def log_lines(*, follow: bool) -> AsyncGenerator[str]:
-    """The last ones, and with `follow` those to come, for ever."""
-    news = asyncio.Event()
-    with logs.listening(partial(asyncio.get_running_loop().call_soon_threadsafe, news.set)) as lines:
+    """Yield this process's recent log lines. With `follow`, keep yielding new ones."""
+    logged = asyncio.Event()
+    with logs.listening(partial(asyncio.get_running_loop().call_soon_threadsafe, logged.set)) as lines:
         while True:
             while lines:
                 yield lines.popleft()
             if not follow:
                 return
-            news.clear()
-            await news.wait()
+            logged.clear()
+            await logged.wait()

@@ -1,4 +1,4 @@
-"""The options that both daemons have."""
+"""Command-line options shared by the manager and the worker."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from swarmnet.host import logs
 
 
 def add_common_options(parser: argparse.ArgumentParser, metrics_port: int) -> None:
-    """What it tells its operator, and where."""
+    """Add the metrics and logging options to a daemon's argument parser."""
     parser.add_argument(
         "--metrics-addr",
         default=f"127.0.0.1:{metrics_port}",
         metavar="HOST:PORT",
-        help="address on the loopback for /metrics, /livez, /readyz; '': none; default: %(default)s",
+        help="loopback address for /metrics, /livez and /readyz, or '' to disable; default: %(default)s",
     )
     parser.add_argument(
         "--log-format",
         choices=logs.FORMATS,
         default="logfmt",
-        help="format of the log, on standard error; default: %(default)s",
+        help="format of the log on standard error; default: %(default)s",
     )
     parser.add_argument(
         "--log-level",
         choices=logs.LEVELS,
         default="info",
-        help="lowest level that is logged; default: %(default)s",
+        help="minimum level to log; default: %(default)s",
     )

@@ -1,4 +1,4 @@
-"""What waits to be written to a stream: what comes together shares a message."""
+"""A send queue for a stream that batches small items into shared messages."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ M = TypeVar("M", bound=Message)
 
 
 class Outbox(Generic[M]):
-    """Filled by many, emptied by one writer. Event loop only."""
+    """A queue of outgoing protobuf messages with many producers and one consumer. Event loop only."""
 
     def __init__(self, make: Callable[[], M]) -> None:
         self._make = make
         self._messages: deque[M] = deque()
-        self._room_bytes = 0
+        self._free_bytes = 0
         self._wake = asyncio.Event()
         self._closed = False
 
     def place(self, size_bytes: int) -> M:
-        """The message to add something of that size to, now."""
-        if not self._messages or size_bytes > self._room_bytes:
+        """Return the message to which the caller must immediately add an item of this size."""
+        if not self._messages or size_bytes > self._free_bytes:
             self._messages.append(self._make())
-            self._room_bytes = PIPELINE_SHARED_BYTES
+            self._free_bytes = PIPELINE_SHARED_BYTES
             self._wake.set()
-        self._room_bytes -= size_bytes
+        self._free_bytes -= size_bytes
         return self._messages[-1]
 
     async def take(self) -> M | None:
-        """The next message, once there is one; None when all are taken after `close`."""
+        """Wait for the next message and return it. Return None once the queue is closed and empty."""
         while not self._messages and not self._closed:
             self._wake.clear()
             await self._wake.wait()
         return self._messages.popleft() if self._messages else None
 
     def close(self) -> None:
-        """Nothing is added any more."""
+        """Mark the end of the queue. Queued messages can still be taken."""
         self._closed = True
         self._wake.set()
 
     def left(self) -> list[M]:
-        """What was not taken."""
+        """Return the messages that have not been taken."""
         return list(self._messages)

@@ -1,4 +1,4 @@
-"""The address of this host that others should use."""
+"""Detection and validation of the address that this host advertises."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.datapath.egress import EGRESS
 
 _SIOCGIFADDR: Final = 0x8915
-_SOMEWHERE: Final = ("192.0.2.1", 9)
-"""TEST-NET-1 (RFC 5737): routed like any other place; nothing is sent there."""
+_ROUTE_PROBE: Final = ("192.0.2.1", 9)
+"""An address in TEST-NET-1 (RFC 5737), used only for a route lookup. No packet is sent to it."""
 
 
 def checked(text: str, flag: str) -> str:
-    """An address of this host for others to use. InvalidArgument, naming the flag, unless it is one."""
+    """Normalize an IP address to advertise. Raise InvalidArgument, naming `flag`, if it is not unicast."""
     try:
         address = ip_address(text)
     except ValueError:
@@ -29,12 +29,15 @@ def checked(text: str, flag: str) -> str:
 
 
 def detect(flag: str) -> str:
-    """The default route's source address, else the only one besides loopback. InvalidArgument if neither."""
+    """Return the default route's source address, or else the only non-loopback address.
+
+    Raise InvalidArgument, naming `flag`, if there is neither.
+    """
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(_SOMEWHERE)
+            probe.connect(_ROUTE_PROBE)
             return str(probe.getsockname()[0])
-        except OSError:  # there is no such route
+        except OSError:  # no default route
             candidates = sorted(each for each in addresses() if not ip_address(each).is_loopback)
     if len(candidates) == 1:
         return candidates[0]
@@ -45,12 +48,12 @@ def detect(flag: str) -> str:
 
 
 def addresses() -> set[str]:
-    """The IPv4 addresses of this host's interfaces."""
+    """Return the IPv4 addresses of this host's interfaces."""
     return set(by_interface().values())
 
 
 def by_interface() -> dict[str, str]:
-    """The IPv4 address of each interface that has one (netdevice(7)), but for the tasks' way out."""
+    """Return the IPv4 address of each interface that has one, except the egress bridge (netdevice(7))."""
     addresses = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for name in {name for _, name in socket.if_nameindex()} - {EGRESS}:

@@ -1,6 +1,7 @@
-"""Which of several hosts answer at all: a host without power or cable says nothing, not even no.
+"""TCP probes that order managers by reachability.
 
-Whoever looks for a manager goes by rounds: each one once, the silent ones last, and nobody waits for them.
+A host that is powered off or disconnected does not even refuse a connection. Callers therefore try each
+address once per round, unresponsive ones last, without waiting for them.
 """
 
 from __future__ import annotations
@@ -15,48 +16,48 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
 
 ALONE_S: Final = 0.25
-"""A host is silent after that: the others need not be troubled before."""
+"""How long one probe may run before the remaining addresses are probed too."""
 SILENT_S: Final = 3.0
-"""One packet may be lost: it is sent again after a second (RFC 6298)."""
-_NOBODY: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
+"""The probe timeout. It allows for a lost SYN, which is retransmitted after a second (RFC 6298)."""
+_UNREACHABLE: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)
 
 
 class Port(StrEnum):
-    """What came of connecting to it, in words for an operator."""
+    """The result of a TCP probe. The value is the text shown to operators."""
 
     SILENT = "its host does not answer"
     CLOSED = "connection refused"
     WORTH_TRYING = ""
-    """It is open, or who connects there is told what else is wrong."""
+    """The port is open, or failed in a way that a real connection attempt will explain."""
 
 
 async def in_reach(addresses: Iterable[str]) -> AsyncGenerator[tuple[str, Port]]:
-    """Each address (host:port) once, and what its host says there.
+    """Probe each host:port once and yield it with the result, unresponsive hosts last.
 
-    One after the other while they answer; once one is silent, all others at once. What is under way goes on
-    while the caller deals with one of them. Use it in `aclosing`.
+    Probes run one at a time while hosts respond, and concurrently once one does not. They continue while the
+    caller handles a result, so wrap the generator in `aclosing`.
     """
     waiting = list(dict.fromkeys(addresses))
     silent: list[str] = []
-    asked: dict[str, asyncio.Task[Port]] = {}
+    probes: dict[str, asyncio.Task[Port]] = {}
     try:
-        while waiting or asked:
-            many = len(waiting) if asked or silent else 1
-            asked |= {each: asyncio.create_task(_probe(each)) for each in waiting[:many]}
-            del waiting[:many]
+        while waiting or probes:
+            count = len(waiting) if probes or silent else 1
+            probes |= {each: asyncio.create_task(_probe(each)) for each in waiting[:count]}
+            del waiting[:count]
             limit_s = ALONE_S if waiting else None
-            await asyncio.wait(asked.values(), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
-            for address in [each for each, task in asked.items() if task.done()][:1]:
-                if (port := asked.pop(address).result()) is Port.SILENT:
+            await asyncio.wait(probes.values(), timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            for address in [each for each, task in probes.items() if task.done()][:1]:
+                if (port := probes.pop(address).result()) is Port.SILENT:
                     silent.append(address)
                 else:
                     yield address, port
         for address in silent:
             yield address, Port.SILENT
     finally:
-        for task in asked.values():
+        for task in probes.values():
             task.cancel()
-        await asyncio.gather(*asked.values(), return_exceptions=True)
+        await asyncio.gather(*probes.values(), return_exceptions=True)
 
 
 async def _probe(address: str) -> Port:
@@ -70,6 +71,6 @@ async def _probe(address: str) -> Port:
     except ConnectionRefusedError:
         return Port.CLOSED
     except OSError as error:
-        return Port.SILENT if error.errno in _NOBODY else Port.WORTH_TRYING
+        return Port.SILENT if error.errno in _UNREACHABLE else Port.WORTH_TRYING
     writer.close()
     return Port.WORTH_TRYING

@@ -1,7 +1,7 @@
-"""Filters of system calls for programs of this machine, made by libseccomp.
+"""Seccomp BPF filters for this machine's architecture, compiled with libseccomp for prctl(2).
 
-The library knows each call's number on each architecture, and how to look it up quickly. Compiling takes it
-some 20 ms: who needs a filter often keeps it. What comes out is for prctl(2).
+The library knows the system call numbers of each architecture and builds an efficient lookup. Compiling takes
+about 20 ms, so callers should cache filters that they use often.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ _ERRNO: Final = 0x00050000
 _BAD_ARCHITECTURE: Final = 2
 _OPTIMIZE: Final = 8
 _BINARY_TREE: Final = 2
-_SAME_CALLS_IN_32_BIT: Final = {0xC000003E: 0x40000003, 0xC00000B7: 0x40000028}
+_COMPAT_ARCHITECTURE: Final = {0xC000003E: 0x40000003, 0xC00000B7: 0x40000028}
 """x86-64 runs programs for i386, and aarch64 those for arm."""
 NOT_EQUAL, EQUAL, MASKED_EQUAL = 1, 4, 7
 
 
 class Condition(ctypes.Structure):
-    """A condition on one argument: its number, the comparison, and the values. MASKED_EQUAL has the mask
-    first."""
+    """A test of one system call argument. For MASKED_EQUAL, `first` is the mask, `second` the value."""
 
     _fields_ = (
         ("argument", ctypes.c_uint),
@@ -44,12 +43,12 @@ class Condition(ctypes.Structure):
 class Rule(NamedTuple):
     call: str
     error: int = 0
-    """What the program is told instead; 0: the call is made."""
+    """The errno that the call fails with; 0 allows the call."""
     condition: Condition | None = None
 
 
 def calls(newest: int) -> set[str]:
-    """The names of all up to that number that the library knows."""
+    """Return the names of the system calls that libseccomp knows, up to number `newest`."""
     library = _load()
     names = set()
     for architecture in _architectures(library):
@@ -61,29 +60,29 @@ def calls(newest: int) -> set[str]:
 
 
 def compiled(rules: Iterable[Rule]) -> bytes:
-    """To every other call the kernel answers that it has none such. OSError: what is missing to do so."""
+    """Compile the rules to a BPF filter in which unlisted calls fail with ENOSYS. May raise OSError."""
     actions = ((call, _ERRNO | error if error else _ALLOW, condition) for call, error, condition in rules)
     return _compiled(actions, _ERRNO | errno.ENOSYS)
 
 
 def handing_over(names: Iterable[str]) -> bytes:
-    """Hands these calls to another process (seccomp_unotify(2)), and allows all others. OSError."""
+    """Compile a filter that sends these calls to a supervisor (seccomp_unotify(2)) and allows all others."""
     return _compiled(((name, _NOTIFY, None) for name in names), _ALLOW)
 
 
-def _compiled(actions: Iterable[tuple[str, int, Condition | None]], otherwise: int) -> bytes:
+def _compiled(actions: Iterable[tuple[str, int, Condition | None]], default_action: int) -> bytes:
     library = _load()
-    context = ctypes.c_void_p(library.seccomp_init(otherwise))
+    context = ctypes.c_void_p(library.seccomp_init(default_action))
     try:
-        _succeed(library.seccomp_attr_set(context, _BAD_ARCHITECTURE, otherwise))
-        _succeed(library.seccomp_attr_set(context, _OPTIMIZE, _BINARY_TREE))
+        _check(library.seccomp_attr_set(context, _BAD_ARCHITECTURE, default_action))
+        _check(library.seccomp_attr_set(context, _OPTIMIZE, _BINARY_TREE))
         for architecture in _architectures(library)[1:]:
-            _succeed(library.seccomp_arch_add(context, architecture))
+            _check(library.seccomp_arch_add(context, architecture))
         for call, action, condition in actions:
             number = library.seccomp_syscall_resolve_name(call.encode())
             conditions = () if condition is None else (ctypes.byref(condition),)
             count = len(conditions)
-            _succeed(library.seccomp_rule_add_array(context, action, number, count, *(conditions or (None,))))
+            _check(library.seccomp_rule_add_array(context, action, number, count, *(conditions or (None,))))
         return _exported(library, context)
     finally:
         library.seccomp_release(context)
@@ -92,7 +91,7 @@ def _compiled(actions: Iterable[tuple[str, int, Condition | None]], otherwise: i
 def _exported(library: ctypes.CDLL, context: ctypes.c_void_p) -> bytes:
     memory = memfd_create("filter")
     try:
-        _succeed(library.seccomp_export_bpf(context, memory))
+        _check(library.seccomp_export_bpf(context, memory))
         return os.pread(memory, os.fstat(memory).st_size, 0)
     finally:
         os.close(memory)
@@ -114,10 +113,10 @@ def _load() -> ctypes.CDLL:
 
 def _architectures(library: ctypes.CDLL) -> tuple[int, ...]:
     native: int = library.seccomp_arch_native()
-    return (native, _SAME_CALLS_IN_32_BIT[native]) if native in _SAME_CALLS_IN_32_BIT else (native,)
+    return (native, _COMPAT_ARCHITECTURE[native]) if native in _COMPAT_ARCHITECTURE else (native,)
 
 
-def _succeed(result: int) -> None:
-    """These functions return the negative error itself."""
+def _check(result: int) -> None:
+    """Raise OSError if a libseccomp function returned a negative error number."""
     if result < 0:
-        raise OSError(-result, f"libseccomp makes no filter of system calls: {os.strerror(-result)}")
+        raise OSError(-result, f"libseccomp cannot build the system call filter: {os.strerror(-result)}")

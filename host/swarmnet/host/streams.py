@@ -1,7 +1,7 @@
-"""Calls of `grpc.aio` that send a stream, and keep the status with which their server ended them.
+"""A workaround that preserves the server's status on client-streaming `grpc.aio` calls.
 
-A write fails when the server has just ended the call. gRPC then puts INTERNAL in the place of the server's
-status (its issue 36066): a refusal loses its reason, and a call that ended well looks broken.
+A write fails if the server has just ended the call. gRPC then replaces the server's status with INTERNAL
+(grpc issue 36066), so a rejection loses its reason and a successful call appears to have failed.
 """
 
 from __future__ import annotations
@@ -11,18 +11,21 @@ from typing import Any, Final, TypeVar
 
 CallT = TypeVar("CallT")
 STATUS_WAIT_S: Final = 2.0
-"""A status comes only after all answers are read. A writer waits no longer than this for a slow reader."""
+"""How long a failed writer waits for the server's status, which arrives only after all responses are read."""
 
 
 def keeping_status(call: CallT) -> CallT:
-    """Returns the call, which must be new. One that is not built as grpcio 1.85 builds it stays as it is."""
+    """Patch a new streaming call so that a failed write does not hide the server's status, and return it.
+
+    A call whose internals differ from those of grpcio 1.85 is left unchanged.
+    """
     if hasattr(inner := getattr(call, "_cython_call", None), "set_internal_error"):
         vars(call)["_cython_call"] = _StatusKeeper(inner)
     return call
 
 
 class _StatusKeeper:
-    """Stands in for the call of gRPC's core: its public interface has no way to the status that was lost."""
+    """A proxy for gRPC's internal call object that delays `set_internal_error` until the status arrives."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner

@@ -1,5 +1,4 @@
-"""What whoever started this process wants to know, and what it holds for the next one: systemd, by
-sd_notify(3) and its store of file descriptors."""
+"""systemd integration: status notifications (sd_notify(3)) and the file descriptor store."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ _FIRST: Final = 3
 
 
 def notify(state: str, descriptors: Sequence[int] = ()) -> None:
-    """`READY=1`, `STOPPING=1`; to nobody if nobody asked for it. OSError if it cannot be told."""
+    """Send a state such as `READY=1` to systemd, if NOTIFY_SOCKET is set. Raise OSError on failure."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
@@ -23,17 +22,20 @@ def notify(state: str, descriptors: Sequence[int] = ()) -> None:
 
 
 def entrust(name: str, descriptors: Sequence[int]) -> None:
-    """Have these open while this process is started again: the next one `inherited` them."""
+    """Store descriptors in systemd under `name`, so that they stay open across a restart of this daemon."""
     notify(f"FDSTORE=1\nFDPOLL=0\nFDNAME={name}", descriptors)
 
 
 def take_back(name: str) -> None:
-    """Nobody needs them any more."""
+    """Remove the descriptors stored under `name` from systemd's store."""
     notify(f"FDSTOREREMOVE=1\nFDNAME={name}")
 
 
 def inherited(environment: MutableMapping[str, str], first: int = _FIRST) -> dict[str, list[int]]:
-    """What earlier processes entrusted, by name; once. No child of this process has them."""
+    """Return the descriptors that systemd passed to this process, by name, and make them close-on-exec.
+
+    This removes the LISTEN_* variables from `environment`, so a second call returns nothing.
+    """
     pid, count = environment.pop("LISTEN_PID", ""), environment.pop("LISTEN_FDS", "0")
     names = environment.pop("LISTEN_FDNAMES", "").split(":")
     sockets: dict[str, list[int]] = {}

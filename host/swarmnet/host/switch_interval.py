@@ -1,4 +1,4 @@
-"""How long one thread computes while others wait for Python's lock."""
+"""Sharing of the GIL between the event loop and CPU-bound threads."""
 
 from __future__ import annotations
 
@@ -7,27 +7,30 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-_TURN_S: Final = 0.0005
-_REST_S: Final = 0.001
+_SWITCH_INTERVAL_S: Final = 0.0005
+_SLEEP_S: Final = 0.001
 
 
 def set_switch_interval() -> None:
-    """With Python's own 5 ms, each step of the event loop takes that much longer while another thread
-    computes: one that encodes a manager's snapshot, or programs a worker's data path."""
-    sys.setswitchinterval(_TURN_S)
+    """Shorten the interpreter's thread switch interval.
+
+    The default of 5 ms delays each event loop step by that much while another thread encodes a snapshot or
+    programs the data path.
+    """
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
 
 
 def joined(parts: Iterable[bytes]) -> bytes:
-    """For a thread beside the event loop's: have the parts made a few at a time, and rest in between.
+    """Concatenate lazily produced parts on a background thread, sleeping regularly to release the GIL.
 
-    Compiled code (core/compile.py) lets no other thread run until it ends. And to one that computes without a
-    rest, whoever lets go of the interpreter for a moment, to send something, loses a turn each time.
+    Compiled code (core/compile.py) holds the GIL until it returns. And while a thread computes without pause,
+    the event loop waits a whole switch interval after each of its I/O calls.
     """
     taken: list[bytes] = []
-    rest_at = time.monotonic() + _TURN_S
+    sleep_at = time.monotonic() + _SWITCH_INTERVAL_S
     for part in parts:
         taken.append(part)
-        if time.monotonic() >= rest_at:
-            time.sleep(_REST_S)
-            rest_at = time.monotonic() + _TURN_S
+        if time.monotonic() >= sleep_at:
+            time.sleep(_SLEEP_S)
+            sleep_at = time.monotonic() + _SWITCH_INTERVAL_S
     return b"".join(taken)

@@ -1,8 +1,8 @@
-"""Traces, for whoever collects them: the extra swarmnet[otel], and the variable OTEL_EXPORTER_OTLP_ENDPOINT.
+"""OpenTelemetry tracing, enabled by OTEL_EXPORTER_OTLP_ENDPOINT and the swarmnet[otel] extra.
 
-Without the variable nothing of OpenTelemetry is imported, and a span is nothing. A span tells names, ids and
-reasons of errors: never a request, an answer or the text of an error. The span that a
-call is in goes along with it to another process, as W3C's Trace Context writes it.
+Without the variable, OpenTelemetry is not imported and spans are no-ops. Spans record names, IDs and error
+reasons, never a request, a response or an error's text. The current span is propagated to other processes as
+W3C Trace Context.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 _VARIABLES: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 _OFF: Final = nullcontext()
 TRACEPARENT: Final = "traceparent"
-"""The key of a call's metadata that names the span it was made in."""
-_HERE: Final = ContextVar(TRACEPARENT, default="")
+"""The gRPC metadata key that carries the caller's span."""
+_CURRENT: Final = ContextVar(TRACEPARENT, default="")
 
 
 class ServedCall(Protocol):
@@ -36,7 +36,7 @@ class Tracing:
         self.tracer: Tracer | None = None
 
     def start(self, daemon: str, environment: Mapping[str, str]) -> None:
-        """FailedPrecondition when traces are asked for, and the extra is not installed."""
+        """Start exporting traces if configured. Raise FailedPrecondition if OpenTelemetry is missing."""
         if _is_off(environment) or not any(environment.get(each) for each in _VARIABLES):
             return
         try:
@@ -46,8 +46,8 @@ class Tracing:
             from opentelemetry.sdk.trace.export import BatchSpanProcessor
         except ImportError as error:
             raise FailedPrecondition(
-                f"traces are asked for by {_VARIABLES[0]}, and {error.name} is not installed",
-                hint="`pip install 'swarmnet[otel]'`, or unset the variable.",
+                f"tracing is enabled by {_VARIABLES[0]}, but {error.name} is not installed",
+                hint="Run `pip install 'swarmnet[otel]'`, or unset the variable.",
             ) from None
         release = version("swarmnet")
         resource = Resource.create({"service.name": daemon, "service.version": release})
@@ -56,8 +56,7 @@ class Tracing:
         self.tracer = provider.get_tracer("swarmnet", release)
 
     def span(self, name: str, call: ServedCall) -> AbstractContextManager[None]:
-        """A span for the block that serves the call. Its parent is the caller's span, if the call names
-        one."""
+        """Return a context manager that traces the handling of `call`, as a child of the caller's span."""
         if self.tracer is None:
             return _OFF
         metadata = call.invocation_metadata() or ()
@@ -66,15 +65,15 @@ class Tracing:
 
     @staticmethod
     def here() -> str:
-        """The span that this runs in, for who is called from it; empty without one."""
-        return _HERE.get()
+        """Return the current span's traceparent header for outgoing calls, or an empty string."""
+        return _CURRENT.get()
 
 
 TRACING: Final = Tracing()
 
 
 def _is_off(environment: Mapping[str, str]) -> bool:
-    """OpenTelemetry's own switches turn tracing off, whatever else is set."""
+    """Report whether OTEL_SDK_DISABLED or OTEL_TRACES_EXPORTER turns tracing off."""
     disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
     return disabled or environment.get("OTEL_TRACES_EXPORTER", "").strip().lower() == "none"
 
@@ -85,12 +84,12 @@ def _span(tracer: Tracer, name: str, parent: str) -> Iterator[None]:
     from opentelemetry.trace import StatusCode, set_span_in_context
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    written = TraceContextTextMapPropagator()
-    # Never in the span that happens to be around: what serves a call may have been started by another one.
-    span = tracer.start_span(name, written.extract({TRACEPARENT: parent}, Context()))
+    propagator = TraceContextTextMapPropagator()
+    # Ignore the ambient span: the task that serves this call may have been started by another call.
+    span = tracer.start_span(name, propagator.extract({TRACEPARENT: parent}, Context()))
     carrier: dict[str, str] = {}
-    written.inject(carrier, set_span_in_context(span, Context()))
-    outside = _HERE.set(carrier.get(TRACEPARENT, ""))  # a tracer may make spans that nobody is told of
+    propagator.inject(carrier, set_span_in_context(span, Context()))
+    token = _CURRENT.set(carrier.get(TRACEPARENT, ""))  # empty if the span is not propagated
     try:
         yield
     except BaseException as error:
@@ -99,5 +98,5 @@ def _span(tracer: Tracer, name: str, parent: str) -> Iterator[None]:
         span.set_status(StatusCode.ERROR)
         raise
     finally:
-        _HERE.reset(outside)
+        _CURRENT.reset(token)
         span.end()

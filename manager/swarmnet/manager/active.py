@@ -346,13 +346,13 @@ class ActiveManager:
 
     def is_doubled(self) -> bool:
         """Whether another host is this manager, and the others listen to that one."""
-        return self._raft is not None and self._raft.rival() != ""
+        return self._raft is not None and self._raft.duplicate_address() != ""
 
     def trouble(self) -> str:
         """Why this manager does not take part yet, and what to do; empty when it does."""
         if self._raft is None or not (missing := self._raft.missing()):
             return ""
-        if rival := self._raft.rival():
+        if rival := self._raft.duplicate_address():
             return (
                 f"another host, at {rival}, is this manager, too: one directory is a copy of the other. That "
                 "one is in use: keep it. If nothing is missing there (`swarmnet service ls`): `swarmnet "

@@ -1,4 +1,4 @@
-"""The Python client: typed calls over one stream; the next manager when one is lost; what is known then."""
+"""The Python client: typed calls over one stream, failover between managers, and the errors that result."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -40,8 +41,8 @@ REMOVE = control.GetRequest(ref="c")
 
 
 @pytest.fixture(autouse=True)
-def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first manager is the nearest one also on a machine that keeps it waiting."""
+def long_probe_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the probe timeouts, so that the first manager is chosen even on a slow machine."""
     monkeypatch.setattr(reachability, "ALONE_S", TIMEOUT_S)
     monkeypatch.setattr(reachability, "SILENT_S", TIMEOUT_S)
     monkeypatch.setattr(managers, "_CONNECT_S", TIMEOUT_S)
@@ -49,7 +50,7 @@ def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def swarms(tmp_path: Path) -> AsyncIterator[list[tuple[MadeUpSwarm, Listeners]]]:
-    """Two managers that both answer."""
+    """Return two running fake managers."""
     async with AsyncExitStack() as stack:
         made = []
         for name in "ab":
@@ -65,7 +66,7 @@ async def client(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> AsyncIterator[C
         yield client
 
 
-def test_every_unary_call_of_the_api_has_its_name_and_messages() -> None:
+def test_every_unary_rpc_is_declared_with_its_message_types() -> None:
     wanted = {
         method.name: method
         for method in control.DESCRIPTOR.services_by_name["Control"].methods
@@ -103,24 +104,26 @@ async def test_the_managers_error_is_raised(client: Client) -> None:
     assert (caught.value.message, caught.value.hint) == ("network n1 not found", "Look at the list.")
 
 
-async def test_it_finds_a_manager_that_runs(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
+async def test_client_skips_a_manager_that_is_down(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
     addresses = [f"127.0.0.1:{free_port()}", swarms[0][1].nodes]
     async with Client(addresses, IDENTITY, timeout_s=TIMEOUT_S) as client:
         configs = await asyncio.gather(*(client.GetConfig(READ) for _ in range(10)))
     assert len(configs) == 10
 
 
-def test_without_an_event_loop_it_waits_for_no_silent_manager(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nearest, "_SILENT_S", 10 * TIMEOUT_S)
+def test_blocking_search_does_not_wait_for_an_unresponsive_manager(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nearest, "_CONNECT_TIMEOUT_S", 10 * TIMEOUT_S)
     refusing = f"127.0.0.1:{free_port()}"
     with silent_address() as silent, socket.create_server(("127.0.0.1", 0)) as server:
         there = f"127.0.0.1:{server.getsockname()[1]}"
-        assert nearest.first_in_reach([silent, refusing, there]) == (there, "")
-    assert nearest.first_in_reach([refusing, refusing]) == ("", "connection refused")
+        assert nearest.first_reachable([silent, refusing, there]) == (there, "")
+    assert nearest.first_reachable([refusing, refusing]) == ("", "connection refused")
 
 
-async def test_without_any_manager_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tries, "_FIRST_PAUSE_S", float("inf"))  # the first try is the last
+async def test_calls_fail_with_unavailable_if_no_manager_is_reachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tries, "_FIRST_PAUSE_S", float("inf"))  # disables retries
     async with Client([f"127.0.0.1:{free_port()}"], IDENTITY) as client:
         for call in (client.GetConfig(READ), client.UpdateConfig(WRITE), client.RemoveConfig(REMOVE)):
             with pytest.raises(Unavailable, match="cannot connect to the manager at 127"):
@@ -134,7 +137,7 @@ async def test_root_on_the_managers_host_needs_no_identity(
         await client.GetConfig(READ)
 
 
-async def test_others_do(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
+async def test_tcp_connection_needs_an_identity(swarms: list[tuple[MadeUpSwarm, Listeners]]) -> None:
     async with Client([swarms[0][1].nodes]) as client:
         with pytest.raises(InvalidArgument, match="no client certificate"):
             await client.GetConfig(READ)
@@ -154,7 +157,7 @@ async def test_identity_comes_from_files(tmp_path: Path) -> None:
     )
 
 
-async def under_way(swarm: MadeUpSwarm, count: int) -> None:
+async def wait_for_calls(swarm: MadeUpSwarm, count: int) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         while True:
             if len(swarm.answers.begun) == count:
@@ -163,14 +166,14 @@ async def under_way(swarm: MadeUpSwarm, count: int) -> None:
 
 
 @pytest.mark.parametrize("method", ["GetConfig", "UpdateConfig"])
-async def test_a_lost_call_that_is_safe_goes_on_at_the_next_manager(
+async def test_repeatable_call_is_retried_on_the_next_manager(
     method: str, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
     call: Any = client.GetConfig(READ) if method == "GetConfig" else client.UpdateConfig(WRITE)
     calling = asyncio.create_task(call)
-    await under_way(first, 1)
+    await wait_for_calls(first, 1)
     await first.pipelines.end(0.0)
     await calling
     assert second.answers.begun == ["c"]
@@ -178,14 +181,14 @@ async def test_a_lost_call_that_is_safe_goes_on_at_the_next_manager(
         assert [each.request_ids for each in (first.answers, second.answers)] == [["mine"], ["mine"]]
 
 
-async def test_a_request_id_is_made_up_and_stays_the_same(
+async def test_generated_request_id_is_kept_across_retries(
     client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
     request = control.UpdateConfigRequest(ref="c")
     calling = asyncio.create_task(client.UpdateConfig(request))
-    await under_way(first, 1)
+    await wait_for_calls(first, 1)
     await first.pipelines.end(0.0)
     await calling
     assert request.request_id == ""
@@ -195,13 +198,13 @@ async def test_a_request_id_is_made_up_and_stays_the_same(
     assert second.answers.request_ids[0] != second.answers.request_ids[1]
 
 
-async def test_a_lost_call_that_is_not_safe_is_unknown(
+async def test_lost_unrepeatable_call_raises_outcome_unknown(
     client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
     first.answers.gate.clear()
     calling = asyncio.create_task(client.RemoveConfig(REMOVE))
-    await under_way(first, 1)
+    await wait_for_calls(first, 1)
     await first.pipelines.end(0.0)
     with pytest.raises(OutcomeUnknown, match="RemoveConfig may or may not have taken effect"):
         await calling
@@ -209,7 +212,7 @@ async def test_a_lost_call_that_is_not_safe_is_unknown(
 
 
 @pytest.mark.slow
-async def test_what_surely_did_nothing_is_asked_again(
+async def test_call_without_effect_is_retried_on_the_next_manager(
     client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
@@ -220,7 +223,7 @@ async def test_what_surely_did_nothing_is_asked_again(
 
 @pytest.mark.parametrize("failure", [NoLeader(), NotFound("no such config: c")])
 @pytest.mark.slow
-async def test_an_open_try_stays_open_whatever_the_next_one_says(
+async def test_unknown_outcome_is_not_hidden_by_a_later_error(
     failure: SwarmnetError, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     (first, _), (second, _) = swarms
@@ -228,7 +231,7 @@ async def test_an_open_try_stays_open_whatever_the_next_one_says(
     first.answers.gate.clear()
     second.unrecognized = failure
     calling = asyncio.create_task(client.UpdateConfig(WRITE, timeout_s=2.0))
-    await under_way(first, 2)
+    await wait_for_calls(first, 2)
     first.unrecognized = failure
     await first.pipelines.end(0.0)
     with pytest.raises(OutcomeUnknown):
@@ -238,14 +241,14 @@ async def test_an_open_try_stays_open_whatever_the_next_one_says(
 @pytest.mark.parametrize(
     ("method", "error"), [("GetConfig", DeadlineExceeded), ("UpdateConfig", OutcomeUnknown)]
 )
-async def test_time_that_is_over(
+async def test_timeout_is_deadline_exceeded_for_reads_and_outcome_unknown_for_writes(
     method: str,
     error: type[SwarmnetError],
     client: Client,
     swarms: list[tuple[MadeUpSwarm, Listeners]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pipe, "_LATE_S", TIMEOUT_S)  # the manager says so, however late it comes to it
+    monkeypatch.setattr(pipe, "_TIMEOUT_MARGIN_S", TIMEOUT_S)  # wait for the manager's own error
     await client.GetConfig(READ)  # connected from here on
     swarms[0][0].answers.gate.clear()
     call: Any = client.GetConfig if method == "GetConfig" else client.UpdateConfig
@@ -253,19 +256,19 @@ async def test_time_that_is_over(
         await call(READ if method == "GetConfig" else WRITE, timeout_s=0.5)
 
 
-async def test_calls_under_way_end_when_it_is_closed(
+async def test_close_fails_calls_in_flight(
     client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]]
 ) -> None:
     swarms[0][0].answers.gate.clear()
     calling = asyncio.create_task(client.RemoveConfig(REMOVE))
-    await under_way(swarms[0][0], 1)
+    await wait_for_calls(swarms[0][0], 1)
     await client.close()
     with pytest.raises(OutcomeUnknown):
         await calling
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])
-async def test_a_watch_goes_on_at_the_next_manager(
+async def test_watch_resumes_on_the_next_manager(
     kind: str, client: Client, swarms: list[tuple[MadeUpSwarm, Listeners]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (first, _), (second, _) = swarms
@@ -274,7 +277,7 @@ async def test_a_watch_goes_on_at_the_next_manager(
     async def until_lost(request: control.WatchRequest, context: Any) -> AsyncIterator[control.WatchEvent]:
         yield control.WatchEvent(index=5)
         yield control.WatchEvent(network=types.Network(name="a"), index=6)
-        yield control.WatchEvent(network=types.Network(name="b"))  # of a change that is not told whole
+        yield control.WatchEvent(network=types.Network(name="b"))  # part of an incomplete change
         raise Unavailable("the manager is leaving")
 
     async def onwards(request: control.WatchRequest, context: Any) -> AsyncIterator[control.WatchEvent]:
@@ -285,20 +288,20 @@ async def test_a_watch_goes_on_at_the_next_manager(
 
     monkeypatch.setattr(first.answers, "Watch", until_lost)
     monkeypatch.setattr(second.answers, "Watch", onwards)
-    told: list[str] = []
+    names: list[str] = []
 
     async def follow() -> None:
         async for event in client.watch(control.OBJECT_KIND_NETWORK):
-            told.append(event.network.name)
+            names.append(event.network.name)
 
     def follow_blocking() -> None:
         with blocking(swarms) as swarm:
-            told.extend(event.network.name for event in swarm.watch(control.OBJECT_KIND_NETWORK))
+            names.extend(event.network.name for event in swarm.watch(control.OBJECT_KIND_NETWORK))
 
     with pytest.raises(MissedChanges):
         await (follow() if kind == "asyncio" else asyncio.to_thread(follow_blocking))
     assert asked == [6]
-    assert kind == "blocking" or told == ["", "a", "b", "b", "c"]
+    assert kind == "blocking" or names == ["", "a", "b", "b", "c"]
 
 
 def blocking(swarms: list[tuple[MadeUpSwarm, Listeners]], timeout_s: float = TIMEOUT_S) -> BlockingClient:
@@ -306,7 +309,7 @@ def blocking(swarms: list[tuple[MadeUpSwarm, Listeners]], timeout_s: float = TIM
 
 
 @pytest.mark.slow
-async def test_without_an_event_loop_the_same_calls_return_their_answers(
+async def test_blocking_client_returns_responses_and_fails_over(
     swarms: list[tuple[MadeUpSwarm, Listeners]],
 ) -> None:
     (first, _), (second, _) = swarms
@@ -321,15 +324,15 @@ async def test_without_an_event_loop_the_same_calls_return_their_answers(
     assert (first.answers.begun, second.answers.begun) == (["c", "c"], ["c", "c"])
 
 
-def test_each_page_has_the_clients_time_and_all_together_that_of_the_call(
+def test_default_timeout_is_per_page_and_explicit_timeout_is_per_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = [0.0]
     monkeypatch.setattr("swarmnet.client.blocking.time.monotonic", lambda: clock[0])
 
     class Slow(BlockingClient):
-        def _ask(self, tries: tries.Tries) -> bytes:
-            """Seven seconds for each of three pages."""
+        def _attempt(self, tries: tries.RetryState) -> bytes:
+            """Take seven seconds for each of three pages."""
             clock[0] += 7
             if clock[0] > tries.ends_at:
                 raise DeadlineExceeded("too late")
@@ -343,13 +346,41 @@ def test_each_page_has_the_clients_time_and_all_together_that_of_the_call(
         client.ListNetworks(control.ListRequest(), timeout_s=10)
 
 
-def test_who_asks_for_one_page_gets_that_page() -> None:
+def test_explicit_page_size_returns_a_single_page() -> None:
     tokens = ["more", ""]
 
     class Paged(BlockingClient):
-        def _ask(self, tries: tries.Tries) -> bytes:
+        def _attempt(self, tries: tries.RetryState) -> bytes:
             assert control.ListRequest.FromString(tries.request).page_size == 2
             return control.ListNetworksResponse(next_page_token=tokens.pop(0)).SerializeToString()
 
     page = Paged(["unix:x"]).ListNetworks(control.ListRequest(page_size=2))
     assert page == control.ListNetworksResponse(next_page_token="more")
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "new"),
+    [
+        ("control", "Asking", "AsyncInvoker"),
+        ("control", "Waiting", "BlockingInvoker"),
+        ("control", "Dialogue", "BidiStream"),
+        ("failures", "Ended", "RpcFailure"),
+        ("failures", "why", "translate_error"),
+        ("nearest", "first_in_reach", "first_reachable"),
+        ("tries", "UNDONE", "NOT_APPLIED"),
+        ("tries", "PASSING", "TRANSIENT"),
+        ("tries", "Tries", "RetryState"),
+    ],
+)
+def test_names_from_earlier_releases_are_aliases(module: str, old: str, new: str) -> None:
+    names = vars(import_module(f"swarmnet.client.{module}"))
+    assert names[old] is names[new]
+
+
+def test_place_keeps_its_released_interface() -> None:
+    place = tries.Place([], after=0, patience_s=1.0, now=0.0)
+    place.told(control.WatchEvent(index=7), now=5.0)
+    assert place.request.after == 7
+    assert place.pause_after(Unavailable("down"), 5.5) > 0
+    with pytest.raises(Unavailable):
+        place.pause_after(Unavailable("down"), 6.5)

@@ -1,4 +1,4 @@
-"""What somebody else ends hears why; what is merely cancelled does not."""
+"""`Cancellable.end` raises its error in the block; ordinary cancellation is unaffected."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from swarmnet.host.cancellation import Cancellable
 
 
-async def test_it_raises_the_first_reason_and_the_task_goes_on() -> None:
+async def test_end_raises_the_first_error_and_the_task_continues() -> None:
     work, begun = Cancellable(), asyncio.Event()
 
     async def do() -> str:
@@ -26,10 +26,10 @@ async def test_it_raises_the_first_reason_and_the_task_goes_on() -> None:
     work.end(ValueError("first"))
     work.end(ValueError("second"))
     assert await task == "first"
-    work.end(ValueError("over"))  # nobody is there
+    work.end(ValueError("over"))  # no effect outside the block
 
 
-async def test_a_task_that_is_cancelled_stays_so() -> None:
+async def test_ordinary_cancellation_propagates() -> None:
     begun = asyncio.Event()
 
     async def do() -> None:

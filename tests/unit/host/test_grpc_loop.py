@@ -1,4 +1,4 @@
-"""gRPC's thread is not held up by what its reader leaves behind."""
+"""Unread wake-up bytes do not block gRPC's poller thread."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from swarmnet.manager.main import ManagerLoop
 CALLS = 50
 
 
-def unread(told: socket.socket) -> int:
+def unread(wakeup: socket.socket) -> int:
     count = array.array("i", [0])
-    fcntl.ioctl(told, termios.FIONREAD, count)
+    fcntl.ioctl(wakeup, termios.FIONREAD, count)
     return count[0]
 
 
@@ -35,32 +35,32 @@ class Echo(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(lambda request, context: request)
 
 
-async def answers_come_while_the_loop_is_busy(address: str, grpcs: list[socket.socket]) -> None:
+async def answers_come_while_the_loop_is_busy(address: str, sockets: list[socket.socket]) -> None:
     async with grpc.aio.insecure_channel(address) as channel:
         echo: Any = channel.unary_unary("/test/Echo")
         await echo(b"connected")
-        (told,) = grpcs
+        (wakeup,) = sockets
         calls = [asyncio.ensure_future(echo(b"x")) for _ in range(CALLS)]
         await asyncio.sleep(0)
         deadline = time.monotonic() + TIMEOUT_S
-        while unread(told) < CALLS:  # the loop does nothing else meanwhile
-            assert time.monotonic() < deadline, unread(told)
+        while unread(wakeup) < CALLS:  # the loop does nothing else meanwhile
+            assert time.monotonic() < deadline, unread(wakeup)
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert unread(told) < CALLS / 2
+        assert unread(wakeup) < CALLS / 2
         assert await asyncio.gather(*calls) == [b"x"] * CALLS
 
 
 @pytest.mark.parametrize("kind", [GrpcLoop, ManagerLoop])
-def test_one_look_takes_all_that_grpcs_thread_has_told(
+def test_one_read_drains_grpcs_wakeup_socket(
     kind: type[GrpcLoop | ManagerLoop], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    grpcs: list[socket.socket] = []
+    sockets: list[socket.socket] = []
     add_reader = kind.add_reader
 
     def watched(self: Any, fd: Any, callback: Callable[..., Any], *args: Any) -> None:
         if isinstance(fd, socket.socket):
-            grpcs.append(fd)
+            sockets.append(fd)
         add_reader(self, fd, callback, *args)
 
     monkeypatch.setattr(kind, "add_reader", watched)
@@ -69,5 +69,5 @@ def test_one_look_takes_all_that_grpcs_thread_has_told(
     server.add_insecure_port(address)
     server.start()
     with asyncio.Runner(loop_factory=kind) as runner:
-        runner.run(answers_come_while_the_loop_is_busy(address, grpcs))
+        runner.run(answers_come_while_the_loop_is_busy(address, sockets))
     server.stop(None)

@@ -1,4 +1,4 @@
-"""What a daemon's threads needed once goes back to the kernel."""
+"""Memory that a daemon's threads have freed is returned to the kernel."""
 
 from __future__ import annotations
 
@@ -36,6 +36,6 @@ def kept_mib(how: str) -> int:
     return int(subprocess.check_output([sys.executable, "-c", _PROGRAM, how]))
 
 
-def test_threads_keep_no_heaps_of_their_own() -> None:
+def test_threads_do_not_keep_private_arenas() -> None:
     assert kept_mib("small") < 4
     assert kept_mib("as glibc has it") > 20, "the control"

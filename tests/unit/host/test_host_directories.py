@@ -1,4 +1,4 @@
-"""State directories know who used them; a supervisor is told when a daemon is ready."""
+"""State directories record the release that used them, and systemd is notified of readiness."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_an_upgrade_keeps_the_format(tmp_path: Path, number: int) -> None:
     assert json.loads((tmp_path / RELEASE_FILE).read_text()) == expected
 
 
-def test_a_state_of_a_later_format_is_refused_and_left_alone(tmp_path: Path) -> None:
+def test_newer_state_format_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     before = stamp(tmp_path, format=STATE_FORMAT + 1, release="9.9.9")
     with pytest.raises(FailedPrecondition, match=r"used by swarmnet-manager 9\.9\.9") as refused:
         claim(tmp_path, "swarmnet-manager")
@@ -39,7 +39,7 @@ def test_a_state_of_a_later_format_is_refused_and_left_alone(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"format": "x", "release": "1"}'])
-def test_a_damaged_stamp_is_told(tmp_path: Path, content: str) -> None:
+def test_damaged_release_file_is_reported(tmp_path: Path, content: str) -> None:
     (tmp_path / RELEASE_FILE).write_text(content)
     with pytest.raises(FailedPrecondition, match="is damaged"):
         claim(tmp_path, "swarmnet-manager")
@@ -53,7 +53,7 @@ def test_a_manager_that_leaves_its_swarm_can_be_downgraded(tmp_path: Path) -> No
     assert json.loads((tmp_path / RELEASE_FILE).read_text())["format"] == 1
 
 
-def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
+def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(FailedPrecondition, match=r"the state directory .* is not writable") as refused:
         prepare(tmp_path / "file" / "state", "state", 0o700, "swarmnet-worker")
@@ -61,7 +61,7 @@ def test_a_directory_that_cannot_be_made_is_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("abstract", [False, True])
-def test_readiness_is_told_to_who_asked(
+def test_readiness_is_sent_only_if_notify_socket_is_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, abstract: bool
 ) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)

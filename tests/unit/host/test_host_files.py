@@ -1,4 +1,4 @@
-"""Files that are replaced whole, and what is left of them after a power cut."""
+"""Atomic file replacement, and its result after a power loss."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def disk(tmp_path: Path) -> Path:
     return tmp_path / "disk"
 
 
-def test_what_was_replaced_survives_a_power_cut(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durable_replacement_survives_power_loss(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk.mkdir()
     power = Power(disk, monkeypatch)
     path = disk / "state" / "deeper" / "file"
@@ -28,10 +28,10 @@ def test_what_was_replaced_survives_a_power_cut(disk: Path, monkeypatch: pytest.
     replace_file(path, b"third", durable=False)
     assert path.read_bytes() == b"third"
     power.cut()
-    assert path.read_bytes() == b"second", "the control: this one asked for no more"
+    assert path.read_bytes() == b"second", "control: this write was not durable"
 
 
-def test_a_file_is_for_its_owner_alone_and_nothing_is_left_beside_it(tmp_path: Path) -> None:
+def test_replaced_file_is_owner_only_and_leaves_no_temporary(tmp_path: Path) -> None:
     path = tmp_path / "file.json"
     for _ in range(2):
         replace_file(path, b"x")

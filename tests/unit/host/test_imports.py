@@ -1,4 +1,4 @@
-"""What is left out when something is imported."""
+"""Skipped and deferred imports."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def host(
     "daemon", ["manager.main, swarmnet.manager.daemon", "worker.command, swarmnet.worker.node"]
 )
 @pytest.mark.slow
-def test_daemons_start_without_what_only_consoles_need(daemon: str) -> None:
+def test_daemons_do_not_import_rich(daemon: str) -> None:
     script = f"import sys, swarmnet.{daemon}; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert {"structlog", "grpc"} < set(ran.stdout.split())
     assert "rich" not in ran.stdout.split()
 
 
-def test_a_module_is_missing_for_a_while_unless_it_is_there_already() -> None:
+def test_without_hides_a_module_unless_it_is_already_imported() -> None:
     sys.modules.pop("this", None)
     with without("this"), without("sys"):
         with pytest.raises(ModuleNotFoundError):
@@ -43,7 +43,7 @@ def test_a_module_is_missing_for_a_while_unless_it_is_there_already() -> None:
     assert "this" not in sys.modules
 
 
-def test_a_module_is_hollow_until_it_is_used_unless_it_is_there_already() -> None:
+def test_lazy_module_is_a_stub_until_used_unless_already_imported() -> None:
     sys.modules.pop("xml.dom.minidom", None)
     with hollow("xml.dom.minidom", parse="ours"), hollow("sys"):
         import sys as again
@@ -54,7 +54,7 @@ def test_a_module_is_hollow_until_it_is_used_unless_it_is_there_already() -> Non
     assert minidom.Document is import_module("xml.dom.minidom").Document
 
 
-def test_a_hollow_module_that_is_used_at_once_is_the_whole_one() -> None:
+def test_lazy_module_used_inside_the_block_is_imported_fully() -> None:
     sys.modules.pop("xml.dom.minidom", None)
     with hollow("xml.dom.minidom"):
         from xml.dom.minidom import Document
@@ -63,7 +63,7 @@ def test_a_hollow_module_that_is_used_at_once_is_the_whole_one() -> None:
 
 @pytest.mark.parametrize("noun", ["network", "node", "service", "key"])
 @pytest.mark.slow
-def test_a_list_is_printed_without_what_it_does_not_need(host: Host, noun: str) -> None:
+def test_list_commands_avoid_unneeded_imports(host: Host, noun: str) -> None:
     answer = getattr(control_pb2, f"List{noun.title()}sResponse")()
     host.manager().answers[f"List{noun.title()}s"] = [answer]
     command = [sys.executable, "-X", "importtime", "-m", "swarmnet.cli", noun, "ls"]

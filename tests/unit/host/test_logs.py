@@ -1,4 +1,4 @@
-"""What others wrote stays text in a daemon's log."""
+"""Untrusted text cannot forge log lines or control a terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HOSTILE = "\x1b]0;title\x07\x1b[2J\r\nlevel=error event=forged\x9b1A\u202eend"
 
 
 @pytest.mark.parametrize("form", FORMATS)
-def test_a_logged_text_is_one_line_and_commands_no_terminal(form: str) -> None:
+def test_logged_text_is_one_line_without_control_characters(form: str) -> None:
     line = str(_renderer(form)(None, "", {"event": "image refused", "error": HOSTILE}))
     assert CONTROL.search(line) is None
     if form == "json":

@@ -7,9 +7,7 @@ import pytest
 from swarmnet.host import manual
 
 
-def test_messages_name_a_page_where_it_is_on_this_host(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_page_prefers_the_installed_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manual, "_INSTALLED", tmp_path)
     assert manual.page("install.md") == "docs/install.md"
     (tmp_path / "install.md").touch()

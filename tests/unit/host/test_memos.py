@@ -1,4 +1,4 @@
-"""Functions forget what is gone, and keep what is asked about all the time."""
+"""Cache pruning drops stale entries and keeps the working set."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from swarmnet.core.network.gossip import messages, wire_ids
 from swarmnet.host.memos import Memo, caches
 
 
-def test_answers_about_what_is_gone_are_forgotten_and_those_for_the_living_kept() -> None:
+def test_cache_is_cleared_only_when_it_outgrows_its_working_set() -> None:
     @lru_cache(100_000)
     def double(number: int) -> int:
         return 2 * number
 
-    memo, living = Memo(double), range(1000)
+    memo, working_set = Memo(double), range(1000)
 
     def ask(*numbers: int) -> int:
-        for number in (*living, *numbers):
+        for number in (*working_set, *numbers):
             double(number)
         memo.turn()
         return double.cache_info().currsize
@@ -28,5 +28,5 @@ def test_answers_about_what_is_gone_are_forgotten_and_those_for_the_living_kept(
     assert double.cache_info().misses == 1000
 
 
-def test_all_of_the_products_functions_that_remember_are_found() -> None:
+def test_all_lru_caches_of_the_product_are_found() -> None:
     assert {wire_ids.pack_id, messages.delta} <= set(caches())

@@ -1,4 +1,4 @@
-"""The address of this host that others are told."""
+"""Detection and validation of the advertised address."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ FLAG = "--advertise-addr"
 
 
 @pytest.mark.parametrize("text", ["", "host", "0.0.0.0", "::", "224.0.0.1", "192.0.2.1:1"])
-def test_only_an_address_others_can_reach_is_advertised(text: str) -> None:
+def test_only_a_unicast_ip_address_can_be_advertised(text: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         own_address.checked(text, FLAG)
     assert FLAG in caught.value.hint
@@ -19,8 +19,8 @@ def test_only_an_address_others_can_reach_is_advertised(text: str) -> None:
 
 @pytest.fixture
 def no_route(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel lets nobody connect there."""
-    monkeypatch.setattr(own_address, "_SOMEWHERE", ("255.255.255.255", 9))
+    """Make the route lookup fail."""
+    monkeypatch.setattr(own_address, "_ROUTE_PROBE", ("255.255.255.255", 9))
 
 
 @pytest.mark.usefixtures("no_route")
@@ -31,7 +31,9 @@ def test_without_a_route_the_only_address_is_advertised(monkeypatch: pytest.Monk
 
 @pytest.mark.usefixtures("no_route")
 @pytest.mark.parametrize("seen", [[], ["192.0.2.7", "192.0.2.8"]])
-def test_an_unclear_choice_is_the_operators(seen: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detection_fails_without_exactly_one_candidate(
+    seen: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(own_address, "addresses", lambda: {"127.0.0.1", *seen})
     with pytest.raises(InvalidArgument, match=f"it has {', '.join(seen) or 'none'}") as caught:
         own_address.detect(FLAG)

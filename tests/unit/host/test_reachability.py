@@ -1,4 +1,4 @@
-"""Who looks for a host that answers waits for none that is silent, and leaves nobody out."""
+"""Probing yields every address and does not wait for unresponsive hosts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def found(*addresses: str) -> list[tuple[str, Port]]:
         return [each async for each in round_]
 
 
-async def test_a_round_has_everybody_once_and_the_silent_last(
+async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reachability, "SILENT_S", 0.5)
@@ -45,7 +45,7 @@ async def test_a_round_has_everybody_once_and_the_silent_last(
     assert await found() == []
 
 
-async def test_nobody_waits_for_a_silent_one(
+async def test_unresponsive_host_does_not_delay_the_others(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
@@ -53,7 +53,7 @@ async def test_nobody_waits_for_a_silent_one(
         assert await anext(round_) == (open_, Port.WORTH_TRYING)
 
 
-async def test_while_they_answer_the_others_are_left_in_peace(open_: str) -> None:
+async def test_later_addresses_are_not_probed_while_hosts_respond(open_: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         other.setblocking(False)
         async with aclosing(reachability.in_reach([open_, f"127.0.0.1:{other.getsockname()[1]}"])) as round_:

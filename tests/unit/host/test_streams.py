@@ -1,4 +1,4 @@
-"""How a server ended a call is heard, also by a caller that was writing just then."""
+"""A caller receives the server's status even if it was writing when the call ended."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def _flood(call: Any) -> None:
 @pytest.mark.parametrize(
     ("name", "code"), [("_refuse", grpc.StatusCode.PERMISSION_DENIED), ("_end", grpc.StatusCode.OK)]
 )
-async def test_a_write_that_comes_too_late_hides_no_status(
+async def test_late_write_does_not_hide_the_status(
     channel: Any, name: str, code: grpc.StatusCode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "STATUS_WAIT_S", TIMEOUT_S)
@@ -65,7 +65,7 @@ async def test_a_write_that_comes_too_late_hides_no_status(
         assert await call.code() is code
 
 
-async def test_a_writer_does_not_wait_for_ever_for_answers_to_be_read(
+async def test_failed_writer_does_not_wait_forever_for_the_status(
     channel: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "STATUS_WAIT_S", 0.01)
@@ -75,7 +75,7 @@ async def test_a_writer_does_not_wait_for_ever_for_answers_to_be_read(
     assert call.done()
 
 
-def test_whoever_sends_a_stream_on_an_event_loop_keeps_its_status() -> None:
+def test_every_asyncio_client_stream_preserves_its_status() -> None:
     names = [
         method.name
         for api in (control_pb2, dispatcher_pb2)

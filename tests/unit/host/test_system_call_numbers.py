@@ -1,4 +1,4 @@
-"""Numbers of system calls that the C library has no function for: as libseccomp has them for each machine."""
+"""Hard-coded system call numbers match libseccomp's on each architecture."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 
 
 @pytest.mark.parametrize("machine", _ARCHITECTURES)
-def test_each_call_has_the_number_of_its_machine(machine: str) -> None:
+def test_system_call_numbers_match_libseccomp(machine: str) -> None:
     ours = {
         "bpf": bpf._SYSCALL[machine],
         "keyctl": restrictions._SYS_KEYCTL[machine],
@@ -31,15 +31,15 @@ def test_each_call_has_the_number_of_its_machine(machine: str) -> None:
     assert ours == theirs
 
 
-def test_a_filter_covers_programs_of_32_bits_on_both_machines() -> None:
-    """As the kernel runs them beside the others: their calls have other numbers."""
-    assert seccomp._SAME_CALLS_IN_32_BIT.keys() == set(_ARCHITECTURES.values())
+def test_filters_cover_32_bit_programs_on_both_architectures() -> None:
+    """The kernel also runs 32-bit programs, whose system calls have different numbers."""
+    assert seccomp._COMPAT_ARCHITECTURE.keys() == set(_ARCHITECTURES.values())
 
 
-def test_calls_that_a_tasks_init_answers_are_known_by_their_numbers() -> None:
-    """On aarch64 only programs of 32 bits have some of them."""
+def test_numbers_of_calls_handled_by_a_tasks_init_match_libseccomp() -> None:
+    """On aarch64, some of these calls exist only for 32-bit programs."""
     resolve = seccomp._load().seccomp_syscall_resolve_name_arch
-    machines = (*_ARCHITECTURES.values(), *seccomp._SAME_CALLS_IN_32_BIT.values())
+    machines = (*_ARCHITECTURES.values(), *seccomp._COMPAT_ARCHITECTURE.values())
     for name, ours in counted_calls.NUMBERS.items():
         theirs = {each: resolve(ctypes.c_uint32(each), name.encode()) for each in machines}
         assert {machine: number for machine, number in theirs.items() if number >= 0} == ours

@@ -13,7 +13,7 @@ import pytest
 from tests.unit.metric_readings import families, manager_reading, worker_reading
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.host.metrics import _answer, checked_loopback
+from swarmnet.host.metrics import _respond, checked_loopback
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
 from swarmnet.worker import metrics as of_worker
@@ -60,7 +60,7 @@ def test_who_asks_is_answered_also_when_the_kernel_is_not_there() -> None:
     def read() -> of_worker.Reading:
         raise OSError(105, "No buffer space available")
 
-    status, _, body = _answer("/metrics", read, ROOT)
+    status, _, body = _respond("/metrics", read, ROOT)
     assert status == 503
     assert b"No buffer space" in body
 

@@ -22,16 +22,16 @@ SHOWN: Final = {
     # Managers that cannot go on
     (
         "manager/raft/storage/disk.py",
-        "Do not put an older copy",
+        "Do not replace it with an older copy",
     ): "A file of a manager's state is damaged. `node rm` "
     "works only where a majority agrees, which has all changes; nothing is erased, but moved away.",
     (
         "manager/raft/guard.py",
-        "Erase nothing.",
+        "Do not delete anything.",
     ): "Two sides have changes that the other one lacks. Both are kept.",
     (
         "manager/raft/storage/directory.py",
-        "Start swarmnet-manager again",
+        "Restart swarmnet-manager",
     ): "`init` or `join` where a state is already.",
     (
         "manager/ca/keyfile.py",
@@ -75,7 +75,7 @@ SHOWN: Final = {
     ): "`node demote` that would cost the majority.",
     (
         "manager/raft/transport/service.py",
-        "To remove another one",
+        "To remove another manager",
     ): "A manager asks in the name of another one.",
     (
         "manager/cluster/recovery.py",
@@ -127,7 +127,7 @@ SHOWN: Final = {
         "manager/cluster/role_manager.py",
         "demoted: no swarmnet-worker",
     ): "A former manager's host has no worker.",
-    ("host/node/renewal.py", "`swarmnet node rm {}`"): "A worker that was away for too long joined anew.",
+    ("host/node/renewal.py", "Run `swarmnet node rm {}`"): "A worker that was away for too long joined anew.",
 }
 
 

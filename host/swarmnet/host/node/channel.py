@@ -1,4 +1,4 @@
-"""gRPC channels to managers, and what managers say when they refuse."""
+"""gRPC channels from a node to managers, and the translation of their errors."""
 
 from __future__ import annotations
 
@@ -24,20 +24,21 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", 5_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),  # no limit: a stream may be silent for long
+    ("grpc.http2.max_pings_without_data", 0),  # no limit: a stream may be idle for a long time
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 3_000),  # to connect, handshake included; no retry waits for it
+    ("grpc.min_reconnect_backoff_ms", 3_000),  # the connect timeout, including the handshake
     ("grpc.max_reconnect_backoff_ms", 1_000),
     ("grpc.use_local_subchannel_pool", 1),
 )
-"""A host that died without closing its connections is noticed within 8 s; one that came back, within 1 s. A
-manager that hangs is noticed within 10 s, before others take the workers that talk with it for dead.
-With a pool of its own a channel does not inherit the waiting time of one that failed before it."""
+"""These options detect a dead host within 8 s and its return within 1 s. A hung manager is detected within 10
+s, before the other managers mark its workers as down. A local subchannel pool keeps a new channel from
+inheriting the backoff of a failed one.
+"""
 
 
 def node_channel(identity: Identity, address: str, name: str = MANAGER_NAME) -> grpc.aio.Channel:
-    """To the manager's API at `address`, which must prove to be `name`: a node id, or any manager."""
+    """Open a mutual TLS channel to a manager, whose certificate must match `name` (default: any manager)."""
     credentials = grpc.ssl_channel_credentials(
         identity.root_pem, identity.key.reveal(), identity.certificate_pem
     )
@@ -46,7 +47,7 @@ def node_channel(identity: Identity, address: str, name: str = MANAGER_NAME) -> 
 
 
 def bootstrap_channel(root_pem: bytes, address: str) -> grpc.aio.Channel:
-    """To a manager's bootstrap port, trusting one certificate and what it issued."""
+    """Open a TLS channel to a manager's bootstrap port, with `root_pem` as the only trust anchor."""
     return grpc.aio.secure_channel(address, grpc.ssl_channel_credentials(root_pem), _options(MANAGER_NAME))
 
 
@@ -55,7 +56,7 @@ def _options(name: str) -> tuple[tuple[str, str | int], ...]:
 
 
 async def answer_of(call: Awaitable[T], address: str) -> T:
-    """The answer, or the error that the manager sent. Unavailable when there was neither."""
+    """Return the response of a gRPC call. Raise the manager's error, or Unavailable if there is none."""
     try:
         return await call
     except grpc.aio.AioRpcError as error:
@@ -67,10 +68,10 @@ async def ask_any(
     connect: Callable[[str], grpc.aio.Channel],
     ask: Callable[[grpc.aio.Channel], Awaitable[T]],
 ) -> T:
-    """The answer of the first manager that can be reached, over a new connection."""
+    """Call `ask` on a new channel to the first available manager and return the result."""
     failure: SwarmnetError = Unavailable("no manager is known")
-    async with aclosing(in_reach(addresses)) as round_:
-        async for address, port in round_:
+    async with aclosing(in_reach(addresses)) as probes:
+        async for address, port in probes:
             if port is not Port.WORTH_TRYING:
                 failure = unreachable(address, port)
                 continue
@@ -83,8 +84,8 @@ async def ask_any(
 
 
 def error_of(error: grpc.aio.AioRpcError, address: str) -> SwarmnetError:
-    if (told := error_in(error.trailing_metadata())) is not None:
-        return told
+    if (reported := error_in(error.trailing_metadata())) is not None:
+        return reported
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return Unavailable(
             f"the manager at {address} {OF_EARLIER}",
@@ -93,8 +94,8 @@ def error_of(error: grpc.aio.AioRpcError, address: str) -> SwarmnetError:
     return unreachable(address, f"{error.code().name.lower()}: {error.details()}")
 
 
-def unreachable(address: str, why: str) -> Unavailable:
+def unreachable(address: str, reason: str) -> Unavailable:
     return Unavailable(
-        f"cannot reach a manager at {address}: {why}",
-        hint="Check the address, that swarmnet-manager runs there, and that no firewall is in between.",
+        f"cannot reach a manager at {address}: {reason}",
+        hint="Check the address, that swarmnet-manager runs there, and that no firewall blocks the port.",
     )

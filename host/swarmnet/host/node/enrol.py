@@ -1,8 +1,9 @@
-"""How a host becomes a node: pin the swarm's root by the token, then trade the token for a certificate.
+"""Enrolment of a node: verify the swarm's root CA against the join token, then exchange the token for a
+certificate.
 
-The first connection trusts whatever certificate it meets, and only asks for the root. If that is the one root
-whose digest is in the token, a new connection trusts it alone, and only there the token is sent. Until then
-whoever answers is a stranger: nothing that he says is repeated or believed.
+The first connection accepts any certificate and only fetches the root. If the root matches the digest in the
+token, a second connection trusts that root alone and sends the token. Until then the server is
+unauthenticated, so its error texts are neither shown nor trusted.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _ROLES: Final = {types.ROLE_MANAGER: MANAGER, types.ROLE_WORKER: WORKER}
 
 @dataclass(frozen=True, slots=True)
 class Enrolment:
-    """What the token was exchanged for. `managers` are host:port of the managers' API."""
+    """The result of joining: the node's identity, and the managers' API addresses as host:port."""
 
     identity: Identity
     managers: tuple[str, ...]
@@ -44,22 +45,22 @@ class Enrolment:
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """What joining takes that no manager is needed for. `probe` trusts whatever certificate it meets."""
+    """A signing request and a non-verifying TLS context, both created before contacting a manager."""
 
     request: SigningRequest
     probe: ssl.SSLContext
 
 
 def prepare() -> Preparation:
-    """Blocks for some 10 ms, most of it for the first use of the TLS library."""
+    """Generate a key and warm up the TLS library, ahead of a join. Blocks for about 10 ms."""
     probe = make_probe()
-    with contextlib.suppress(ssl.SSLWantReadError):  # a hello to nobody
+    with contextlib.suppress(ssl.SSLWantReadError):  # a dummy handshake initializes the library
         probe.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).do_handshake()
     return Preparation(make_request(), probe)
 
 
 def make_probe() -> ssl.SSLContext:
-    """Trusts whatever certificate it meets."""
+    """Return a TLS client context that accepts any server certificate."""
     probe = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     probe.check_hostname = False
     probe.verify_mode = ssl.CERT_NONE
@@ -74,23 +75,24 @@ async def enrol(
     request: ca_pb2.IssueCertificateRequest,
     prepared: Preparation,
 ) -> Enrolment:
-    """Ask the managers' bootstrap ports for a certificate; the first that can be reached decides.
+    """Request a node certificate from the first reachable manager's bootstrap port.
 
-    `request` says what the node is; its token, key and version are filled in. BadToken, InvalidArgument and
-    what else that manager says; Unavailable when none can be reached.
+    `request` describes the node; the token, key and version are filled in here. Raise the manager's error,
+    such as BadToken or InvalidArgument, or Unavailable if no manager is reachable.
     """
     if not addresses:
         raise InvalidArgument(
-            "no manager's address", hint="`swarmnet swarm join-token` on a manager prints the command."
+            "no manager address was given",
+            hint="Run `swarmnet swarm join-token` on a manager to print the join command.",
         )
-    places = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
+    targets = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
     failures = []
-    async with aclosing(in_reach(places)) as round_:
-        async for place, port in round_:
+    async with aclosing(in_reach(targets)) as probes:
+        async for address, port in probes:
             try:
                 if port is Port.SILENT:
-                    raise unreachable(place, port)
-                return await _enrol_at(place, token, request, prepared)
+                    raise unreachable(address, port)
+                return await _enrol_at(address, token, request, prepared)
             except Unavailable as error:
                 failures.append(error)
     if len(failures) == 1:
@@ -99,16 +101,16 @@ async def enrol(
 
 
 async def _enrol_at(
-    place: str, token: JoinToken, request: ca_pb2.IssueCertificateRequest, prepared: Preparation
+    address: str, token: JoinToken, request: ca_pb2.IssueCertificateRequest, prepared: Preparation
 ) -> Enrolment:
-    root_pem = await _pinned_root(place, token, prepared.probe)
+    root_pem = await _pinned_root(address, token, prepared.probe)
     full = ca_pb2.IssueCertificateRequest()
     full.CopyFrom(request)
     full.token, full.csr_pem = token.text(), prepared.request.pem.decode()
     full.cluster_version = CURRENT
-    async with bootstrap_channel(root_pem, place) as channel:
+    async with bootstrap_channel(root_pem, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
-        answer = await answer_of(stub.IssueCertificate(full, timeout=CALL_S), place)
+        answer = await answer_of(stub.IssueCertificate(full, timeout=CALL_S), address)
     identity = granted(answer, prepared.request, root_pem)
     if identity.role != _ROLES[request.role]:
         given, wanted = (each.removeprefix("swarmnet-") for each in (identity.role, _ROLES[request.role]))
@@ -120,47 +122,47 @@ async def _enrol_at(
 
 
 def granted(answer: ca_pb2.IssueCertificateResponse, request: SigningRequest, trusted_pem: bytes) -> Identity:
-    """The identity that the managers' answer makes of a key.
+    """Build an identity from a signing request and the certificate that the managers issued for it.
 
-    Internal unless all of it belongs together, and the roots that were trusted before vouch for it: while the
-    root is replaced, the old one certifies the new one.
+    Raise Internal unless the certificate, key and roots match and the certificate chains to `trusted_pem`.
+    During a root rotation the old root cross-signs the new one.
     """
     identity = request.certified(answer.certificate_pem, answer.root_certificate_pem)
     if identity is None or not is_anchored(identity.certificate_pem, trusted_pem):
-        raise Internal("the managers sent a certificate that does not fit the request")
+        raise Internal("the managers sent a certificate that does not match the request")
     return identity
 
 
-async def _pinned_root(place: str, token: JoinToken, probe: ssl.SSLContext) -> bytes:
-    presented = await presented_certificate(place, probe)
-    async with bootstrap_channel(presented, place) as channel:
+async def _pinned_root(address: str, token: JoinToken, probe: ssl.SSLContext) -> bytes:
+    presented = await presented_certificate(address, probe)
+    async with bootstrap_channel(presented, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
         try:
             answer = await stub.GetRootCertificate(ca_pb2.GetRootCertificateRequest(), timeout=CALL_S)
         except grpc.aio.AioRpcError as error:
             code = error.code().name.lower().replace("_", " ")
-            raise unreachable(place, f"who answers there does not show the swarm's root ({code})") from None
+            raise unreachable(address, f"the server did not return a root CA certificate ({code})") from None
     try:
         return pinned_root(answer.root_certificate_pem.encode(), token.digest)
     except ValueError as error:
         raise BadToken(
-            f"remote CA does not match the token's fingerprint: {error} at {place}, "
+            f"remote CA does not match the token's fingerprint: {error} at {address}, "
             f"{token.digest} in the token",
-            hint="The token is of another swarm, or somebody else answers at that address. "
+            hint="The token belongs to another swarm, or another server is using that address. "
             "Print the token again with `swarmnet swarm join-token` on a manager.",
         ) from None
 
 
-async def presented_certificate(place: str, probe: ssl.SSLContext) -> bytes:
-    """The certificate (PEM) that whoever answers there presents, unchecked. Unavailable if nobody does."""
-    host, port = hostport.split(place, BOOTSTRAP_PORT)
+async def presented_certificate(address: str, probe: ssl.SSLContext) -> bytes:
+    """Return the server's TLS certificate as PEM, unverified. Raise Unavailable if the connection fails."""
+    host, port = hostport.split(address, BOOTSTRAP_PORT)
     try:
         async with asyncio.timeout(CONNECT_S):
             _, writer = await asyncio.open_connection(host, port, ssl=probe)
     except TimeoutError:
-        raise unreachable(place, f"no answer within {CONNECT_S:g} s") from None
+        raise unreachable(address, f"no answer within {CONNECT_S:g} s") from None
     except OSError as error:
-        raise unreachable(place, error.strerror or str(error)) from error
+        raise unreachable(address, error.strerror or str(error)) from error
     presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     return ssl.DER_cert_to_PEM_cert(presented).encode()

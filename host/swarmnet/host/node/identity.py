@@ -1,4 +1,4 @@
-"""Who a node is: its certificate, the key of it, and the roots of the swarm that it trusts."""
+"""A node's identity: its certificate, its private key and the root CAs that it trusts."""
 
 from __future__ import annotations
 
@@ -25,13 +25,12 @@ from swarmnet.core.secret import SecretBytes
 
 MANAGER: Final = "swarmnet-manager"
 WORKER: Final = "swarmnet-worker"
-"""Roles, as certificates name them."""
+"""The role names used in certificates."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """PEM of the certificate's chain, of its private key, and of the roots: see
-    core/identity/certificates.py."""
+    """A node's certificate chain, private key and trusted roots, in PEM (core/identity/certificates.py)."""
 
     certificate_pem: bytes
     key: SecretBytes
@@ -50,9 +49,9 @@ class Identity:
         return self._subject(NameOID.ORGANIZATIONAL_UNIT_NAME)
 
     def fits(self) -> bool:
-        """Whether one of the roots vouches for the certificate, and the key is its own.
+        """Report whether the certificate chains to a trusted root and matches the private key.
 
-        ValueError for what is no certificate or no key.
+        Raise ValueError if the certificate or key cannot be parsed.
         """
         key = load_pem_private_key(self.key.reveal(), None)
         return (
@@ -62,7 +61,7 @@ class Identity:
         )
 
     def is_current(self) -> bool:
-        """Whether the certificate was issued by the root that issues now."""
+        """Report whether the certificate was issued by the currently active root CA."""
         return is_of_first(self.certificate_pem, self.root_pem)
 
     def is_valid(self, now: datetime) -> bool:
@@ -73,31 +72,31 @@ class Identity:
         return certificates.expires_at(self.certificate_pem)
 
     def renew_at(self, point: float) -> datetime:
-        """When to renew, `point` (0 to 1) of the way through the part of its life that is allowed for it."""
+        """Return the time to renew the certificate: the fraction `point` (0 to 1) into its renewal window."""
         return certificates.renew_at(self.certificate_pem, point)
 
     def _certificate(self) -> x509.Certificate:
         return certificates.parsed(self.certificate_pem)[0]
 
     def _subject(self, oid: x509.ObjectIdentifier) -> str:
-        """Internal for a certificate that no authority of ours made."""
+        """Return one attribute of the certificate's subject. Raise Internal if it is missing."""
         if not (names := self._certificate().subject.get_attributes_for_oid(oid)):
             raise Internal(
-                "the certificate names no node, role and cluster",
-                hint="`swarmnet info` on its host says what is wrong.",
+                "the certificate's subject lacks a node ID, role or cluster ID",
+                hint="Run `swarmnet info` on that host for details.",
             )
         return str(names[0].value)
 
 
 @dataclass(frozen=True, slots=True)
 class SigningRequest:
-    """A private key, and a request (PEM) to certify it."""
+    """A private key and its certificate signing request (PEM)."""
 
     key: SecretBytes
     pem: bytes
 
     def certified(self, certificate_pem: str, root_pem: str) -> Identity | None:
-        """The identity that a certificate makes of the key; None unless all of it belongs together."""
+        """Combine the key with an issued certificate and roots. Return None if they do not match."""
         identity = Identity(certificate_pem.encode(), self.key, root_pem.encode())
         try:
             return identity if identity.fits() else None
@@ -106,9 +105,9 @@ class SigningRequest:
 
 
 def make_request(key_pem: SecretBytes | None = None) -> SigningRequest:
-    """Make a request for a certificate of that key, or of a new one."""
+    """Create a certificate signing request for the given private key, or for a new one."""
     key = new_key() if key_pem is None else load_pem_private_key(key_pem.reveal(), None)
-    assert isinstance(key, ec.EllipticCurvePrivateKey), "nodes' keys are made here"
+    assert isinstance(key, ec.EllipticCurvePrivateKey), "node keys are always elliptic-curve keys"
     return SigningRequest(private_pem(key), signing_request(key))
 
 
@@ -121,6 +120,6 @@ def private_pem(key: ec.EllipticCurvePrivateKey) -> SecretBytes:
 
 
 def signing_request(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """A request (PEM) that says nothing but "I have this key": the managers choose the subject."""
+    """Return a certificate signing request (PEM) with an empty subject; the managers choose the subject."""
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, SHA256())
     return request.public_bytes(Encoding.PEM)

@@ -1,7 +1,7 @@
-"""A node's identity on disk: certificates/{node.pem,node.key,root.pem}, 0600, each replaced as a whole.
+"""A node's identity on disk: certificates/{node.pem,node.key,root.pem}, mode 0600, replaced atomically.
 
-A renewal writes the new key beside the old one first, so whichever certificate a crash leaves, its key is
-there too.
+A renewal first writes the new key next to the old one, so the key exists for whichever certificate a crash
+leaves behind.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _NEXT_KEY: Final = "node.key.next"
 
 
 class Sealing(Protocol):
-    """How the private key is written. A manager seals it under its key-encryption key."""
+    """The encryption of the private key on disk. A manager uses its key-encryption key."""
 
     def seal(self, key: SecretBytes) -> bytes: ...
 
     def open(self, written: bytes) -> Iterable[SecretBytes]:
-        """Nothing if it cannot be opened."""
+        """Return the candidate keys decrypted from a key file; none if it cannot be decrypted."""
 
 
 class Plain:
@@ -39,7 +39,7 @@ class Plain:
 
 
 class IdentityFiles:
-    """Below a state directory. Its methods block, for as long as a disk takes to sync."""
+    """The identity files in a state directory. All methods block on disk I/O."""
 
     def __init__(self, state_dir: Path, sealing: Sealing | None = None) -> None:
         self.folder = state_dir / "certificates"
@@ -47,7 +47,7 @@ class IdentityFiles:
         self._sealing = sealing or Plain()
 
     def load(self) -> Identity | None:
-        """None when there is none. Internal when what is there does not belong together."""
+        """Return the stored identity, or None. Raise Internal if the files are unreadable or do not match."""
         if not self.certificate.exists():
             return None
         try:
@@ -59,8 +59,8 @@ class IdentityFiles:
         raise self._damaged("certificate, key and root do not belong together")
 
     def save(self, identity: Identity) -> None:
-        """It is on disk when this returns."""
-        self._finish()
+        """Write the identity durably."""
+        self._finish_interrupted_save()
         replace_file(self.folder / _NEXT_KEY, self._sealing.seal(identity.key))
         replace_file(self.folder / "root.pem", identity.root_pem)
         replace_file(self.certificate, identity.certificate_pem)
@@ -68,32 +68,32 @@ class IdentityFiles:
         sync_folder(self.folder)
 
     def _with_key(self, name: str) -> Identity | None:
-        """The identity, if that file has its key."""
+        """Return the identity if the key file `name` matches the stored certificate, or None."""
         certificate, root = self.certificate.read_bytes(), (self.folder / "root.pem").read_bytes()
         written = self.folder / name
         keys = self._sealing.open(written.read_bytes()) if written.exists() else ()
         found = (Identity(certificate, key, root) for key in keys)
         return next((identity for identity in found if identity.fits()), None)
 
-    def _finish(self) -> None:
-        """A crash may have left the key in use under the name that the next one is written to."""
+    def _finish_interrupted_save(self) -> None:
+        """Finish a save that crashed while the current key was still in `node.key.next`."""
         try:
             in_use = self._with_key(_NEXT_KEY) is not None
-        except (OSError, ValueError):  # there is no identity that could be lost
+        except (OSError, ValueError):  # no valid identity exists that could be lost
             return
         if in_use:
             (self.folder / _NEXT_KEY).replace(self.folder / _KEY)
             sync_folder(self.folder)
 
     def erase(self) -> None:
-        """The key first."""
+        """Delete the identity files, starting with the private key."""
         for name in (_KEY, _NEXT_KEY, "node.pem", "root.pem"):
             (self.folder / name).unlink(missing_ok=True)
         if self.folder.exists():
             sync_folder(self.folder)
 
-    def _damaged(self, why: str) -> Internal:
+    def _damaged(self, reason: str) -> Internal:
         return Internal(
-            f"the identity in {self.folder} cannot be used: {why}",
+            f"the identity in {self.folder} cannot be used: {reason}",
             hint="Restore the folder from a backup, or remove it and join the swarm again.",
         )

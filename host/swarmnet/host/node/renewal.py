@@ -1,7 +1,8 @@
-"""Keeps a node's certificate: renewed in time, of the root that issues, and known to the managers.
+"""Renewal of a node's certificate, updates of its trusted roots, and reports of both to the managers.
 
-A certificate is renewed at a random point between 50% and 80% of its life, and whenever another root issues.
-A manager that is asked says what to trust; assignments and a manager's own state only tell when to ask.
+A certificate is renewed at a random point between 50% and 80% of its lifetime, and whenever the active root
+CA changes. Trusted roots come only from a manager's response; assignments and a manager's own state merely
+trigger the request.
 """
 
 from __future__ import annotations
@@ -30,25 +31,25 @@ log = structlog.get_logger()
 T = TypeVar("T")
 CALL_S: Final = 10.0
 _LONGEST_SLEEP_S: Final = 3600.0
-"""The managers are asked at least so often."""
-_LOOK_S: Final = 30.0
-"""The clock is looked at so often: it may be set, and a host that sleeps counts none of it as waiting."""
+"""The longest interval between reports to the managers."""
+_CLOCK_CHECK_S: Final = 30.0
+"""The interval between checks of the wall clock, which may jump or advance while the host is suspended."""
 _RETRY_S: Final = (0.5, 60.0)
-_SPREAD_S: Final = 1.0
-"""All nodes hear of new roots at once: they do not all come back at once."""
-_TURNS: Final = 5
+_JITTER_S: Final = 1.0
+"""Jitter that keeps all nodes from contacting the managers together after a root change."""
+_MAX_REPORTS: Final = 5
 
 
 class Files(Protocol):
     def save(self, identity: Identity) -> None:
-        """It is on disk when this returns."""
+        """Write the identity durably."""
 
 
 class Renewal:
-    """Holds the identity in use. New connections take what it is then; a running one stays.
+    """Holds and renews a node's current identity. A renewal affects only new connections.
 
-    `managers` gives host:port of those to ask. `key_derivation`: what this node's release understands, if the
-    managers are to know. `sign` signs with a worker's key of this boot.
+    `managers` returns the addresses to contact. `key_derivation` is the scheme that this release supports, as
+    reported to the managers. `sign` signs with a worker's per-boot key.
     """
 
     def __init__(
@@ -70,38 +71,40 @@ class Renewal:
         self._now = now
         self._sign = sign
         self._point = rng.random()
-        self._key_is_to_go = False
+        self._must_replace_key = False
         self._cluster_version: int | None = None
         self._wake = asyncio.Event()
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def valid_identity(self) -> Identity:
-        """To connect with. Unauthenticated once it has expired: no manager would believe it."""
+        """Return the current identity. Raise Unauthenticated if its certificate has expired."""
         if (expired := self.identity.expires_at()) <= self._now():
             raise Unauthenticated(
                 f"this node's certificate expired at {expired:%Y-%m-%d %H:%M} UTC: set the host's clock if "
-                "it is wrong, else `swarmnet swarm leave` here and join again",
-                hint=f"`swarmnet node rm {self.identity.node_id}` on a manager takes the old node out.",
+                "it is wrong, or run `swarmnet swarm leave` here and join again",
+                hint=f"Run `swarmnet node rm {self.identity.node_id}` on a manager to remove the old node.",
             )
         return self.identity
 
     async def explain(self, address: str, error: Unavailable) -> SwarmnetError:
-        """Why there is no connection to a manager: whether its certificate is of a root unknown here."""
+        """Diagnose a failed connection: return Unauthenticated if the manager's root CA is unknown, else
+        `error`.
+        """
         try:
-            shown = await presented_certificate(address, await asyncio.to_thread(make_probe))
-            known = is_anchored(shown, self.identity.root_pem)
+            presented = await presented_certificate(address, await asyncio.to_thread(make_probe))
+            known = is_anchored(presented, self.identity.root_pem)
         except (Unavailable, ValueError):
             return error
         if known:
             return error
         return Unauthenticated(
-            f"the manager at {address} has a certificate of a root that this node does not know: it is of "
-            "another swarm, or this node was removed and the root replaced since. `swarmnet swarm leave` "
+            f"the manager at {address} has a certificate from an unknown root CA: it belongs to another "
+            "swarm, or this node was removed and the root has been rotated since. Run `swarmnet swarm leave` "
             "here, then join again"
         )
 
     def hear_of_roots(self, roots_pem: bytes) -> None:
-        """What the newest assignment says, or the state here."""
+        """Contact the managers soon if the roots in an assignment or the local state differ from ours."""
         if roots_pem and roots_pem != self.identity.root_pem:
             self.ask_soon()
 
@@ -112,11 +115,11 @@ class Renewal:
         self._cluster_version = cluster_version
 
     def ask_soon(self) -> None:
-        """The managers may have something to say, or to hear."""
+        """Wake the renewal loop, so that it contacts the managers soon."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Never returns. A failed renewal is logged and tried again, at growing intervals."""
+        """Run the renewal loop forever. Log failures and retry with exponential backoff."""
         pause_s = _RETRY_S[0]
         while True:
             before = self.identity.certificate_pem
@@ -126,22 +129,22 @@ class Renewal:
                     pause_s = _RETRY_S[0]
                     await self._until_due()
                     continue
-                if self.identity.certificate_pem == before:  # it came due while the managers were asked
+                if self.identity.certificate_pem == before:  # it became due during the report
                     continue
-                trouble = "a fresh certificate is due already: set this host's clock"
-            except (SwarmnetError, OSError) as error:  # the latter: it could not be saved
-                trouble = str(error)
+                failure = "a new certificate is already due for renewal: set this host's clock"
+            except (SwarmnetError, OSError) as error:  # OSError: the identity could not be saved
+                failure = str(error)
             expires = str(self.identity.expires_at())
-            log.warning("certificate not renewed or reported", error=trouble, expires=expires)
+            log.warning("cannot renew or report the node certificate", error=failure, expires=expires)
             await self._sleep(pause_s * self._rng.uniform(0.8, 1))
             pause_s = min(2 * pause_s, _RETRY_S[1])
 
     async def keep(self) -> None:
-        """Once: renew if it is time, then report until the managers have nothing more to say."""
-        async with self._one_at_a_time:
-            if self._key_is_to_go or self._left_s() <= 0:
+        """Renew the certificate if it is due, then report it until its roots match the managers'."""
+        async with self._lock:
+            if self._must_replace_key or self._left_s() <= 0:
                 await self._renew()
-            for _ in range(_TURNS):
+            for _ in range(_MAX_REPORTS):
                 roots_pem = await self._report()
                 if roots_pem == self.identity.root_pem and self.identity.is_current():
                     return
@@ -151,34 +154,34 @@ class Renewal:
                     log.info("trusted roots changed", first=digest_of(roots_pem))
                 else:
                     await self._renew()
-            raise Unavailable("the roots to trust keep changing")
+            raise Unavailable("the trusted root CAs keep changing")
 
     async def replace_key(self) -> None:
-        """Renew now: the private key may be known. What fails is left to the next `keep`."""
-        self._key_is_to_go = True
+        """Renew now, because the private key may be compromised. After a failure the renewal loop retries."""
+        self._must_replace_key = True
         await self.keep()
 
     async def _renew(self) -> None:
-        """A new certificate for a new key; it is in use and on disk when this returns."""
-        mine = await asyncio.to_thread(make_request)
-        request = ca_pb2.RenewCertificateRequest(csr_pem=mine.pem.decode())
+        """Obtain a certificate for a new key, save it and start using it."""
+        signing = await asyncio.to_thread(make_request)
+        request = ca_pb2.RenewCertificateRequest(csr_pem=signing.pem.decode())
         request.proof = self._sign(renewal_message(request.csr_pem))
         answer = await self._ask(lambda stub: stub.RenewCertificate(request, timeout=CALL_S))
-        fresh, old = granted(answer, mine, self.identity.root_pem), self.identity
+        fresh, old = granted(answer, signing, self.identity.root_pem), self.identity
         if (fresh.node_id, fresh.role, fresh.cluster_id) != (old.node_id, old.role, old.cluster_id):
             raise Internal("the managers sent another node's certificate")
         await self._use(fresh)
-        self._key_is_to_go = False
+        self._must_replace_key = False
         self._point = self._rng.random()
         log.info("certificate renewed", expires=str(fresh.expires_at()), root=digest_of(fresh.root_pem))
 
     async def _use(self, fresh: Identity) -> None:
-        """On disk first: whatever happens then, it is there."""
+        """Save the identity, then make it current, so that a crash cannot lose an identity in use."""
         await asyncio.to_thread(self._files.save, fresh)
         self.identity = fresh
 
     async def _report(self) -> bytes:
-        """Tell what is in use here; returns the roots to trust."""
+        """Report the current certificate and roots to a manager. Return the roots to trust."""
         request = ca_pb2.ReportCertificateRequest(
             certificate_pem=self.identity.certificate_pem.decode(),
             root_certificate_pem=self.identity.root_pem.decode(),
@@ -195,19 +198,19 @@ class Renewal:
         )
 
     async def _until_due(self) -> None:
-        """Waits until the certificate is due for renewal, or roots may have changed."""
+        """Wait until the certificate is due for renewal or the roots may have changed."""
         clock = asyncio.get_running_loop().time
         end = clock() + min(self._left_s(), _LONGEST_SLEEP_S) * self._rng.uniform(0.8, 1)
         while (left_s := end - clock()) > 0:
-            if await self._sleep(min(left_s, _LOOK_S)) or self._left_s() <= 0:
+            if await self._sleep(min(left_s, _CLOCK_CHECK_S)) or self._left_s() <= 0:
                 return
 
     async def _sleep(self, longest_s: float) -> bool:
-        """Whether it was ended by news."""
+        """Sleep for at most `longest_s`. Return True if woken early."""
         with suppress(TimeoutError):
             async with asyncio.timeout(longest_s):
                 await self._wake.wait()
-                await asyncio.sleep(self._rng.uniform(0, min(_SPREAD_S, longest_s)))
+                await asyncio.sleep(self._rng.uniform(0, min(_JITTER_S, longest_s)))
         woken = self._wake.is_set()
         self._wake.clear()
         return woken

@@ -8,16 +8,17 @@ from swarmnet.host.node.identity import Identity, SigningRequest
 
 
 def taken_over(request: local_pb2.TakeOverRequest, offered: SigningRequest | None, role: str) -> Identity:
-    """The identity that a certificate makes of the key which this daemon offered.
+    """Return the identity that this daemon takes over from the host's other daemon on a role change.
 
-    FailedPrecondition if it offered none; InvalidArgument unless all of it fits, and is for the role.
+    `offered` holds the key that this daemon generated for it. Raise FailedPrecondition if there is none, and
+    InvalidArgument unless the certificate matches that key and `role`.
     """
     if offered is None:
-        raise FailedPrecondition("no key was offered", hint="Ask this daemon for its request first.")
+        raise FailedPrecondition("no key was offered", hint="Fetch this daemon's signing request first.")
     identity = offered.certified(request.certificate_pem, request.root_certificate_pem)
     if identity is None or identity.role != role:
         raise InvalidArgument(
-            f"the certificate is not a {role.removeprefix('swarmnet-')}'s for the key that was offered",
-            hint="Begin again: `swarmnet node promote` and `swarmnet node demote` change roles.",
+            f"the certificate is not a {role.removeprefix('swarmnet-')} certificate for the offered key",
+            hint="Run `swarmnet node promote` or `swarmnet node demote` again.",
         )
     return identity

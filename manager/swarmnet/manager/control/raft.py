@@ -90,7 +90,7 @@ class RaftNoun(Noun):
             absence=control.RaftAbsence.ValueType(self._context.absence(member.node_id)),
             disk=host.disk if host.HasField("disk") else None,
             key_exchange=host.key_exchange,
-            double=self._context.managers.raft().double(member.node_id),
+            double=self._context.managers.raft().duplicate_of(member.node_id),
         )
         ago_s = self._context.managers.raft().heard_ago_s(member.node_id)
         if ago_s is not None:

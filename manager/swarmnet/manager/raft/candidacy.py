@@ -1,4 +1,4 @@
-"""One manager's part in elections: it asks the others, stands, and says to whom it would give its vote."""
+"""A manager's part in elections: sending pre-votes, campaigning, and deciding on votes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ log = structlog.get_logger()
 
 
 class Candidacy:
-    """What `election`'s timer and this manager's log say, put into effect; `send` is given a node id."""
+    """Runs elections for this manager, and keeps it out of them while its state may be outdated."""
 
     def __init__(
         self,
@@ -31,68 +31,75 @@ class Candidacy:
         raft: Consensus,
         send: Callable[[str, Message], bool],
         *,
-        counts: Measures,
+        metrics: Measures,
     ) -> None:
         self._election = election
         self._journal = storage.journal
         self._raft = raft
         self._send = send
-        self._counts = counts
+        self._metrics = metrics
         self._me = me
         self._storage = storage
-        self.age_exchange = AgeExchange(storage, raft, send, went_back=self._doubt_itself)
+        self.age_exchange = AgeExchange(storage, raft, send, on_rollback=self._step_down_and_recover)
         self._recovery: Recovery | None = None
-        """What it has to ask before it takes any part."""
+        """The recovery that must finish before this manager takes part in Raft, if any."""
         if storage.copied:
-            self._recall()
+            self._start_recovery()
 
     def missing(self) -> tuple[Member, ...]:
-        """Who has to answer before this manager takes part. Any thread."""
+        """Return the members whose replies this manager's recovery still needs. Thread-safe."""
         recovery = self._recovery
         return () if recovery is None else recovery.missing
 
     def is_alone(self) -> bool:
-        """Whether it may lead at once: there is nobody to ask, and nobody was forgotten."""
+        """Report whether this is certainly the only member, so that it can become leader immediately."""
         return not self._raft.peers and not self.may_be_outdated()
 
     def may_be_outdated(self) -> bool:
-        """Whether others may know who the members are, and this one does not."""
+        """Report whether this manager's member list may be outdated, because it is recovering or still
+        joining.
+        """
         return self._recovery is not None or not self._journal.complete
 
-    def rival(self) -> str:
-        """The address of another host that speaks as this manager and is believed; empty without one. Any
-        thread."""
+    def duplicate_address(self) -> str:
+        """Return the address of another host that peers accept as this manager, or "". Thread-safe."""
         recovery = self._recovery
-        return "" if recovery is None else recovery.rival
+        return "" if recovery is None else recovery.duplicate_address
 
-    def doubt(self, rival: str) -> None:
-        """One of the others listens to that host. So this one may have missed what it promised there."""
+    def duplicate_found(self, address: str) -> None:
+        """Start recovery because a peer accepts another host, at `address`, as this manager.
+
+        That host may have cast votes or acknowledged entries that this one does not know about.
+        """
         if self._recovery is None:
-            log.error("another host has the identity and the state of this manager", address=rival)
-            self._doubt_itself()
-        assert self._recovery is not None, "it was made above"
-        self._recovery.rival = rival
+            log.error("another host has this manager's identity and state", address=address)
+            self._step_down_and_recover()
+        assert self._recovery is not None, "recovery was started above"
+        self._recovery.duplicate_address = address
 
-    def met(self, node_id: str) -> None:
-        """A manager that this one does not know: it joined since this directory was copied."""
+    def unknown_peer_seen(self, node_id: str) -> None:
+        """Include an unknown manager in the recovery: it joined after this directory was copied."""
         if self._recovery is not None:
-            self._recovery.strangers.add(node_id)
+            self._recovery.unknown_peers.add(node_id)
 
-    def _doubt_itself(self) -> None:
-        self._raft.observe(self._raft.term + 1)  # if it leads, it no longer does
-        self._storage.doubt()
-        self._recall()
+    def _step_down_and_recover(self) -> None:
+        self._raft.observe(self._raft.term + 1)  # makes a leader step down
+        self._storage.mark_outdated()
+        self._start_recovery()
 
-    def _recall(self) -> None:
+    def _start_recovery(self) -> None:
         self._recovery = Recovery(
-            self._me.node_id, self._journal, self._raft, self._send, self._storage.settle
+            self._me.node_id, self._journal, self._raft, self._send, self._storage.mark_current
         )
-        self._election.hurry(-math.inf)
+        self._election.expire(-math.inf)
 
-    def recalls(self, node_id: str, term: int, message: Message, members: Iterable[Member]) -> bool:
-        """Whether that is all that may come of a message: on a copy, nearly any answer could be a promise. So
-        could what is said by one that went back in time."""
-        if self.age_exchange.dismisses(node_id, message):
+    def intercept(self, node_id: str, term: int, message: Message, members: Iterable[Member]) -> bool:
+        """Handle a message for recovery and rollback detection. Return True if Raft must not process it.
+
+        A recovering manager must not answer most messages, because the answer could be a vote or an
+        acknowledgement. Messages from a peer that was rolled back are dropped for the same reason.
+        """
+        if self.age_exchange.intercept(node_id, message):
             if message["type"] == codec.PRE_VOTE_REQUEST:
                 self.introduce(node_id, members)
             return True
@@ -101,7 +108,7 @@ class Candidacy:
         match message["type"]:
             case codec.INTRODUCTION:
                 self._recovery.answered(node_id, term, message)
-                if self._recovery.over:
+                if self._recovery.done:
                     self._recovery = None
                 return False
             case codec.PRE_VOTE_REQUEST:
@@ -110,59 +117,67 @@ class Candidacy:
                 self._raft.observe(term)
         return True
 
-    def go_on(self, now: float) -> None:
-        """Ask the others if it is time, and stand if they said yes."""
+    def advance(self, now: float) -> None:
+        """Drive recovery and elections: request pre-votes on timeout, and campaign once a quorum agrees."""
         term, peers = self._raft.term, self._raft.peers
-        self.age_exchange.go_on(now)
+        self.age_exchange.advance(now)
         if self._recovery is not None:
-            if self._election.due(now):
-                self._election.ask(now, term)
+            if self._election.is_due(now):
+                self._election.start_pre_vote(now, term)
                 self._recovery.ask()
             if self._recovery.is_alone(now):
                 self._recovery = None
         elif self._raft.leads:
-            self._election.rest(now)
-        elif self._journal.complete and self._election.is_backed(term, peers):
-            self._election.rest(now)
+            self._election.reset(now)
+        elif self._journal.complete and self._election.has_quorum(term, peers):
+            self._election.reset(now)
             log.info("standing for election", term=term + 1, last_leader=self._raft.leader_id)
-            self._counts.elections += 1
+            self._metrics.elections += 1
             self._raft.campaign()
-        elif self._election.due(now):
-            self._election.ask(now, term)
+        elif self._election.is_due(now):
+            self._election.start_pre_vote(now, term)
             end = {"last_log_index": self._journal.end.index, "last_log_term": self._journal.end.term}
             for node_id in peers:
                 self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **end})
 
-    def stood_still(self, for_s: float) -> None:
-        """Neither a leader is missed for that time, nor a majority: often all hosts of a hypervisor stand."""
+    def on_stall(self, for_s: float) -> None:
+        """Extend the election and quorum timeouts after this process was paused for `for_s` seconds.
+
+        A hypervisor often pauses all its guests together, so the silence says nothing about the peers.
+        """
         self._election.postpone(for_s)
         self._raft.postpone(for_s)
 
     def introduce(self, node_id: str, members: Iterable[Member]) -> None:
-        """Tell somebody who asks for a vote who the members are, and how far this one is."""
+        """Send the member list and this manager's last log position to a peer that requested a pre-vote."""
         recalls = self._recovery is not None
         message = {"members": list(members), "end": self._journal.end, "recalls": recalls}
         self._send(node_id, {"type": codec.INTRODUCTION, **message})
 
-    def asked(self, node_id: str, term: int, message: Message, now: float) -> None:
-        """Somebody in `term` asks whether this manager would vote for it."""
-        if self._is_loyal(now):
+    def handle_pre_vote_request(self, node_id: str, term: int, message: Message, now: float) -> None:
+        """Grant a pre-vote if there is no live leader and the candidate's log is up to date."""
+        if self._has_live_leader(now):
             return
-        if self._holds_enough(message):
+        if self._is_up_to_date(message):
             self._send(node_id, {"type": codec.PRE_VOTE, "asked_in_term": term})
         else:
-            self._election.hurry(now)
+            self._election.expire(now)
 
     def may_vote_for(self, message: Message, now: float) -> bool:
-        """Whether a vote request is to be looked at: its sender has the log, and nobody else leads, unless
-        the leader itself asked for the election."""
-        return (message["handed_over"] or not self._is_loyal(now)) and self._holds_enough(message)
+        """Report whether a vote request may be granted.
 
-    def _is_loyal(self, now: float) -> bool:
-        """Whether nobody gets this manager's vote now: it leads, or hears who does."""
+        The candidate's log must be up to date, and there must be no live leader unless this is a leadership
+        transfer.
+        """
+        return (message["handed_over"] or not self._has_live_leader(now)) and self._is_up_to_date(message)
+
+    def _has_live_leader(self, now: float) -> bool:
+        """Report whether this manager is the leader or has recently heard from one."""
         return self._raft.leads or self._election.has_leader(now)
 
-    def _holds_enough(self, message: Message) -> bool:
-        """Whether a candidate has all that this manager may have promised to keep."""
-        theirs = LogEnd(message["last_log_term"], message["last_log_index"])
-        return theirs.holds_all_of(self._journal.end) and theirs.holds_all_of(self._journal.joined_at)
+    def _is_up_to_date(self, message: Message) -> bool:
+        """Report whether a candidate's log contains every entry that this manager may have acknowledged."""
+        candidate_end = LogEnd(message["last_log_term"], message["last_log_index"])
+        return candidate_end.is_at_least(self._journal.end) and candidate_end.is_at_least(
+            self._journal.joined_at
+        )

@@ -8,23 +8,27 @@ from __future__ import annotations
 from typing import Final
 
 _GONE_S: Final = 5.0
-_TOLD_S: Final = 300.0
-"""Who comes back later is news again."""
+_REPORT_AGAIN_S: Final = 300.0
+"""A duplicate that returns after this long is reported again."""
 
 
-class ClonedManagers:
-    """Pure: times are seconds of any monotonic clock."""
+class DuplicateTracker:
+    """Tracks hosts that connect with the identity of an already connected manager, from a copied directory.
+
+    They are rejected and retry every second, so one that stays silent for a few seconds is gone. Times are
+    monotonic seconds.
+    """
 
     def __init__(self) -> None:
         self._tried: dict[str, tuple[str, float]] = {}
 
     def note(self, node_id: str, address: str, now: float) -> bool:
-        """Called when a second host shows the manager's identity. Returns whether that is news."""
+        """Record a connection attempt by a duplicate. Return True if it should be reported as new."""
         before, tried = self._tried.get(node_id, ("", 0.0))
         self._tried[node_id] = address, now
-        return before != address or now > tried + _TOLD_S
+        return before != address or now > tried + _REPORT_AGAIN_S
 
     def of(self, node_id: str, now: float) -> str:
-        """The address of another host with the same manager's identity; empty without one."""
+        """Return the address of an active duplicate of the manager, or an empty string."""
         address, tried = self._tried.get(node_id, ("", 0.0))
         return address if now <= tried + _GONE_S else ""

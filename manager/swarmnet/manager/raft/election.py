@@ -1,10 +1,10 @@
-"""When a manager stands for election, and for whom it votes: a timer, a vote about the vote, and loyalty.
+"""The election timer, with PreVote and leader stickiness.
 
-A manager that misses its leader first asks whether it would be elected (PreVote); only with a majority
-behind it does it begin a term. Whoever hears a leader says no, to that and to a real vote, so that a
-manager that was cut off, removed, or set back cannot depose a leader that others hear. A vote that the
-leader itself asked for, to hand over, passes. (Ongaro, Consensus: Bridging Theory and Practice, 3.10, 4.2.3
-and 9.6; etcd's PreVote and CheckQuorum.)
+A manager that misses its leader first asks whether it would be elected (PreVote), and starts a new term only
+with a quorum behind it. A manager that hears from a leader rejects both pre-votes and votes, so a
+partitioned, removed or rolled-back manager cannot depose a healthy leader. Votes for a leadership transfer
+are exempt. (Ongaro, Consensus: Bridging Theory and Practice, 3.10, 4.2.3 and 9.6; etcd's PreVote and
+CheckQuorum.)
 """
 
 from __future__ import annotations
@@ -14,82 +14,82 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 _LEADER_LOST_S: Final = 0.1
-_TURN_S: Final = 0.2
-"""A follower whose connection to the leader broke and stays broken this long stands for election: the one
-with the lowest node id first, the others each a turn later, so that they do not split the votes."""
-_ASK_AGAIN_S: Final = 0.1
-"""The others may not have missed the leader yet, or not all be connected."""
+_STAGGER_S: Final = 0.2
+"""Followers campaign once their connection to the leader has been broken for `_LEADER_LOST_S`. They start in
+node ID order, `_STAGGER_S` apart, to avoid a split vote.
+"""
+_RETRY_S: Final = 0.1
+"""The pre-vote retry interval: peers may not have missed the leader yet, or may still be connecting."""
 
 Uniform = Callable[[float, float], float]
-"""A random number between two others."""
+"""Returns a random number between two bounds."""
 
 
 class Election:
-    """One manager's timer. Pure: times are seconds of any monotonic clock.
+    """One manager's election timer and pre-vote tally. Pure; times are monotonic seconds.
 
-    `least_s` to `most_s` without a leader pass before this manager stands.
+    The election timeout is random, between `min_s` and `max_s`.
     """
 
-    def __init__(self, least_s: float, most_s: float, uniform: Uniform, now: float) -> None:
-        self._least_s = least_s
-        self._most_s = most_s
+    def __init__(self, min_s: float, max_s: float, uniform: Uniform, now: float) -> None:
+        self._min_s = min_s
+        self._max_s = max_s
         self._uniform = uniform
-        self._heard_at = now  # perhaps just before it was stopped, and what it forgot others may tell it now
-        self._stand_at = now
-        self._asked_term: int | None = None
+        self._heard_at = now  # a leader may have been heard just before a restart
+        self._deadline = now
+        self._pre_vote_term: int | None = None
         self._granted: set[str] = set()
-        self.rest(now)
+        self.reset(now)
 
     @property
-    def stand_at(self) -> float:
-        """When there is something to do next, unless a leader is heard before."""
-        return self._stand_at
+    def deadline(self) -> float:
+        """The time at which the timer expires, unless a leader is heard first."""
+        return self._deadline
 
-    def rest(self, now: float) -> None:
-        """Wait for a whole timeout from now: there is a leader, or an election goes on."""
-        self._stand_at = now + self._uniform(self._least_s, self._most_s)
-        self._asked_term = None
+    def reset(self, now: float) -> None:
+        """Restart the timer with a new random timeout, and discard any pre-vote in progress."""
+        self._deadline = now + self._uniform(self._min_s, self._max_s)
+        self._pre_vote_term = None
 
-    def heard(self, now: float) -> None:
-        """The leader of this term sent something."""
+    def leader_heard(self, now: float) -> None:
+        """Record a message from the current term's leader and restart the timer."""
         self._heard_at = now
-        self.rest(now)
+        self.reset(now)
 
     def postpone(self, by_s: float) -> None:
-        """This manager stood still for so long: the leader may have spoken, and nobody listened."""
+        """Extend the timer by the time for which this process was paused and could not hear the leader."""
         self._heard_at += by_s
-        self._stand_at += by_s
+        self._deadline += by_s
 
-    def lost(self, now: float, position: int) -> None:
-        """The connection to the leader broke; `position` others stand before this manager."""
+    def leader_lost(self, now: float, position: int) -> None:
+        """Shorten the timer after the connection to the leader broke. `position` managers campaign first."""
         self._heard_at = -math.inf
-        self._stand_at = min(self._stand_at, now + _LEADER_LOST_S + position * _TURN_S)
+        self._deadline = min(self._deadline, now + _LEADER_LOST_S + position * _STAGGER_S)
 
-    def hurry(self, now: float) -> None:
-        """Stand at once: somebody misses the leader as well, and has less of the log."""
-        self._stand_at = min(self._stand_at, now)
+    def expire(self, now: float) -> None:
+        """Make the timer expire now, for example because a peer with a shorter log also misses the leader."""
+        self._deadline = min(self._deadline, now)
 
     def has_leader(self, now: float) -> bool:
-        """Whether a leader was heard so lately that nobody else may become one."""
-        return now < self._heard_at + self._least_s
+        """Report whether a leader was heard within the minimum election timeout."""
+        return now < self._heard_at + self._min_s
 
-    def due(self, now: float) -> bool:
-        return now >= self._stand_at
+    def is_due(self, now: float) -> bool:
+        return now >= self._deadline
 
-    def ask(self, now: float, term: int) -> None:
-        """The others are asked whether this manager, in `term` now, would be elected.
+    def start_pre_vote(self, now: float, term: int) -> None:
+        """Record that pre-vote requests are being sent in `term`. Earlier grants in that term still count."""
+        if self._pre_vote_term != term:
+            self._pre_vote_term, self._granted = term, set()
+        self._deadline = now + _RETRY_S
 
-        Answers to earlier questions in that term still count.
-        """
-        if self._asked_term != term:
-            self._asked_term, self._granted = term, set()
-        self._stand_at = now + _ASK_AGAIN_S
-
-    def granted(self, node_id: str, term: int) -> None:
-        """One of them said yes to a question asked in `term`."""
-        if term == self._asked_term:
+    def record_grant(self, node_id: str, term: int) -> None:
+        """Count a peer's grant of a pre-vote that was requested in `term`."""
+        if term == self._pre_vote_term:
             self._granted.add(node_id)
 
-    def is_backed(self, term: int, peers: Collection[str]) -> bool:
-        """Whether a majority would elect this manager, which is still in `term`."""
-        return self._asked_term == term and 2 * (1 + len(self._granted.intersection(peers))) > 1 + len(peers)
+    def has_quorum(self, term: int, peers: Collection[str]) -> bool:
+        """Report whether a quorum has granted this manager's pre-vote in `term`."""
+        return self._pre_vote_term == term and 2 * (1 + len(self._granted.intersection(peers))) > 1 + len(
+            peers
+        )

@@ -1,8 +1,8 @@
-"""What stands in the log, as bytes: never a pickle.
+"""The binary format of log entries. Nothing is ever pickled.
 
-An entry is a byte that is pysyncobj's (its _COMMAND_TYPE) and, but for a no-op, a payload: the same byte
-again, because the library takes its own off before it has the payload decoded, and then a command of the
-state machine or a membership change. Anything else is refused before it gets near the log.
+An entry is pysyncobj's type byte (_COMMAND_TYPE) followed, except in a no-op, by a payload. The payload
+repeats the type byte, because the library strips its own before decoding, and then holds a state machine
+command or a membership change. Anything else is rejected before it reaches the log.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ NO_OP: Final = 1
 MEMBERSHIP: Final = 2
 FIRST_INDEX: Final = 1
 CHANGE_BYTES: Final = 1024
-"""More than any membership change takes."""
+"""An upper bound on the size of an encoded membership change."""
 
 
 class Entry(NamedTuple):
-    """One entry of the log, in pysyncobj's order of fields; equal to the plain tuple."""
+    """A log entry, with the fields in pysyncobj's order. It compares equal to the plain tuple."""
 
     command: bytes
-    index: int  # type: ignore[assignment]  # Raft's word; tuple.index is of no use here
+    index: int  # type: ignore[assignment]  # Raft's term; shadows the unused tuple.index
     term: int
 
 
 FIRST_ENTRY: Final = Entry(bytes([NO_OP]), FIRST_INDEX, 0)
-"""Every log starts with this one."""
+"""The first entry of every log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A member comes or goes."""
+    """A membership change: the addition or removal of one member."""
 
     remove: bool
     member: Member
 
 
 def encode_payload(content: bytes | Change) -> bytes:
-    """The payload of a command's or a change's entry."""
+    """Encode a command or a membership change as an entry's payload."""
     if isinstance(content, bytes):
         return bytes([COMMAND]) + content
     change = raft.RaftMembership(remove=content.remove, member=message_of(content.member))
@@ -53,7 +53,7 @@ def encode_payload(content: bytes | Change) -> bytes:
 
 
 def decode_payload(payload: bytes) -> bytes | Change:
-    """What encode_payload saw. ValueError for anything else."""
+    """Decode an entry's payload to a command or a membership change. Raise ValueError if it is malformed."""
     if payload[:1] == bytes([COMMAND]):
         return payload[1:]
     if payload[:1] != bytes([MEMBERSHIP]):
@@ -68,12 +68,12 @@ def decode_payload(payload: bytes) -> bytes | Change:
 
 
 def command_of(entry: bytes) -> bytes:
-    """The command of such an entry's bytes."""
+    """Return the state machine command in the bytes of a COMMAND entry."""
     return entry[2:]
 
 
 def change_of(entry: Entry) -> Change | None:
-    """The membership change that an entry makes, if it is one."""
+    """Return the entry's membership change, or None if it is another kind of entry."""
     if entry.command[0] != MEMBERSHIP:
         return None
     content = decode_payload(entry.command[1:])
@@ -81,14 +81,14 @@ def change_of(entry: Entry) -> Change | None:
 
 
 def check_entry(entry: Entry) -> Entry:
-    """Refuse (ValueError) what would wedge or surprise every manager that applies it."""
+    """Validate and return an entry. Raise ValueError if it is malformed and so unsafe to apply."""
     command, index, _ = entry
     if index < FIRST_INDEX or not command or len(command) > MAX_COMMAND_BYTES + 2:
         raise ValueError(f"entry {index} of {len(command)} bytes")
     kind = command[0]
     if kind in (COMMAND, MEMBERSHIP):
         if command[1:2] != command[:1]:
-            raise ValueError(f"entry {index} says two kinds")
+            raise ValueError(f"entry {index} has two different type bytes")
         if kind == MEMBERSHIP:
             decode_payload(command[1:])
     elif command != bytes([NO_OP]):
@@ -97,9 +97,10 @@ def check_entry(entry: Entry) -> Entry:
 
 
 def without_command(entry: Entry) -> Entry:
-    """The entry with its place in the log, but without its command. It is for an entry that is in a
-    snapshot and only marks where the log begins. What the command said may have been erased from the state
-    since."""
+    """Return a no-op with the entry's index and term, to mark the start of the log in a snapshot.
+
+    The command is dropped because it may contain a secret that has since been deleted.
+    """
     return Entry(bytes([NO_OP]), entry[1], entry[2])
 
 
@@ -110,10 +111,10 @@ def to_proto(entry: Entry) -> raft.RaftEntry:
 
 
 def fill(message: raft.RaftEntry, entry: Entry) -> None:
-    """Put `entry` into an empty message: inside a larger one this saves a copy."""
+    """Copy `entry` into an empty message in place, which saves a copy when the message is nested."""
     message.command, message.index, message.term = entry
 
 
 def from_proto(message: raft.RaftEntry) -> Entry:
-    """A checked entry. ValueError."""
+    """Convert a message to a validated entry. Raise ValueError if it is malformed."""
     return check_entry(Entry(message.command, message.index, message.term))

@@ -1,17 +1,17 @@
-"""The safety filter between the wire and pysyncobj: what the library gets wrong is put right here.
+"""A safety filter between the transport and pysyncobj that corrects the library's known faults.
 
-Each rule answers a way in which the library alone lost acknowledged writes or got stuck, seen in tests:
+Each rule prevents a case, seen in tests, in which the library lost acknowledged writes or got stuck:
 
-1. Promises (an append reply, a vote, a vote request) leave only after the journal is on disk: `is_promise`.
-2. An append reply of another term is not counted; nor is a second vote of the same manager.
-3. Of an append, what this log already holds is taken out. If nothing new is left although this log is longer,
-   nothing is cut: the library would drop entries that it has acknowledged. What is acknowledged, and what the
-   commit index may reach, is what this append verified, not the end of the log.
-4. A reset ("start again from here") never asks beyond the entry after the commit index: the library's own
-   choice can leave leader and follower going round in circles.
-5. New entries that the disk has no room for are not taken: what was verified before them is acknowledged, and
-   the leader sends them again.
-6. A leader that contradicts a committed entry means that the cluster's safety is gone: stop, touch nothing.
+  1. Promises (append replies, votes, vote requests) are sent only after the journal is synced: `is_promise`.
+  2. An append reply from another term is not counted, nor is a second vote from the same manager.
+  3. Entries that the log already holds are removed from an append. If none is left and the log is longer,
+     the log is not truncated: the library would drop acknowledged entries. The acknowledgement and the
+     commit index go up to the last entry that this append verified, not to the end of the log.
+  4. A rejection never asks for an index beyond the commit index plus one. The library's own choice can
+     make leader and follower loop forever.
+  5. Entries that do not fit on the disk are not appended. The verified prefix is acknowledged, and the
+     leader resends the rest.
+  6. If a leader contradicts a committed entry, Raft's safety is already lost: stop and change nothing.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from swarmnet.manager.raft.entries import Entry
 from swarmnet.manager.raft.storage.journal import Journal
 
 Message: TypeAlias = dict[str, Any]
-"""A message of pysyncobj: its "type" and fields, as the library makes and takes them."""
+"""A message in pysyncobj's form: a dict with a "type" and that type's fields."""
 
 _PROMISES: Final = frozenset(("next_node_idx", "response_vote", "request_vote", "introduction"))
 
 
 class Position(Protocol):
-    """The position of this manager's Raft: its term, its log and its vote."""
+    """This manager's current term, commit index and applied index."""
 
     @property
     def term(self) -> int: ...
@@ -42,7 +42,7 @@ class Position(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What to do with a message: give `message` to the library, then acknowledge up to `acknowledge`."""
+    """The guard's decision: pass `message` to the library, then acknowledge entries up to `acknowledge`."""
 
     message: Message | None
     acknowledge: int | None = None
@@ -52,17 +52,17 @@ _DROP: Final = Verdict(None)
 
 
 def is_promise(message: Message) -> bool:
-    """Whether somebody may rely on this manager's disk because of it."""
+    """Report whether the receiver relies on the message being durable, as with a vote or an append reply."""
     return message["type"] in _PROMISES
 
 
 def acknowledgement(index: int) -> Message:
-    """The append reply: all up to `index` is here as the leader has it."""
+    """Return an append reply that confirms that the log matches the leader's up to `index`."""
     return {"type": "next_node_idx", "next_node_idx": index + 1, "reset": False, "success": True}
 
 
 class Guard:
-    """Filters messages in both directions. Changes nothing but the messages; remembers who voted."""
+    """Filters Raft messages in both directions. It changes only messages, and remembers who has voted."""
 
     def __init__(self, journal: Journal, position: Position) -> None:
         self._journal = journal
@@ -72,7 +72,7 @@ class Guard:
         self._installed_index: int | None = None
 
     def outgoing(self, message: Message) -> Message:
-        """The message as it may be sent, once the journal is on disk if it is a promise."""
+        """Return the message to send, with the next index of an append reply capped to a safe value."""
         if message["type"] != "next_node_idx":
             return message
         next_index = message["next_node_idx"]
@@ -83,7 +83,7 @@ class Guard:
         return {**message, "next_node_idx": next_index}
 
     def incoming(self, node_id: str, sender_term: int, message: Message) -> Verdict:
-        """What becomes of a member's message. Internal when going on would lose committed entries."""
+        """Decide how to handle a member's message. Raise Internal if it conflicts with a committed entry."""
         self._installed_index = None
         match message["type"]:
             case "next_node_idx":
@@ -95,13 +95,13 @@ class Guard:
             case "append_entries" if "prevLogIdx" in message:
                 return self._append(message)
             case "append_entries":
-                # A snapshot: what the log holds after it is kept but was not compared with the leader's.
+                # A snapshot: the entries after it are kept, but were not compared with the leader's.
                 return Verdict({**message, "commit_index": 0})
             case _:
                 return Verdict(message)
 
     def snapshot_installed(self, index: int) -> None:
-        """During `incoming`'s message a snapshot was taken over: its last entry is all that is verified."""
+        """Record that the current message installed a snapshot; its reply acknowledges only `index`."""
         self._installed_index = index
 
     def _first_vote(self, node_id: str, term: int) -> bool:
@@ -116,7 +116,7 @@ class Guard:
         end = previous + len(entries)
         start = self._journal.first.index
         if previous < start:
-            # All up to `start` is in the snapshot, hence committed, hence the same everywhere.
+            # Entries up to `start` are in the snapshot, so they are committed and equal everywhere.
             if end < start:
                 return self._heartbeat(message, end)
             entries = [each for each in entries if each[1] > start]
@@ -129,12 +129,12 @@ class Guard:
             if not entries and previous < self._journal.last.index:
                 return self._heartbeat(message, previous)
             self._check_conflict(entries)
-            if not self._journal.has_room(sum(len(each[0]) for each in entries), len(entries)):
+            if not self._journal.has_space(sum(len(each[0]) for each in entries), len(entries)):
                 return self._heartbeat(message, previous)
         return Verdict({**message, "prevLogIdx": previous, "entries": entries})
 
     def _held(self, entries: list[Entry]) -> list[Entry]:
-        """The leading entries that this log already has."""
+        """Return the leading entries that the log already holds."""
         count = 0
         while count < len(entries) and self._journal.term_at(entries[count][1]) == entries[count][2]:
             count += 1
@@ -145,15 +145,15 @@ class Guard:
         if entries and entries[0][1] <= committed:
             raise Internal(
                 f"the leader's log contradicts the committed entry {entries[0][1]}",
-                hint="Erase nothing. This state directory has changes that the others lost, because one of "
-                "them was set back to an older copy; what they agreed on since is only with them. The swarm "
-                "goes on with theirs: remove this manager there with `swarmnet node rm --force`, move its "
-                "state directory away, and join again. Keep the directory that you moved until you have made "
-                "again what is missing in the swarm.",
+                hint="Do not delete anything. This state directory has changes that the other managers lost "
+                "when one of them was restored from an older copy, and only they have the later changes. To "
+                "continue with their state, run `swarmnet node rm --force` there for this manager, move its "
+                "state directory away, and join again. Keep the moved directory until you have recreated "
+                "what the swarm is missing.",
             )
 
     def _heartbeat(self, message: Message, verified: int) -> Verdict:
-        """Let the leader count as alive, and acknowledge what was verified; the log stays as it is."""
+        """Reduce an append to a heartbeat that leaves the log unchanged and acknowledges up to `verified`."""
         beat = {
             "type": "append_entries",
             "term": message["term"],

@@ -1,8 +1,8 @@
-"""Another manager takes over the lead from this one: because an operator asks, or before a stop.
+"""Leadership transfer: on an operator's request, before a shutdown, or when the leader's disk is full.
 
-A follower can only take over once it has all of the log, and while the leader takes new commands it hardly
-ever does. So from the request on the leader takes none (they are refused as by a manager that does not lead,
-and go to the next leader), asks a follower as soon as one is there, and leads on if none took over in time.
+A follower can take over only when it has the whole log, which rarely happens while proposals keep arriving.
+So the leader rejects proposals with NotLeader (they are retried on the next leader), sends TimeoutNow once a
+follower has caught up, and resumes if none takes over in time.
 """
 
 from __future__ import annotations
@@ -18,45 +18,47 @@ from swarmnet.core.errors import FailedPrecondition, Unavailable
 log = structlog.get_logger()
 
 HANDOVER_S: Final = 1.0
-"""No longer without commands: then the leader goes on."""
-_ASK_AGAIN_S: Final = 0.2
-"""The message may be lost; a follower that got it has been elected by then."""
+"""The longest time for which the leader rejects proposals during a transfer."""
+_RETRY_S: Final = 0.2
+"""The TimeoutNow retry interval. A follower that received the message has been elected by then."""
 _TRANSFER_S: Final = 1.5
-"""Longer than the engine tries, and a vote after that."""
+"""How long a caller waits: HANDOVER_S plus time for an election."""
 _STOP_S: Final = 0.5
-"""A stop waits no longer for another leader: the others may be stopping, too."""
+"""How long a shutdown waits for a new leader. It is short because the others may be stopping too."""
 
 
 class Handover:
-    """On the engine's thread, at most one at a time. `now`: seconds of a monotonic clock."""
+    """The state of the current leadership transfer, on the Raft thread. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.target: str | None = None
         self._until: float | None = None
-        self._ask_at = 0.0
+        self._retry_at = 0.0
 
     def begin(self, target: str | None, now: float) -> None:
-        """`target` is to take over; None: whoever has most of the log."""
-        self.target, self._until, self._ask_at = target, now + HANDOVER_S, now
+        """Start a transfer to `target`, or to the most up-to-date follower if it is None."""
+        self.target, self._until, self._retry_at = target, now + HANDOVER_S, now
 
     def end(self) -> None:
         self._until = None
 
-    def goes_on(self, now: float) -> bool:
-        """Whether commands are refused for it."""
+    def in_progress(self, now: float) -> bool:
+        """Report whether a transfer is in progress, during which proposals are rejected."""
         return self._until is not None and now < self._until
 
     def is_due(self, now: float) -> bool:
-        """Whether to ask a follower now."""
-        return self.goes_on(now) and now >= self._ask_at
+        """Report whether it is time to send TimeoutNow to a follower."""
+        return self.in_progress(now) and now >= self._retry_at
 
-    def asked(self, now: float) -> None:
-        self._ask_at = now + _ASK_AGAIN_S
+    def record_attempt(self, now: float) -> None:
+        self._retry_at = now + _RETRY_S
 
 
-class Succession:
-    """Event loop only. `transfer` has the engine hand over to that manager; to None: to whoever has most of
-    the log."""
+class LeadershipTransfer:
+    """Requests a leadership transfer from the engine and waits for the new leader. Event loop only.
+
+    `transfer` takes the target's node ID, or None for the most up-to-date follower.
+    """
 
     def __init__(self, transfer: Callable[[str | None], None], is_connected: Callable[[str], bool]) -> None:
         self._transfer = transfer
@@ -64,42 +66,45 @@ class Succession:
         self._successor: str | None = None
         self._taken_over = asyncio.Event()
 
-    def leads(self) -> None:
-        """This manager was elected."""
+    def on_elected(self) -> None:
+        """Record that this manager was elected."""
         self._taken_over.clear()
 
-    def succeeded_by(self, node_id: str) -> None:
-        """Another manager leads."""
+    def on_new_leader(self, node_id: str) -> None:
+        """Record that another manager is now the leader."""
         self._successor = node_id
         self._taken_over.set()
 
-    async def to(self, node_id: str | None, members: Iterable[str]) -> str:
-        """Hand over to that manager, or to any of the members; returns who leads then. FailedPrecondition,
-        Unavailable: this manager leads on."""
+    async def transfer_to(self, node_id: str | None, members: Iterable[str]) -> str:
+        """Transfer leadership to `node_id`, or to any of `members`, and return the new leader's ID.
+
+        Raise FailedPrecondition if no target is connected and Unavailable on timeout; this manager stays
+        leader.
+        """
         if not any(map(self._is_connected, members if node_id is None else [node_id])):
             who = "no other manager can" if node_id is None else f"manager {node_id} cannot"
             raise FailedPrecondition(
-                f"{who} be reached", hint="`swarmnet raft status` shows which managers can be reached."
+                f"{who} be reached", hint="Run `swarmnet raft status` to see which managers are reachable."
             )
         if (successor := await self._hand_over(node_id, _TRANSFER_S)) is None:
             raise Unavailable(
                 "no other manager took over in time",
-                hint="A manager can only take over once it has all of the log: see `swarmnet raft status`.",
+                hint="A manager must have the whole log to take over. Check `swarmnet raft status`.",
             )
         return successor
 
-    async def before_stop(self, members: Iterable[str]) -> None:
-        """Hand over if there is somebody to take it."""
+    async def transfer_before_stop(self, members: Iterable[str]) -> None:
+        """Transfer leadership before a shutdown, if another member is connected."""
         if any(map(self._is_connected, members)):
             await self._hand_over(None, _STOP_S)
 
     async def _hand_over(self, node_id: str | None, timeout_s: float) -> str | None:
-        """Returns who leads then; None if nobody took over in time."""
+        """Request the transfer and return the new leader's ID, or None on timeout."""
         self._transfer(node_id)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._taken_over.wait()
         except TimeoutError:
-            log.info("leadership not handed over", reason="no manager has all of the log")
+            log.info("leadership transfer timed out", reason="no manager has the whole log")
             return None
         return self._successor

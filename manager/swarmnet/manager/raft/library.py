@@ -1,11 +1,10 @@
-"""pysyncobj 0.3.17, held by its hooks: the only module that knows the library's names.
+"""The adapter for pysyncobj 0.3.17, and the only module that uses the library's names.
 
-Three of its module globals are replaced (there is no setting for them): what makes the journal, what makes
-the serializer, and `pickle`. Three private attributes are written: the poller, for it has no sockets, the
-time of the next append, to send new entries at once instead of at the next period, and when followers were
-heard; two are read: how far each follower has the log, and who the others are. Commands go into its queue,
-out of it before a tick, and to the state machine without its layer of replicated methods. A test compares the
-library's source with the one that this was written for.
+It replaces three module globals that have no setting: the journal factory, the serializer and `pickle`. It
+writes three private attributes: the poller (the library has no sockets here), the time of the next append (to
+replicate immediately) and the followers' last response times. It reads two: the match indexes and the peer
+set. Commands go straight into the library's queue and out to the state machine, bypassing its replicated
+methods. A test checks that the installed source is the one this was written for.
 """
 # ruff: noqa: SLF001  the library's hooks for its owner have leading underscores
 
@@ -36,27 +35,28 @@ from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.storage.snapshot import Chunk
 
-# When it is imported, the library puts Windows' versions of these in the place of everybody's.
+# Importing the library replaces these two functions globally with its Windows versions.
 socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton
 
 SUPPORTED_VERSION: Final = "0.3.17"
 _NEVER_S: Final = 1e9
-"""When the library stands for election by itself: engine.py says when."""
+"""The library's own election timeout, effectively infinite: candidacy.py decides when to campaign."""
 _APPEND_BYTES: Final = 1024 * 1024
 assert _APPEND_BYTES > MAX_COMMAND_BYTES + 2, "the library would cut such an entry into pickled pieces"
 
 Callback = Callable[[SwarmnetError | None], None]
-"""Told once, on the engine's thread, what became of a request: None when it was applied."""
+"""Called once on the Raft thread with a request's error, or with None when the request was applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tuning:
-    """A leader is missed after `election_min_s` to `election_max_s` without a heartbeat.
+    """Raft's timeouts and log compaction thresholds.
 
-    A leader whose connection broke is missed much sooner (election.py), so these need not be short: they have
-    to outlast a busy machine. A leader without a majority steps down after `fallback_s`. After `log_entries`,
-    or `log_age_s` if there are any, a snapshot is taken and the log cut. Followers that are not needed for a
-    majority hear of new entries `spared_s` later; so long a write waits at most for one that is gone.
+    The election timeout lies between `election_min_s` and `election_max_s`. A broken connection to the leader
+    is detected much sooner (election.py), so the timeout can be long enough for a busy machine. A leader
+    without a quorum steps down after `fallback_s`. The log is compacted after `log_entries` entries, or after
+    `log_age_s` if it has any. Appends to followers that the quorum does not need are deferred by `defer_s`,
+    which is also the most that a failed follower can delay a write.
     """
 
     heartbeat_s: float = 0.15
@@ -65,7 +65,7 @@ class Tuning:
     fallback_s: float = 1.0
     log_entries: int = 16_384
     log_age_s: float = 600.0
-    spared_s: float = 0.005
+    defer_s: float = 0.005
 
 
 class SnapshotStatus(IntEnum):
@@ -78,7 +78,7 @@ class SnapshotStatus(IntEnum):
 
 
 class Snapshots(Protocol):
-    """What the library asks of whoever keeps the snapshots."""
+    """The snapshot operations that pysyncobj needs."""
 
     def status(self) -> tuple[SnapshotStatus, int | None]: ...
     def take(self, previous: Entry, last: Entry) -> None: ...
@@ -90,7 +90,7 @@ class Snapshots(Protocol):
 
 
 class Host(Protocol):
-    """What the library calls, on the thread that ticks it."""
+    """The callbacks that pysyncobj invokes, on the thread that ticks it."""
 
     def apply(self, index: int, command: bytes) -> None: ...
     def send(self, node_id: str, message: Message) -> bool: ...
@@ -98,7 +98,7 @@ class Host(Protocol):
 
 
 class Consensus:
-    """One pysyncobj node. Everything here is called on one thread, and calls back on it."""
+    """One pysyncobj node behind a typed interface. All calls and callbacks happen on one thread."""
 
     def __init__(
         self,
@@ -113,11 +113,11 @@ class Consensus:
         if VERSION != SUPPORTED_VERSION:
             raise ImportError(f"pysyncobj {VERSION} is installed; swarmnet is made for {SUPPORTED_VERSION}")
         self._transport = _HostTransport(host)
-        self._counted: object = None
+        self._cached_for: object = None
         self._peers: Mapping[str, Member] = {}
         conf = _configuration(_HostJournal(journal, host), _HostSnapshots(snapshots, host), tuning)
         others = [_node(each) for each in peers]
-        self._library = _Library(host, _named(node_id), others, conf, self._transport)
+        self._library = _Library(host, _node_by_id(node_id), others, conf, self._transport)
 
     @property
     def term(self) -> int:
@@ -142,84 +142,84 @@ class Consensus:
 
     @property
     def peers(self) -> Mapping[str, Member]:
-        """The other members: the same object until they change."""
+        """The other members by node ID. The same object is returned until the membership changes."""
         others = self._library._SyncObj__otherNodes
-        if self._transport.changed or self._counted is not others:
+        if self._transport.changed or self._cached_for is not others:
             self._transport.changed = False
-            self._counted, self._peers = others, {node.id: _member(node) for node in others}
+            self._cached_for, self._peers = others, {node.id: _member(node) for node in others}
         return self._peers
 
     def matched(self) -> dict[str, int]:
-        """Up to which entry each other member has the log, as far as this leader knows."""
+        """Return each follower's match index: the last entry that the leader knows it to have."""
         known = self._library._SyncObj__raftMatchIndex
         return {node.id: known.get(node, 0) for node in self._library._SyncObj__otherNodes}
 
     def can_commit(self) -> bool:
-        """Whether a leader's next tick may find more to be committed than the last one did."""
+        """Report whether a quorum has entries beyond the commit index, which the next tick may commit."""
         matched = sorted(self.matched().values(), reverse=True)
-        beside_me = (len(matched) + 1) // 2
-        return not matched or matched[beside_me - 1] > self.commit_index
+        followers_needed = (len(matched) + 1) // 2
+        return not matched or matched[followers_needed - 1] > self.commit_index
 
     def take_commands(self) -> None:
-        """Append what was submitted."""
+        """Append the submitted commands and membership changes to the log."""
         self._library._checkCommandsToApply()
 
     def tick(self) -> None:
-        """Commit, apply, and send what is due."""
+        """Commit and apply entries, and send the messages that are due."""
         self._library.doTick(0.0)
 
     def postpone(self, by_s: float) -> None:
-        """A leader that stood still for so long has not heard its followers because of that."""
+        """Move the followers' last response times forward after this leader was paused for `by_s` seconds."""
         heard_at = self._library._SyncObj__lastResponseTime
         for node in heard_at:
             heard_at[node] += by_s
 
     def append_soon(self) -> None:
-        """Send what followers lack at the next tick, not at the next period."""
+        """Make the next tick replicate new entries, instead of waiting for the heartbeat period."""
         self._library._SyncObj__newAppendEntriesTime = 0
 
     def submit(self, command: bytes, callback: Callback) -> None:
-        """Have a command appended by `take_commands`; on the leader only."""
+        """Queue a command for `take_commands` to append. Leader only."""
         payload = entries.encode_payload(command)
-        self._library._applyCommand(payload, _reasoned(callback), entries.COMMAND)
+        self._library._applyCommand(payload, _adapt_callback(callback), entries.COMMAND)
 
     def change(self, change: Change, callback: Callback) -> None:
-        """Have a membership change appended by `take_commands`; on the leader only, one at a time."""
-        act = self._library.removeNodeFromCluster if change.remove else self._library.addNodeToCluster
-        act(_node(change.member), callback=_reasoned(callback))
+        """Queue a membership change for `take_commands` to append. Leader only, one change at a time."""
+        method = self._library.removeNodeFromCluster if change.remove else self._library.addNodeToCluster
+        method(_node(change.member), callback=_adapt_callback(callback))
 
     def receive(self, node_id: str, message: Message) -> None:
-        self._transport._onMessageReceived(_named(node_id), message)
+        self._transport._onMessageReceived(_node_by_id(node_id), message)
 
     def connected(self, node_id: str) -> None:
-        self._transport._onNodeConnected(_named(node_id))
+        self._transport._onNodeConnected(_node_by_id(node_id))
 
     def disconnected(self, node_id: str) -> None:
-        self._transport._onNodeDisconnected(_named(node_id))
+        self._transport._onNodeDisconnected(_node_by_id(node_id))
 
     def campaign(self) -> None:
-        """Stand for election at the next tick: what a leader's TimeoutNow does, without the leader."""
+        """Start an election at the next tick, by simulating a TimeoutNow message from the leader."""
         message = {"type": "timeout_now", "term": self.term}
         self._transport._onMessageReceived(self._library._getLeader(), message)
 
     def observe(self, term: int) -> None:
-        """Others are in a later term: enter it, as a follower. A vote request nobody can grant does that."""
+        """Become a follower in `term` if it is newer, by simulating a vote request that cannot be granted."""
         impossible = {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1}
         if term > self.term:
-            self._transport._onMessageReceived(_named(""), impossible)
+            self._transport._onMessageReceived(_node_by_id(""), impossible)
 
     def transfer(self, node_id: str | None = None) -> bool:
-        """Ask a follower to take over: that one, or the one with most of the log.
+        """Send TimeoutNow to the given follower, or to the most up-to-date one.
 
-        False when it was not asked: it does not have all of the log (yet).
+        Return False, and send nothing, if the follower does not have the whole log yet.
         """
         reasons: list[int] = []
-        node = None if node_id is None else _named(node_id)
+        node = None if node_id is None else _node_by_id(node_id)
         self._library.transferLeadership(node, lambda _result, reason: reasons.append(reason))
         return reasons == [FAIL_REASON.SUCCESS]
 
     def compact(self) -> None:
-        """Take a snapshot and cut the log, soon."""
+        """Request a snapshot and log compaction at a coming tick."""
         self._library.forceLogCompaction()
 
 
@@ -235,7 +235,7 @@ def _configuration(journal: _HostJournal, snapshots: _HostSnapshots, tuning: Tun
         appendEntriesPeriod=tuning.heartbeat_s,
         raftMinTimeout=_NEVER_S,
         raftMaxTimeout=2 * _NEVER_S,
-        connectionTimeout=2 * _NEVER_S,  # of its own wire, but checked
+        connectionTimeout=2 * _NEVER_S,  # unused without the library's transport, but validated
         leaderFallbackTimeout=tuning.fallback_s,
         logCompactionMinEntries=tuning.log_entries,
         logCompactionMinTime=tuning.log_age_s,
@@ -251,8 +251,11 @@ class _Library(SyncObj):  # type: ignore[misc]  # untyped
         self._poller = _NoPoller()
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:
-        """Not for changes of members: they count since they were appended, or since the start. To apply one
-        again would undo later ones that are in the log already."""
+        """Apply state machine commands only.
+
+        Membership changes took effect when they were appended or loaded. Applying one again would undo later
+        changes in the log.
+        """
         if command[0] == entries.COMMAND:
             self._host.apply(self.raftLastApplied + 1, entries.command_of(command))
 
@@ -274,8 +277,11 @@ class _HostTransport(Transport):  # type: ignore[misc]  # untyped
 
 
 class _HostJournal(LibraryJournal):  # type: ignore[misc]  # untyped
-    """Our journal under the library's names. Taking over a snapshot is done before the library hears of it:
-    its clear-and-add-two is only checked."""
+    """Adapts `Journal` to pysyncobj's journal interface.
+
+    A snapshot is installed in the journal before the library sees it, so the library's `clear` and its two
+    following `add` calls are only verified.
+    """
 
     def __init__(self, journal: Journal, host: Host) -> None:
         self._journal = journal
@@ -326,7 +332,7 @@ class _HostJournal(LibraryJournal):  # type: ignore[misc]  # untyped
 
 @dataclass(frozen=True, slots=True)
 class _HostSnapshots(os.PathLike[str]):
-    """What the library takes for the name of its dump file."""
+    """Passes the snapshot store to pysyncobj in place of the dump file's path."""
 
     snapshots: Snapshots
     host: Host
@@ -336,7 +342,7 @@ class _HostSnapshots(os.PathLike[str]):
 
 
 class _HostSerializer:
-    """Snapshots under the library's names, in place of its own serializer."""
+    """Adapts `Snapshots` to pysyncobj's serializer interface."""
 
     def __init__(self, snapshots: _HostSnapshots, *_settings: object) -> None:
         self._snapshots = snapshots.snapshots
@@ -368,42 +374,42 @@ class _HostSerializer:
 
 
 class _NoPoller:
-    """The library has no sockets of its own."""
+    """A poller that does nothing, because pysyncobj has no sockets here."""
 
     def poll(self, _timeout_s: float) -> None:
         pass
 
 
 class _EntryCodec:
-    """Replaces pickle: it encodes membership changes and nothing else."""
+    """A replacement for `pickle` in pysyncobj that encodes only membership changes."""
 
     @staticmethod
     def dumps(value: object) -> bytes:
         match value:
             case ["add" | "rem" as verb, str(), Node() as node]:
                 return entries.encode_payload(Change(verb == "rem", _member(node)))
-        raise TypeError("only membership changes go into the log by this way")
+        raise TypeError("only membership changes can be encoded here")
 
     @staticmethod
     def loads(payload: bytes) -> object:
         content = entries.decode_payload(payload)
         if isinstance(content, bytes):
-            raise ValueError("not a membership change")  # noqa: TRY004  as all that cannot be decoded
+            raise ValueError("not a membership change")  # noqa: TRY004 - every decoding error is a ValueError
         return ["rem" if content.remove else "add", content.member.node_id, _node(content.member)]
 
 
 class _Node(str, Node):  # type: ignore[misc]  # untyped
-    """A step looks up and compares nodes dozens of times: as a string, one does it without Python's help."""
+    """A pysyncobj node that is also a str, so that the many hashes and comparisons in a step run in C."""
 
     __slots__ = ()
 
-    def __new__(cls, node_id: str, **_facts: str) -> Self:
+    def __new__(cls, node_id: str, **_addresses: str) -> Self:
         return super().__new__(cls, node_id)
 
 
 @lru_cache(maxsize=1024)
-def _named(node_id: str) -> Node:
-    """To speak of a node, not to make it a member."""
+def _node_by_id(node_id: str) -> Node:
+    """Return a node without addresses, which can identify a peer but cannot be added as a member."""
     return _Node(node_id)
 
 
@@ -415,23 +421,29 @@ def _member(node: Node) -> Member:
     return Member(node.id, node.address, node.raft_address)
 
 
-def _reasoned(callback: Callback) -> Callable[[object, int], None]:
-    return lambda _result, reason: callback(_failure(reason))
+def _adapt_callback(callback: Callback) -> Callable[[object, int], None]:
+    return lambda _result, reason: callback(_error_for(reason))
 
 
-def _failure(reason: int) -> SwarmnetError | None:
-    """What a reason of the library means. It never forwards, so a change of leaders is a definite no."""
+def _error_for(reason: int) -> SwarmnetError | None:
+    """Convert a pysyncobj result code to an error, or None for success.
+
+    Proposals are never forwarded, so a change of leader means that the proposal was not applied.
+    """
     if reason == FAIL_REASON.SUCCESS:
         return None
     if reason == FAIL_REASON.QUEUE_FULL:
         return ResourceExhausted(
-            "too many changes are waiting to be agreed on", hint="Try again in a moment."
+            "too many changes are waiting to be committed", hint="Try again in a moment."
         )
     if reason == FAIL_REASON.UNKNOWN_OUTCOME:
         return OutcomeUnknown(
-            "the change may or may not have been made", hint="Look first, or repeat it with its request id."
+            "the change may or may not have been made",
+            hint="Check its result first, or repeat it with the same request id.",
         )
-    return NotLeader("this manager no longer leads; the change was not made", hint="Ask the new leader.")
+    return NotLeader(
+        "this manager is no longer the leader; the change was not made", hint="Retry on the new leader."
+    )
 
 
 syncobj.createJournal = lambda journal: journal

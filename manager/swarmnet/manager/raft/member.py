@@ -1,4 +1,4 @@
-"""A manager as Raft sees it: who it is, where, and how far it is."""
+"""Raft members, log positions and ages, and their protobuf conversions."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from swarmnet.core.text import hostport
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """`node_id` is who it is, for good; the addresses (host:port) are where it was last seen: its API, and
-    its Raft."""
+    """A manager in Raft: its permanent node ID, and the last known host:port of its API and its Raft port."""
 
     node_id: str
     address: str
     raft_address: str
 
     def seen_at(self, address: str) -> Member:
-        """This manager with its API at another address. Its Raft is on the same host, at the port that it
-        had."""
+        """Return this member at a new API address. Raft moves to the same host and keeps its port."""
         try:
             port = host_and_port(self.raft_address)[1]
         except OSError:
@@ -32,20 +30,21 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class LogEnd:
-    """The last entry of a log. The later one holds all that was committed (Raft, 5.4.1)."""
+    """The term and index of a log's last entry. A later one means a more up-to-date log (Raft, 5.4.1)."""
 
     term: int
     index: int
 
-    def holds_all_of(self, other: LogEnd) -> bool:
+    def is_at_least(self, other: LogEnd) -> bool:
         return (self.term, self.index) >= (other.term, other.index)
 
 
 class Age(NamedTuple):
-    """`since`: when its directory became this manager's (storage.py); only the next time is later.
+    """A measure of how much a manager has written durably, with which peers detect a rollback.
 
-    `written`: Segments.written; `written_at_start`: that when the process started; `process`: a random
-    number of it.
+    `since` marks when the manager adopted its directory (storage/directory.py) and grows with each adoption.
+    `written` is the journal's write counter, and `written_at_start` its value at process start. `process` is
+    a random number that identifies the process.
     """
 
     since: int
@@ -54,20 +53,23 @@ class Age(NamedTuple):
     process: int
 
     def is_before(self, known: Age) -> bool:
-        """Whether the manager that says this went back in time, if it was `known` to be as far as that."""
+        """Report whether this age, compared with a previously `known` one, shows that the manager was rolled
+        back.
+        """
         if self.since != known.since:
             return self.since < known.since
-        # What another process wrote has to be there from the start: this one may have written as much since.
+        # A new process must have started with all earlier writes; its own writes could hide the loss.
         return (self.written if self.process == known.process else self.written_at_start) < known.written
 
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a joiner is told: who the members are, itself among them, and at which entry it became one.
+    """The leader's reply to a joining manager: all members, including the joiner, and the entry that added
+    it.
 
-    It may have been a member before, of the same node id, and have forgotten what it promised then. So it
-    neither stands for election nor votes for whoever does not have that entry: those may still count on the
-    member that it was.
+    The joiner may have been a member before under the same node ID, and have lost its votes and
+    acknowledgements. So it does not campaign until it has that entry, nor vote for a candidate without it:
+    such a candidate may still rely on the former member.
     """
 
     members: tuple[Member, ...]
@@ -103,7 +105,7 @@ def to_proto(members: Iterable[Member]) -> list[raft.RaftMember]:
 
 
 def from_messages(members: Iterable[raft.RaftMember]) -> list[Member]:
-    """Several may be of one manager."""
+    """Convert messages to a list of members, in which one manager may appear with several addresses."""
     return [member_of(each) for each in members]
 
 
@@ -112,7 +114,7 @@ def from_proto(members: Iterable[raft.RaftMember]) -> dict[str, Member]:
 
 
 def host_and_port(address: str) -> tuple[str, int]:
-    """OSError for an address that is not known, or none."""
+    """Split host:port. Raise OSError if the address is empty or malformed."""
     try:
         return hostport.split(address, 0)
     except InvalidArgument:

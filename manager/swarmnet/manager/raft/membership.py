@@ -1,7 +1,8 @@
-"""Managers that come and go, one at a time: majorities overlap only if each change is final before the next.
+"""Membership changes, one at a time: quorums overlap only if each change commits before the next starts.
 
-A change counts as soon as it is in the leader's log, and is final once it is committed. The second manager of
-a swarm must take part before its own joining can be final, so a joiner is told as soon as the change counts.
+A change takes effect once it is in the leader's log, and is final once it is committed. A swarm's second
+manager must take part before its own addition can commit, so a joiner gets its reply as soon as the change is
+appended.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.raft.pending import Answer, Pending, settle
+from swarmnet.manager.raft.pending import Answer, Pending, resolve
 from swarmnet.manager.raft.transport.link import CONNECT_S, unreachable
 
 log = structlog.get_logger()
 
 Dialer = Callable[[Member], grpc.aio.Channel]
-"""Opens a channel to a member's API: mutual TLS, and the other end must prove to be that node id."""
+"""Opens a mutual TLS channel to a member's API and verifies the member's node ID."""
 
 _CHANGE_S: Final = 10.0
 
 
 class Membership:
-    """The leader's changes. Event loop only."""
+    """Serializes the leader's membership changes. Event loop only."""
 
     def __init__(self, engine: Engine, pending: Pending) -> None:
         self._engine = engine
@@ -39,28 +40,30 @@ class Membership:
         self._finishing: set[asyncio.Task[None]] = set()
 
     async def make(self, change: Change) -> None:
-        """Make a change and wait until it is final. FailedPrecondition when others go on for too long;
-        NotLeader; OutcomeUnknown."""
+        """Make a membership change and wait until it is committed.
+
+        Raise FailedPrecondition if another change takes too long, NotLeader, or OutcomeUnknown.
+        """
         await (await self.begin(change))
 
     async def begin(self, change: Change) -> asyncio.Task[None]:
-        """Make a change count; the task ends when it is final, or with OutcomeUnknown."""
-        await self._take_turn()
-        counted, final = self._pending.expect(_CHANGE_S), self._pending.expect(2 * _CHANGE_S)
-        final.add_done_callback(lambda _: self._lock.release())
-        post = partial(self._engine.change, change, partial(settle, counted), partial(settle, final))
+        """Append a membership change. Return a task that ends when it commits, or raises OutcomeUnknown."""
+        await self._acquire_lock()
+        appended, committed = self._pending.expect(_CHANGE_S), self._pending.expect(2 * _CHANGE_S)
+        committed.add_done_callback(lambda _: self._lock.release())
+        post = partial(self._engine.change, change, partial(resolve, appended), partial(resolve, committed))
         self._engine.post(post)
         try:
-            await self._pending.outcome_of(counted)
+            await self._pending.wait_for(appended)
         except BaseException:
-            final.cancel()
+            committed.cancel()
             raise
-        task = asyncio.create_task(self._until_final(change, final))
+        task = asyncio.create_task(self._wait_committed(change, committed))
         self._finishing.add(task)
         task.add_done_callback(self._finished)
         return task
 
-    async def _take_turn(self) -> None:
+    async def _acquire_lock(self) -> None:
         try:
             async with asyncio.timeout(_CHANGE_S):
                 await self._lock.acquire()
@@ -69,11 +72,11 @@ class Membership:
                 "another manager is still joining or leaving", hint="Try again when it is done."
             ) from None
 
-    async def _until_final(self, change: Change, final: Answer) -> None:
+    async def _wait_committed(self, change: Change, committed: Answer) -> None:
         try:
-            await self._pending.outcome_of(final)
+            await self._pending.wait_for(committed)
         except SwarmnetError as error:
-            log.warning("membership change not final", node=change.member.node_id, error=error.message)
+            log.warning("membership change not committed", node=change.member.node_id, error=error.message)
             raise
         log.info(
             "manager left" if change.remove else "manager joined",
@@ -84,11 +87,11 @@ class Membership:
     def _finished(self, task: asyncio.Task[None]) -> None:
         self._finishing.discard(task)
         if not task.cancelled():
-            task.exception()  # it was logged it; whoever awaits the task gets it too
+            task.exception()  # mark it as retrieved: it is already logged
 
 
 async def check_reachable(channel: grpc.aio.Channel, member: Member) -> None:
-    """A joiner must be reachable before it counts in majorities. FailedPrecondition. Closes the channel."""
+    """Raise FailedPrecondition unless a joining member's API is reachable. Closes the channel."""
     try:
         async with asyncio.timeout(CONNECT_S):
             await channel.channel_ready()

@@ -1,8 +1,8 @@
-"""A manager's part in Raft: propose commands, read what is current, come and go as a member.
+"""A manager's interface to Raft: proposals, linearizable reads and membership changes.
 
-The state machine lives on the event loop and is only touched there; Raft itself has a thread of its own
-(engine.py). What the engine hands over is run in order, so results, snapshots and leadership always match
-what the state machine has applied.
+The state machine is only accessed on the event loop, while Raft runs on its own thread (engine.py). The
+engine's results are processed in order, so proposal results, snapshots and leadership changes are always
+consistent with what the state machine has applied.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.raft.engine import Engine
 from swarmnet.manager.raft.entries import Change
 from swarmnet.manager.raft.guard import Message
-from swarmnet.manager.raft.handover import Succession
+from swarmnet.manager.raft.handover import LeadershipTransfer
 from swarmnet.manager.raft.library import Tuning
 from swarmnet.manager.raft.member import Joined, LogEnd, Member
 from swarmnet.manager.raft.membership import Dialer, Membership, check_reachable
-from swarmnet.manager.raft.pending import Answer, Pending, settle, settle_read
+from swarmnet.manager.raft.pending import Answer, Pending, resolve, resolve_read
 from swarmnet.manager.raft.results import StateMachine
 from swarmnet.manager.raft.status import Measures, RaftStatus
 from swarmnet.manager.raft.storage import directory as storage
@@ -55,7 +55,7 @@ log = structlog.get_logger()
 
 __all__ = ["Dialer", "Member", "RaftNode", "RaftService", "Tuning", "Wire"]
 
-_STANDING_S: Final = 2.0
+_ENGINE_TIMEOUT_S: Final = 2.0
 
 
 Notice = Callable[[str, str, str], None]
@@ -63,11 +63,11 @@ Notice = Callable[[str, str, str], None]
 
 
 class RaftNode:
-    """Event loop only. `servicer` is to be served on the managers' port, at the member's address; `wire` is
-    open already, and closed by `stop`.
+    """This manager's Raft node. Event loop only.
 
-    `failed` is done, with the error, when the disk failed or the cluster's safety is in doubt: the manager
-    must stop then. Nothing was promised that is not kept.
+    The caller serves `servicer` on the managers' port. `wire` must already be open; `stop` closes it. The
+    future `failed` gets an exception after a disk failure or a violation of Raft's safety, and the manager
+    must then exit. Everything acknowledged before that is durable.
     """
 
     def __init__(
@@ -96,21 +96,22 @@ class RaftNode:
         self._leads = False
         self._leader_id: str | None = None
         self.addresses = ManagerAddresses(directory, wire, stored.journal.members() | {me.node_id: me})
-        self._heard: dict[str, float] = {}
+        self._heard_at: dict[str, float] = {}
         self._result: object = None
         self._pending = Pending()
         self._silent_s = 2 * tuning.election_max_s
-        wire.speak_for(stored)
+        wire.bind_storage(stored)
         self._engine = Engine(me, stored, self, tuning)
         self.measures: Measures = self._engine.measures
-        self.missing, self.rival = self._engine.candidacy.missing, self._engine.candidacy.rival
+        candidacy = self._engine.candidacy
+        self.missing, self.duplicate_address = candidacy.missing, candidacy.duplicate_address
         self._post = StepBatch(self._loop, self._engine.post).add
         self._membership = Membership(self._engine, self._pending)
-        self._succession = Succession(
+        self._transfer = LeadershipTransfer(
             lambda node_id: self._post(partial(self._engine.transfer, node_id)), wire.is_connected
         )
         self._wire = wire
-        self.double = wire.double
+        self.duplicate_of = wire.duplicate_of
 
     @classmethod
     async def start(
@@ -129,11 +130,10 @@ class RaftNode:
         tuning: Tuning | None = None,
         disk: Disk = REAL_DISK,
     ) -> RaftNode:
-        """Found a cluster, become part of one (`join`: what its leader said), or go on from the directory
-        (neither).
+        """Start a node: found a cluster (`bootstrap`), join one (`join`), or else resume from `directory`.
 
-        FailedPrecondition for a wrong key, a directory in use, or one that has a log already; Internal for a
-        damaged one.
+        Raise FailedPrecondition for a wrong key, a directory in use, or an existing log when founding or
+        joining. Raise Internal for a damaged directory.
         """
         founders = (wire.me,) if bootstrap else join.members if join is not None else ()
         joined_at = join.at if join is not None else None
@@ -154,23 +154,23 @@ class RaftNode:
             servicer=servicer or RaftService(),
             tuning=tuning or Tuning(),
         )
-        node.servicer.part = node
+        node.servicer.participant = node
         await wire.thread.call(node._begin())
         return node
 
     async def _begin(self) -> None:
         self._wire.attach(self)
-        self.addresses.tell_wire()
+        self.addresses.initialize_wire()
         self._engine.run_on(self._wire.thread)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this manager leads and its state machine has all that was committed before it did."""
+        """True if this manager is the leader and has applied all entries committed in earlier terms."""
         return self._leads
 
     @property
     def leader(self) -> Member | None:
-        """Who leads, as far as this manager knows; None once that one is not heard any more."""
+        """The current leader, or None if it is unknown or has not been heard from recently."""
         if self._leader_id is None or not self._is_heard(self._leader_id):
             return None
         return self.addresses.members.get(self._leader_id)
@@ -181,12 +181,15 @@ class RaftNode:
 
     @property
     def members(self) -> Mapping[str, Member]:
-        """All members, this one among them, by node id."""
+        """All members, including this one, by node ID."""
         return self.addresses.members
 
     def reachable(self, node_id: str) -> bool:
-        """Whether that manager is there, as far as this one can tell. A connection outlives a host that is
-        gone by seconds; but a leader and its followers hear each other all the time."""
+        """Report whether a manager is reachable from this one.
+
+        A connection outlives a dead host by seconds, so between a leader and a follower a recent message is
+        also required.
+        """
         if node_id == self._me.node_id:
             return True
         if not self._wire.is_connected(node_id):
@@ -195,40 +198,41 @@ class RaftNode:
 
     @property
     def data_key(self) -> DataKey:
-        """The newest one, which seals what is written."""
+        """The newest data key, which encrypts all new writes."""
         return self._storage.keys.newest
 
     def renew_data_key(self) -> None:
-        """Have all become unreadable on this manager's disk that was taken out of the state by now, soon."""
+        """Start a data key rotation, which makes already deleted data unreadable on this disk."""
         self._engine.post(self._engine.renew_data_key)
 
     async def seal_under(self, kek: SecretBytes) -> None:
-        """Keep the data keys under another key-encryption key. ResourceExhausted, OutcomeUnknown: not yet."""
-        answer = self._pending.expect(_STANDING_S)
+        """Re-encrypt the data keys with a new key-encryption key. Retry on ResourceExhausted or
+        OutcomeUnknown.
+        """
+        answer = self._pending.expect(_ENGINE_TIMEOUT_S)
 
         def reseal() -> None:
-            self._loop.call_soon_threadsafe(settle, answer, self._storage.seal_under(kek))
+            self._loop.call_soon_threadsafe(resolve, answer, self._storage.seal_under(kek))
 
         self._engine.post(reseal)
-        await self._pending.outcome_of(answer)
+        await self._pending.wait_for(answer)
 
     def heard_ago_s(self, node_id: str) -> float | None:
-        """How long ago a message of that manager came in; None if none ever did."""
-        heard = self._heard.get(node_id)
+        """Return the seconds since the last message from a manager, or None if there was none."""
+        heard = self._heard_at.get(node_id)
         return None if heard is None else time.monotonic() - heard
 
     async def status(self) -> RaftStatus:
-        """The state of this manager's Raft. Unavailable if its thread does not answer, for example because a
-        disk hangs."""
+        """Return the Raft status. Raise Unavailable if the Raft thread hangs, for example on the disk."""
         answer: Answer = asyncio.get_running_loop().create_future()
-        self._post(partial(self._engine.report_status, partial(settle, answer)))
+        self._post(partial(self._engine.report_status, partial(resolve, answer)))
         try:
-            async with asyncio.timeout(_STANDING_S):
+            async with asyncio.timeout(_ENGINE_TIMEOUT_S):
                 status = await answer
         except TimeoutError:
             raise Unavailable(
-                f"this manager's Raft did not answer within {_STANDING_S:g} s",
-                hint="Look at its log, and at the disk of its state directory.",
+                f"this manager's Raft did not answer within {_ENGINE_TIMEOUT_S:g} s",
+                hint="Check its log and the disk of its state directory.",
             ) from None
         assert isinstance(status, RaftStatus)
         return status if self._is_heard(status.leader_id) else replace(status, leader_id=None)
@@ -237,75 +241,76 @@ class RaftNode:
         return await asyncio.to_thread(storage.sizes, self._directory)
 
     async def transfer(self, node_id: str | None = None) -> str:
-        """Hand over leadership, to that manager or whoever has most of the log; returns who leads then.
+        """Transfer leadership to `node_id`, or to the most up-to-date follower. Return the new leader's ID.
 
-        NotLeader, NoLeader; FailedPrecondition when there is nobody to take it; Unavailable if nobody did in
-        time: then this manager leads on.
+        Raise NotLeader or NoLeader on a follower. Raise FailedPrecondition if no target is connected, and
+        Unavailable on timeout; this manager then stays leader.
         """
-        self._check_leads()
+        self._check_is_leader()
         if node_id == self._me.node_id:
             return node_id
-        return await self._succession.to(node_id, self.addresses.members)
+        return await self._transfer.transfer_to(node_id, self.addresses.members)
 
     async def propose(self, command: bytes, timeout_s: float = 5.0) -> object:
-        """Have all managers apply a command; returns what this one's state machine returned.
+        """Replicate a command and return the result of applying it to the local state machine.
 
-        NotLeader, NoLeader: it was not applied. OutcomeUnknown: not known in time. ResourceExhausted: too
-        large, or too many waiting. Internal: the state machine raised.
+        NotLeader and NoLeader mean that it was not applied, and OutcomeUnknown that it timed out. Raise
+        ResourceExhausted if it is too large or too many are queued, and Internal if the state machine raised.
         """
         if len(command) > MAX_COMMAND_BYTES:
             raise ResourceExhausted(
                 f"a command of {len(command)} bytes is above the limit of {MAX_COMMAND_BYTES}",
                 hint="Make the change in smaller steps.",
             )
-        self._check_leads()
+        self._check_is_leader()
         answer = self._pending.expect(timeout_s)
-        self._post(partial(self._engine.propose, command, partial(self._answer, answer)))
-        return await self._pending.outcome_of(answer)
+        self._post(partial(self._engine.propose, command, partial(self._resolve_proposal, answer)))
+        return await self._pending.wait_for(answer)
 
     async def read_barrier(self, timeout_s: float = 5.0) -> None:
-        """After this, the state machine has all that was committed before the call. NotLeader, NoLeader."""
-        self._check_leads()
+        """Wait until all entries committed so far are applied locally. Raise NotLeader or NoLeader."""
+        self._check_is_leader()
         answer = self._pending.expect(timeout_s)
-        self._post(partial(self._engine.read, partial(settle_read, answer)))
+        self._post(partial(self._engine.read, partial(resolve_read, answer)))
         try:
-            await self._pending.outcome_of(answer)
+            await self._pending.wait_for(answer)
         except OutcomeUnknown:
             raise NoLeader from None
 
     async def add_member(self, member: Member) -> None:
-        """Make `member` a manager; returns when that is final. A known one is given its addresses anew.
+        """Add a member and wait until the change is committed. For an existing member, update its addresses.
 
-        NotLeader, NoLeader; FailedPrecondition while another change goes on; OutcomeUnknown.
+        Raise NotLeader, NoLeader, OutcomeUnknown, or FailedPrecondition while another change is in progress.
         """
-        self._check_leads()
-        if not self._known(member):
+        self._check_is_leader()
+        if not self._update_if_member(member):
             await self._membership.make(Change(remove=False, member=member))
 
     async def admit(self, member: Member) -> Joined:
-        """Like add_member, for a joiner whose ports are open: returns as soon as it counts as a member.
+        """Add a joining manager like `add_member`, but return as soon as the change is appended.
 
-        FailedPrecondition if it cannot be reached: it would count in majorities and be missing in them.
+        Raise FailedPrecondition if the joiner is unreachable, since it would raise the quorum without voting.
         """
-        self._check_leads()
-        if not self._known(member):
+        self._check_is_leader()
+        if not self._update_if_member(member):
             await check_reachable(self._dial(member), member)
             await self._wire.check(member)
             await self._membership.begin(Change(remove=False, member=member))
-        answer = self._pending.expect(_STANDING_S)
-        self._post(partial(self._engine.report_admission, member.node_id, partial(settle, answer)))
-        at = await self._pending.outcome_of(answer)
+        answer = self._pending.expect(_ENGINE_TIMEOUT_S)
+        self._post(partial(self._engine.report_admission, member.node_id, partial(resolve, answer)))
+        at = await self._pending.wait_for(answer)
         assert isinstance(at, LogEnd)
         return Joined(tuple({**self.addresses.members, member.node_id: member}.values()), at)
 
     async def remove_member(self, node_id: str) -> None:
-        """Take a manager out; returns when that is final. NotFound; FailedPrecondition for the only one.
+        """Remove a member and wait until the change is committed.
 
-        Asked to remove itself, the leader hands over its leadership and raises NotLeader: ask the next one.
+        Raise NotFound, or FailedPrecondition for the only member. A leader asked to remove itself starts a
+        leadership transfer and raises NotLeader; retry on the new leader.
         """
-        self._check_leads()
+        self._check_is_leader()
         if node_id not in self.addresses.members:
-            raise NotFound(f"no manager {node_id}", hint="`swarmnet node ls` shows the managers.")
+            raise NotFound(f"no manager {node_id}", hint="Run `swarmnet node ls` to list the managers.")
         if not self.addresses.members.keys() - {node_id}:
             raise FailedPrecondition(
                 "the only manager cannot leave the swarm",
@@ -313,40 +318,40 @@ class RaftNode:
             )
         if node_id == self._me.node_id:
             self._post(self._engine.transfer)
-            raise NotLeader("this manager leads, and is handing over", hint="Ask again in a moment.")
+            raise NotLeader("this manager is transferring its leadership", hint="Try again in a moment.")
         await self._membership.make(Change(remove=True, member=self.addresses.members[node_id]))
 
     async def hand_over(self) -> None:
-        """Before a stop, while the servers still run: give up leadership, if there is somebody to take it."""
+        """Transfer leadership, if possible, before a shutdown. Call this while the servers still run."""
         if self._leads:
-            await self._succession.before_stop(self.addresses.members)
+            await self._transfer.transfer_before_stop(self.addresses.members)
 
     async def stop(self) -> None:
-        """Hand over leadership if possible, then stop; what was promised is on disk."""
+        """Transfer leadership if possible, then sync the journal and stop the node."""
         await self.hand_over()
-        self.servicer.part = None
+        self.servicer.participant = None
         await self._wire.thread.call(self._finish())
         await self._wire.close()
         await self.addresses.close()
         self._storage.close()
-        self._pending.give_up(OutcomeUnknown("this manager is stopping", hint="Ask another one."))
+        self._pending.fail_all(OutcomeUnknown("this manager is stopping", hint="Try another manager."))
 
     async def _finish(self) -> None:
         self._engine.finish()
 
-    # What the engine calls (results.EngineEvents)
+    # Called by the engine (results.EngineEvents)
 
     def transmit(self, messages: list[tuple[str, raft.RaftMessage]]) -> None:
-        """On Raft's thread."""
+        """Send messages to peers. Runs on the Raft thread."""
         self._wire.send(messages)
 
     def apply(self, index: int, command: bytes) -> None:
         try:
             self._result = self._machine.apply(index, command)
-        except LaterRelease:  # applied by others: to go on without it would be another state than theirs
+        except LaterRelease:  # skipping a command that others applied would make the state diverge
             raise
         except Exception as error:
-            # The same everywhere, since commands are deterministic: a result, not a reason to stop the log.
+            # Commands are deterministic, so every manager fails alike. Return the error and keep applying.
             log.exception("a command could not be applied", index=index)
             self._result = Internal(f"the command could not be applied: {type(error).__name__}")
 
@@ -359,7 +364,7 @@ class RaftNode:
     def elected(self, leads: bool) -> None:
         self._leads = leads
         if leads:
-            self._succession.leads()
+            self._transfer.on_elected()
         log.info("leading the swarm" if leads else "no longer leading the swarm")
         self._on_leadership(leads)
 
@@ -368,12 +373,12 @@ class RaftNode:
     ) -> None:
         self._leader_id = leader_id
         if leader_id is not None and leader_id != self._me.node_id:
-            self._succession.succeeded_by(leader_id)
+            self._transfer.on_new_leader(leader_id)
         self.addresses.view(members, presumed_members)
 
-    def failed_with(self, error: Exception) -> None:
-        self._pending.give_up(
-            OutcomeUnknown(f"this manager's Raft stopped: {error}", hint="Ask another manager.")
+    def on_failure(self, error: Exception) -> None:
+        self._pending.fail_all(
+            OutcomeUnknown(f"this manager's Raft stopped: {error}", hint="Try another manager.")
         )
         if self._leads:
             self.elected(leads=False)
@@ -381,61 +386,63 @@ class RaftNode:
         if not self.failed.done():
             self.failed.set_exception(error)
 
-    # The wire's events, on Raft's thread (wire.Events)
+    # Called by the transport, on the Raft thread (wire.Events)
 
     def received(self, node_id: str, term: int, message: Message) -> None:
-        self._heard[node_id] = time.monotonic()
-        self._engine.take(node_id, term, message)
+        self._heard_at[node_id] = time.monotonic()
+        self._engine.enqueue_message(node_id, term, message)
 
-    def paused(self) -> None:
-        self._engine.act()
+    def read_finished(self) -> None:
+        self._engine.step_if_pending()
 
     def connected(self, node_id: str) -> None:
-        self._engine.handle(partial(self._engine.connected, node_id))
+        self._engine.post_local(partial(self._engine.connected, node_id))
 
     def disconnected(self, node_id: str, *, refused: bool) -> None:
-        self._engine.handle(partial(self._engine.disconnected, node_id, refused=refused))
+        self._engine.post_local(partial(self._engine.disconnected, node_id, refused=refused))
 
-    def doubled(self, rival: str) -> None:
-        self._engine.handle(partial(self._engine.candidacy.doubt, rival))
+    def duplicate_found(self, address: str) -> None:
+        self._engine.post_local(partial(self._engine.candidacy.duplicate_found, address))
 
-    def noticed(self, node_id: str, action: str, address: str) -> None:
+    def node_event(self, node_id: str, action: str, address: str) -> None:
         self._loop.call_soon_threadsafe(self._on_notice, node_id, action, address)
 
-    def met(self, stranger: Member) -> None:
-        self._engine.handle(partial(self._engine.met, stranger))
+    def unknown_peer_seen(self, peer: Member) -> None:
+        self._engine.post_local(partial(self._engine.unknown_peer_seen, peer))
 
     def announced(self, member: Member) -> None:
         self._loop.call_soon_threadsafe(self.addresses.say, member)
 
-    def heard_of(self, members: Sequence[Member]) -> None:
+    def addresses_reported(self, members: Sequence[Member]) -> None:
         self._loop.call_soon_threadsafe(self.addresses.hear, members)
 
-    # Inside
+    # Private methods
 
-    def _check_leads(self) -> None:
+    def _check_is_leader(self) -> None:
         if self.failed.done():
-            raise NoLeader("this manager's Raft has stopped", hint="See its log; ask another manager.")
+            raise NoLeader("this manager's Raft has stopped", hint="Check its log; try another manager.")
         if self._leads:
             return
         leader = self.leader
         if leader is None or leader.node_id == self._me.node_id:
             raise NoLeader
-        raise NotLeader("this manager does not lead", hint=f"Ask the leader at {leader.address}.")
+        raise NotLeader("this manager is not the leader", hint=f"Retry on the leader at {leader.address}.")
 
-    def _known(self, member: Member) -> bool:
-        """Whether it is a member; it is where it says now."""
+    def _update_if_member(self, member: Member) -> bool:
+        """Report whether `member` is already a member, and if so update its addresses."""
         if member.node_id not in self.addresses.members:
             return False
         self.addresses.say(member)
         return True
 
-    def _answer(self, answer: Answer, error: SwarmnetError | None) -> None:
-        """The command applied last is the one that `answer` is about, unless it failed."""
-        settle(answer, self._result if error is None else error)
+    def _resolve_proposal(self, answer: Answer, error: SwarmnetError | None) -> None:
+        """Resolve a proposal's future with its error, or with the result of the command just applied."""
+        resolve(answer, self._result if error is None else error)
 
     def _is_heard(self, node_id: str | None) -> bool:
-        """The library goes on naming a leader that is gone, until another one is there."""
+        """Report whether a manager was heard recently. pysyncobj keeps naming a dead leader until the next
+        one.
+        """
         if node_id is None or node_id == self._me.node_id:
             return True
         silent_s = self.heard_ago_s(node_id)

@@ -1,4 +1,4 @@
-"""Requests that wait for the engine, with a deadline of ours: the library may never call back."""
+"""Futures for requests to the engine. Each has a timeout, because pysyncobj may never call back."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ Answer = asyncio.Future[object]
 
 
 class Pending:
-    """Made and used on the event loop."""
+    """The requests that await a result from the Raft engine. Event loop only."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._deadlines: Deadlines[Answer] = Deadlines(_too_late)
+        self._deadlines: Deadlines[Answer] = Deadlines(_time_out)
 
     def expect(self, timeout_s: float) -> Answer:
-        """An answer to come: OutcomeUnknown when it does not in that time. It may be cancelled."""
+        """Return a cancellable future that fails with OutcomeUnknown after `timeout_s`."""
         answer: Answer = self._loop.create_future()
         self._deadlines.add(answer, timeout_s)
         return answer
 
-    async def outcome_of(self, answer: Answer) -> object:
-        """The answer, or the error it is."""
+    async def wait_for(self, answer: Answer) -> object:
+        """Await a future from `expect` and remove its deadline."""
         try:
             return await answer
         finally:
             self._deadlines.discard(answer)
 
-    def give_up(self, error: SwarmnetError) -> None:
-        """Answer all that wait with this error."""
+    def fail_all(self, error: SwarmnetError) -> None:
+        """Fail all pending requests with `error`."""
         for answer in self._deadlines.waiting():
-            settle(answer, error)
+            resolve(answer, error)
 
 
-def settle(answer: Answer, outcome: object) -> None:
-    """Answer with a result, or with an error if it is one; nothing if nobody waits any more."""
+def resolve(answer: Answer, outcome: object) -> None:
+    """Complete a future with a result, or fail it if `outcome` is an error. Do nothing if it is done."""
     if answer.done():
         return
     if isinstance(outcome, SwarmnetError):
@@ -46,14 +46,17 @@ def settle(answer: Answer, outcome: object) -> None:
         answer.set_result(outcome)
 
 
-def settle_read(answer: Answer, current: bool) -> None:
-    """Answer one that reads: what it sees now is current, or another manager is to be asked."""
-    settle(answer, None if current else NotLeader("this manager no longer leads", hint="Ask the new leader."))
+def resolve_read(answer: Answer, current: bool) -> None:
+    """Complete a read barrier's future, or fail it with NotLeader if leadership was not confirmed."""
+    error = (
+        None if current else NotLeader("this manager is no longer the leader", hint="Retry on the new one.")
+    )
+    resolve(answer, error)
 
 
-def _too_late(answer: Answer) -> None:
+def _time_out(answer: Answer) -> None:
     unknown = OutcomeUnknown(
         "the managers did not agree in time; the change may still be made",
-        hint="Are more than half of the managers up? Look whether it was made before you repeat it.",
+        hint="Check that a majority of the managers is up. Check the result before you repeat the change.",
     )
-    settle(answer, unknown)
+    resolve(answer, unknown)

@@ -1,11 +1,11 @@
-"""Managers that a member vouches for, but that are no members by this manager's own log.
+"""Presumed members: managers that a member lists, but that are not members according to the local log.
 
-A manager that was away does not know who joined meanwhile, and a leader whose removal of another was never
-agreed on no longer counts it: such a one may lead now, and only its appends can put this log right. So who
-hears no leader is told by those it asks for their vote who the members are, and listens to them for a while:
-to leaders and candidates. Their replies and votes count only once this log says that they are members.
-(Ongaro, Consensus: Bridging Theory and Practice, 4.1: servers process requests from servers that are not in
-their latest configuration.)
+A manager that was offline does not know who joined meanwhile, and a former leader with an uncommitted removal
+no longer counts the removed manager. That manager may now be the leader, and only its appends can repair the
+local log. So peers answer a pre-vote request with their member list, and for a while the requester accepts
+requests from everyone on it. Their replies and votes count only once the local log lists them. (Ongaro,
+Consensus: Bridging Theory and Practice, 4.1: servers process requests from servers that are not in their
+latest configuration.)
 """
 
 from __future__ import annotations
@@ -15,28 +15,30 @@ from typing import Final
 
 from swarmnet.manager.raft.member import Member
 
-_LISTEN_S: Final = 10.0
-"""After the last introduction: who was removed since is not listened to for ever."""
-_HEARD: Final = frozenset(("append_entries", "request_vote", "pre_vote_request", "probe"))
+_EXPIRY_S: Final = 10.0
+"""How long a presumed member is accepted after its last introduction, since it may have been removed."""
+_ACCEPTED_TYPES: Final = frozenset(("append_entries", "request_vote", "pre_vote_request", "probe"))
 
 
 class PresumedMembers:
-    """Pure: times are seconds of any monotonic clock."""
+    """The managers whose requests are accepted for a while because a member listed them."""
 
     def __init__(self) -> None:
-        self._met: dict[str, tuple[Member, float]] = {}
+        self._presumed: dict[str, tuple[Member, float]] = {}
 
     def introduced(self, managers: Iterable[Member], now: float) -> None:
-        """A member says who the members are."""
-        self._met |= {each.node_id: (each, now + _LISTEN_S) for each in managers}
+        """Presume the managers in a peer's member list to be members for a while."""
+        self._presumed |= {each.node_id: (each, now + _EXPIRY_S) for each in managers}
 
-    def beside(self, members: Mapping[str, Member], now: float) -> dict[str, Member]:
-        """Whom to listen to beside the members."""
-        if not self._met:
+    def excluding(self, members: Mapping[str, Member], now: float) -> dict[str, Member]:
+        """Return the unexpired presumed members that are not in `members`."""
+        if not self._presumed:
             return {}
-        self._met = {node_id: met for node_id, met in self._met.items() if now < met[1]}
-        return {node_id: each for node_id, (each, _) in self._met.items() if node_id not in members}
+        self._presumed = {node_id: entry for node_id, entry in self._presumed.items() if now < entry[1]}
+        return {node_id: each for node_id, (each, _) in self._presumed.items() if node_id not in members}
 
-    def may_say(self, node_id: str, kind: str, now: float) -> bool:
-        """Whether to listen to a message of that type (guard.Message) of one that is no member."""
-        return kind in _HEARD and node_id in self.beside({}, now)
+    def accepts(self, node_id: str, kind: str, now: float) -> bool:
+        """Report whether to accept a message of type `kind` from a manager that is not in the local member
+        list.
+        """
+        return kind in _ACCEPTED_TYPES and node_id in self.excluding({}, now)

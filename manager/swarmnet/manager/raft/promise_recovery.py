@@ -1,16 +1,16 @@
-"""What a manager asks the others before it takes part again on a copy of its directory (anchor.py), or on a
-machine that went back in time (rollback_detection.py).
+"""Safe rejoining of a manager whose directory was copied (anchor.py) or rolled back (rollback_detection.py).
 
-The directory may lack what the manager promised since: entries that it acknowledged, a vote. The others know:
+The directory may lack promises made since: acknowledged entries and votes. The manager recovers in two
+rounds:
 
-1. It asks in which terms they are, and enters a later one: in that it never voted.
-2. It asks again until enough of them have followed it there. They take nothing from earlier leaders then, who
-   may still count on what is forgotten here. All that was ever agreed on is in the best log among theirs:
-   this manager neither stands for election nor votes for anybody without its end (`Journal.joined_at`).
+  1. It asks its peers for their terms and enters a later term, in which it has never voted.
+  2. It asks again until enough peers have followed it into that term. They then reject earlier leaders,
+     which may still rely on the lost promises. The best of their logs holds every committed entry, so
+     this manager does not campaign, or vote for a candidate, without that log's end (`Journal.joined_at`).
 
-Enough are so many that one of them is in every majority that this manager can have been a part of.
+Enough peers are a set that intersects every quorum of which this manager can have been part.
 
-A copy of an only manager waits a moment for others that joined since: those look for it.
+A copy of a sole manager waits briefly, because managers that joined since will try to connect to it.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from swarmnet.manager.raft.storage.journal import Journal
 from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
-_COMPANY_S = 5.0
-"""Others try to connect every second."""
-_ALL: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
-"""The end of a log for which nobody would vote: to be told is all that is asked for."""
+_SOLE_WAIT_S = 5.0
+"""How long a sole manager waits for unknown peers, which try to connect every second."""
+_EMPTY_LOG: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
+"""A log position that wins no pre-vote, for requests that only ask for an introduction."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """`end` is None from a 0.1.0 manager. `recalls`: that manager is on a copy itself."""
+    """A peer's introduction. `end` is None from a 0.1.0 manager. `recalls`: the peer is recovering too."""
 
     term: int
     end: LogEnd | None
@@ -48,10 +48,11 @@ class _Answer:
 
 
 class Recovery:
-    """On the engine's thread, but for `missing`: whose answers it waits for.
+    """Asks the peers what a manager with outdated state may have promised. Runs on the Raft thread.
 
-    `settle` is called once the directory can be used as any other, with the term since which it is. `rival`:
-    where another host speaks as this manager, which the others listen to.
+    `missing`, the members whose replies are awaited, may be read from any thread. `mark_current` is called
+    with the new term when the recovery ends. `duplicate_address` is the address of another host that the
+    peers accept as this manager.
     """
 
     def __init__(
@@ -60,20 +61,20 @@ class Recovery:
         journal: Journal,
         raft: Consensus,
         send: Callable[[str, Message], bool],
-        settle: Callable[[int], None],
+        mark_current: Callable[[int], None],
     ) -> None:
         self._node_id = node_id
         self._journal = journal
         self._raft = raft
         self._send = send
-        self._settle = settle
+        self._mark_current = mark_current
         self._term = 0
         self._answers: dict[str, _Answer] = {}
         self._alone_at: float | None = None
-        self.strangers: set[str] = set()
-        """Managers that joined since, and have come."""
-        self.over = False
-        self.rival = ""
+        self.unknown_peers: set[str] = set()
+        """Managers that joined after the copy was made and have connected since."""
+        self.done = False
+        self.duplicate_address = ""
         self.missing: tuple[Member, ...] = tuple(raft.peers.values())
         if self.missing:
             log.warning(
@@ -81,36 +82,38 @@ class Recovery:
                 managers=sorted(each.address for each in self.missing),
             )
         else:  # a sole manager comes here after every reboot
-            log.info("sole manager is waiting for managers that may have joined since", wait_s=_COMPANY_S)
+            log.info("sole manager is waiting for managers that may have joined since", wait_s=_SOLE_WAIT_S)
 
     def ask(self) -> None:
-        """Everybody who may know; to be repeated."""
-        for node_id in sorted({*self._raft.peers, *self.strangers, *(each.node_id for each in self.missing)}):
-            self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_ALL})
+        """Request an introduction from every peer that may know more. Called repeatedly."""
+        for node_id in sorted(
+            {*self._raft.peers, *self.unknown_peers, *(each.node_id for each in self.missing)}
+        ):
+            self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_EMPTY_LOG})
 
     def is_alone(self, now: float) -> bool:
-        """Whether it was the only manager, and nobody who knows better has come: then it goes on as it is."""
+        """End the recovery and return True if this was the only member and no peer has appeared in time."""
         if self._raft.peers or self._answers or self._term:
             return False
-        self._alone_at = now + _COMPANY_S if self._alone_at is None else self._alone_at
+        self._alone_at = now + _SOLE_WAIT_S if self._alone_at is None else self._alone_at
         if now < self._alone_at:
             return False
-        self._settle(self._raft.term)
+        self._mark_current(self._raft.term)
         return True
 
     def answered(self, node_id: str, term: int, message: Message) -> None:
-        """One of them, in `term` now, says where it stands."""
+        """Process the introduction of a peer that is in `term`, and advance to the next round if possible."""
         if term < self._term:
             self._send(node_id, {"type": codec.STALE})
-            self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_ALL})
+            self._send(node_id, {"type": codec.PRE_VOTE_REQUEST, **_EMPTY_LOG})
             return
         end = message["end"]
-        if not self._raft.peers and end is not None and self._journal.end.holds_all_of(end):
-            return  # it was removed: this copy is newer than what it has
-        self.rival = ""
+        if not self._raft.peers and end is not None and self._journal.end.is_at_least(end):
+            return  # the peer was removed: this copy is newer than its log
+        self.duplicate_address = ""
         members = {each.node_id: each for each in message["members"]}
         self._answers[node_id] = _Answer(term, message["end"], members, message["recalls"])
-        if not self._is_enough():
+        if not self._has_enough_replies():
             return
         if self._term == 0:
             self._term = max(self._raft.term, *(each.term for each in self._answers.values())) + 1
@@ -121,19 +124,22 @@ class Recovery:
         else:
             self._finish(each.end for each in self._answers.values())
 
-    def _is_enough(self) -> bool:
-        """Whether enough members have answered, by the membership in the best log that was offered."""
+    def _has_enough_replies(self) -> bool:
+        """Report whether enough members have replied, according to the membership of the best log seen."""
         members = max(self._answers.values(), key=lambda each: each.rank).members
         others = members.keys() - {self._node_id}
         self.missing = tuple(members[each] for each in sorted(others - self._answers.keys()))
-        sure = [each for each in others & self._answers.keys() if not self._answers[each].recalls]
-        return not self.missing or len(sure) >= (len(members) + 1) // 2
+        reliable = [each for each in others & self._answers.keys() if not self._answers[each].recalls]
+        return not self.missing or len(reliable) >= (len(members) + 1) // 2
 
     def _finish(self, ends: Iterable[LogEnd | None]) -> None:
-        """0.1.0 managers report no log end. Then only an entry from a later leader ends the recovery."""
+        """Record the best log end among the replies and end the recovery.
+
+        0.1.0 managers report no log end. In that case only an entry from a later leader completes the log.
+        """
         known = [LogEnd(self._term, 0) if end is None else end for end in ends]
         self._journal.join_at(max(known, key=lambda end: (end.term, end.index)))
         self._journal.sync()
-        self._settle(self._term)
-        self.over, self.missing = True, ()
-        log.info("this state directory is in use again", index=self._journal.last.index)
+        self._mark_current(self._term)
+        self.done, self.missing = True, ()
+        log.info("recovery finished; state directory is in use again", index=self._journal.last.index)

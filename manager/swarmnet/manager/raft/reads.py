@@ -1,7 +1,7 @@
-"""Linearizable reads without writing (Raft's ReadIndex): ask a majority whether this manager still leads.
+"""Linearizable reads (Raft's ReadIndex): a quorum confirms that this manager is still the leader.
 
-One round of probes answers all readers that wait when it starts. What it promises holds once the state
-machine has applied all that was committed when the round began.
+One round of probes serves all readers that were waiting when it started. They may proceed once the state
+machine has applied the commit index from the start of the round.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final
 _PROBE_AGAIN_S: Final = 0.05
 
 Reader = Callable[[bool], None]
-"""Told once: whether what the state says is now no older than the question."""
+"""Called once: with True if the local state is now current, or False if leadership was lost."""
 
 
 @dataclass(slots=True)
@@ -25,7 +25,7 @@ class _Round:
 
 
 class Reads:
-    """The readers of one manager. Pure: what to send and whom to answer is returned."""
+    """The pending linearizable reads of one manager. Pure: methods return what to send and whom to call."""
 
     def __init__(self) -> None:
         self._waiting: list[Reader] = []
@@ -35,17 +35,19 @@ class Reads:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody waits."""
+        """True if no read is pending."""
         return not self._waiting and not self._rounds
 
     def ask(self, reader: Reader) -> None:
         self._waiting.append(reader)
 
     def due(self, term: int, commit_index: int | None, now: float) -> list[int]:
-        """The rounds for which a leader is to send probes now: a new one for all that wait, or all again.
+        """Return the round numbers to probe now: a new round for the waiting readers, or all open rounds
+        again.
 
-        A probe may be lost, or meet a member yet to learn of the term. `commit_index`: None as long as the
-        leader has committed no entry of its term, for it cannot know before what is committed.
+        Probes are repeated because they may be lost or reach a member in an older term. `commit_index` is
+        None until the leader has committed an entry in its term, since it does not know the commit index
+        before.
         """
         numbers: list[int] = []
         if self._waiting and commit_index is not None:
@@ -60,9 +62,10 @@ class Reads:
         return numbers
 
     def replied(self, node_id: str, term: int, number: int) -> bool:
-        """A member answered a probe, in `term`. Whether a round still waits for that.
+        """Record a member's reply to a probe. Return True if its round is still open.
 
-        It answers earlier rounds as well: while new ones keep coming, no probe is sent again.
+        The reply also counts for earlier rounds, whose probes are not repeated while new rounds keep
+        starting.
         """
         found = self._rounds.get(number)
         if found is None or found.term != term:
@@ -73,7 +76,7 @@ class Reads:
         return True
 
     def answered(self, term: int, applied_index: int, peers: Collection[str]) -> list[Reader]:
-        """The readers who may go on; each is returned once."""
+        """Remove and return the readers whose round has a quorum and whose commit index is applied."""
         done: list[Reader] = []
         for number, round_ in list(self._rounds.items()):
             majority = 2 * (1 + len(round_.replied.intersection(peers))) > 1 + len(peers)
@@ -82,7 +85,7 @@ class Reads:
         return done
 
     def refused(self, term: int | None) -> list[Reader]:
-        """The readers that cannot be answered any more: all if `term` is None, else those of other terms."""
+        """Remove and return the readers that must fail: those of other terms, or all if `term` is None."""
         gone: list[Reader] = []
         if term is None:
             gone, self._waiting = self._waiting, []

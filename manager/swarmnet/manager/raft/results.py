@@ -1,4 +1,4 @@
-"""What Raft's thread hands to the event loop: commands, snapshots, and who leads and who the members are."""
+"""Delivery of committed commands, snapshots, and leadership and membership changes to the event loop."""
 
 from __future__ import annotations
 
@@ -20,84 +20,83 @@ from swarmnet.manager.raft.storage.journal import Journal
 
 log = structlog.get_logger()
 
-Act = Callable[[], None]
+Action = Callable[[], None]
 
 
 class StateMachine(Protocol):
-    """What is replicated. All is called on the event loop; what `freeze` returns, on another thread."""
+    """The replicated state. Methods run on the event loop; the encoder from `freeze` runs on a thread."""
 
     def apply(self, index: int, command: bytes) -> object:
-        """Deterministic. If it raises, the command counts as applied and changed nothing."""
+        """Apply a command deterministically. If this raises, the command counts as applied without effect."""
 
     def freeze(self) -> Callable[[], bytes]: ...
     def restore(self, snapshot: bytes) -> None: ...
 
 
 class EngineEvents(Protocol):
-    """What the engine calls. All but `transmit` is called on the event loop, in the order in which it
-    happened."""
+    """The engine's callbacks. All except `transmit` run on the event loop, in the order of the events."""
 
     def transmit(self, messages: list[tuple[str, raft.RaftMessage]]) -> None:
-        """On the engine's thread: send these, in order, now."""
+        """Send the messages now, in order. Runs on the Raft thread."""
 
     def apply(self, index: int, command: bytes) -> None: ...
     def restore(self, state: bytes) -> None: ...
     def freeze(self, done: Callable[[Encode], None]) -> None: ...
     def elected(self, leads: bool) -> None:
-        """True once this manager leads and has applied all that was committed before; False after."""
+        """Handle gaining leadership, once earlier entries are applied (True), or losing it (False)."""
 
     def view(
         self, leader_id: str | None, members: Mapping[str, Member], presumed_members: Mapping[str, Member]
     ) -> None:
-        """Who leads; who the members are; who else is to be spoken with (presumed_members.py)."""
+        """Handle a change of the leader, the members or the presumed members (presumed_members.py)."""
 
-    def failed_with(self, error: Exception) -> None:
-        """The engine stopped: nothing more will come, nothing more may be promised."""
+    def on_failure(self, error: Exception) -> None:
+        """Handle a fatal engine error. No further callbacks follow."""
 
 
 class Results:
-    """What happened in a step, to be done on the loop in that order. `hand_over` has a call made there.
+    """Collects a step's callbacks and runs them in order on the event loop, scheduled through `hand_over`.
 
-    Of much that was committed at once a part is done in each turn of the loop: others have theirs in between.
+    A large batch is spread over several loop iterations, so that other tasks are not starved.
     """
 
     def __init__(
         self,
-        hand_over: Callable[[Act], None],
+        hand_over: Callable[[Action], None],
         failed: Callable[[Exception], None],
         clock: Callable[[], float],
     ) -> None:
         self._hand_over = hand_over
         self._failed = failed
         self._clock = clock
-        self._acts: list[Act] = []
-        self._due: deque[Act] = deque()
-        """On the loop: what is still to be done there."""
+        self._actions: list[Action] = []
+        self._due: deque[Action] = deque()
+        """The callbacks still to run. Event loop only."""
         self._broken = False
 
-    def add(self, act: Act) -> None:
-        self._acts.append(act)
+    def add(self, action: Action) -> None:
+        self._actions.append(action)
 
     def flush(self) -> None:
-        if self._acts:
-            acts, self._acts = self._acts, []
-            self._hand_over(partial(self._deliver, acts))
+        if self._actions:
+            actions, self._actions = self._actions, []
+            self._hand_over(partial(self._deliver, actions))
 
-    def end_with(self, act: Act) -> None:
-        """Do that after all that was handed over; nothing of the step that is not."""
-        self._acts = [act]
+    def end_with(self, action: Action) -> None:
+        """Discard the current step's callbacks, and run `action` after those already handed over."""
+        self._actions = [action]
         self.flush()
 
-    def _deliver(self, acts: list[Act]) -> None:
-        """On the loop. Once one cannot be taken there, none after it may be: the order is the meaning."""
+    def _deliver(self, actions: list[Action]) -> None:
+        """Run callbacks on the event loop. Once one has failed, skip all later ones, since order matters."""
         if self._broken:
             return
-        goes_on = bool(self._due)
-        self._due.extend(acts)
-        if not goes_on:
-            self._go_on()
+        is_scheduled = bool(self._due)
+        self._due.extend(actions)
+        if not is_scheduled:
+            self._run_slice()
 
-    def _go_on(self) -> None:
+    def _run_slice(self) -> None:
         end = self._clock() + SLICE_S
         try:
             while self._due:
@@ -105,16 +104,16 @@ class Results:
                 if self._clock() >= end:
                     break
         except Exception as error:
-            log.exception("what Raft agreed on could not be taken over")
+            log.exception("cannot apply committed Raft state")
             self._broken = True
             self._due.clear()
             self._failed(error)
         if self._due:
-            self._hand_over(self._go_on)
+            self._hand_over(self._run_slice)
 
 
-class Report:
-    """On the engine's thread; `result` takes what is to be done on the loop."""
+class ChangeNotifier:
+    """Detects leadership and membership changes and queues their callbacks for the event loop."""
 
     def __init__(
         self,
@@ -124,7 +123,7 @@ class Report:
         presumed_members: PresumedMembers,
         *,
         events: EngineEvents,
-        result: Callable[[Act], None],
+        result: Callable[[Action], None],
     ) -> None:
         self._me = me
         self._raft = raft
@@ -133,18 +132,18 @@ class Report:
         self._events = events
         self._result = result
         self._elected_term: int | None = None
-        self._viewed: tuple[str | None, Mapping[str, Member], Mapping[str, Member]] = (None, {}, {})
+        self._last_view: tuple[str | None, Mapping[str, Member], Mapping[str, Member]] = (None, {}, {})
         self._others: Mapping[str, Member] = {}
         self._all: Mapping[str, Member] = {me.node_id: me}
 
     def members(self) -> Mapping[str, Member]:
-        """All members, this one among them: the same object until they change."""
+        """Return all members, including this one. The same object is returned until they change."""
         if (peers := self._raft.peers) is not self._others:
             self._others, self._all = peers, {self._me.node_id: self._me, **peers}
         return self._all
 
-    def tell(self, now: float, measures: Measures) -> None:
-        """What changed since the last time, in the order in which it happened."""
+    def notify(self, now: float, measures: Measures) -> None:
+        """Queue callbacks for the leadership and membership changes since the last call."""
         leads = self._raft.leads
         if self._elected_term is not None and not (leads and self._elected_term == self._raft.term):
             self._elected_term = None
@@ -153,10 +152,10 @@ class Report:
             self._elected_term = self._raft.term
             self._result(partial(self._events.elected, True))
         members = self.members()
-        view = (self._raft.leader_id, members, self._presumed_members.beside(members, now))
-        if view != self._viewed:
-            measures.leader_changes += view[0] not in {None, self._viewed[0]}
-            self._viewed = view
+        view = (self._raft.leader_id, members, self._presumed_members.excluding(members, now))
+        if view != self._last_view:
+            measures.leader_changes += view[0] not in {None, self._last_view[0]}
+            self._last_view = view
             self._result(partial(self._events.view, *view))
 
     def _caught_up(self) -> bool:

@@ -1,12 +1,12 @@
-"""How far managers are, as the others remember it: none goes back in time unnoticed.
+"""Rollback detection: managers remember each other's ages (member.Age) and notice when one decreases.
 
-When the snapshot of a whole machine is put back, its manager takes the directory for its own (anchor.py), and
-has forgotten its votes and acknowledgements since. The others know better. Each manager says its age to all
-others, first of all on each connection, and then once a second while it grows. The word of one that is
-younger than another remembers counts for nothing there. It is reminded, and asks what it lacks
-(promise_recovery.py); then it is older than ever.
+A manager restored from a whole-machine snapshot cannot tell that its directory is a copy (anchor.py), and has
+lost its later votes and acknowledgements. So each manager sends its age to all peers, first on each
+connection and then once a second while it grows. A peer that remembers a greater age ignores the manager's
+messages and reminds it of that age. The manager then recovers (promise_recovery.py), which makes its age
+greater than any earlier one.
 
-What a manager promised while none of those that it meets now was there, none of them can know.
+Promises made while none of the currently reachable peers was present cannot be detected.
 """
 
 from __future__ import annotations
@@ -26,69 +26,69 @@ from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 
-_PAUSE_S: Final = 1.0
+_INTERVAL_S: Final = 1.0
 _HARMLESS: Final = frozenset((codec.STALE, codec.INTRODUCTION))
 
 
 class Ages:
-    """One manager's memory of the others. Pure: times are seconds of any monotonic clock."""
+    """The ages that a manager remembers of its peers. Pure; times are monotonic seconds."""
 
     def __init__(self, remembered: Mapping[str, Age]) -> None:
         self.remembered = dict(remembered)
-        self._behind: set[str] = set()
+        self._rolled_back: set[str] = set()
         self._last_sent = Age(0, 0, 0, 0)
-        self._say_at = self._keep_at = -math.inf
-        self._has_news = False
+        self._send_at = self._save_at = -math.inf
+        self._changed = False
 
-    def hear(self, node_id: str, age: Age) -> None:
-        """Take the age that the manager gives of itself."""
+    def record(self, node_id: str, age: Age) -> None:
+        """Record the age that a peer reports, or mark the peer as rolled back if its age has decreased."""
         known = self.remembered.get(node_id)
         if known is not None and age.is_before(known):
-            self._behind.add(node_id)
+            self._rolled_back.add(node_id)
         else:
-            self._behind.discard(node_id)
+            self._rolled_back.discard(node_id)
             self.remembered[node_id] = age
-            self._has_news |= age != known
+            self._changed |= age != known
 
     def reminder(self, node_id: str) -> Age | None:
-        """How far that one was, if it went back: its word does not count until it is older than that."""
-        return self.remembered[node_id] if node_id in self._behind else None
+        """Return the remembered age of a peer that was rolled back, or None for any other peer."""
+        return self.remembered[node_id] if node_id in self._rolled_back else None
 
-    def forget_but(self, members: Collection[str]) -> None:
-        """Who is removed and joins again begins anew."""
+    def retain(self, members: Collection[str]) -> None:
+        """Forget all peers except `members`, so that a removed manager can rejoin with a fresh age."""
         for node_id in self.remembered.keys() - members:
             del self.remembered[node_id]
-            self._behind.discard(node_id)
+            self._rolled_back.discard(node_id)
 
-    def is_to_be_said(self, own_age: Age, now: float) -> bool:
-        """Whether to tell all others now; True once."""
-        if own_age == self._last_sent or (now < self._say_at and own_age.since == self._last_sent.since):
+    def should_send(self, own_age: Age, now: float) -> bool:
+        """Report whether to send this manager's age to all peers now, and if so record it as sent."""
+        if own_age == self._last_sent or (now < self._send_at and own_age.since == self._last_sent.since):
             return False
-        self._last_sent, self._say_at = own_age, now + _PAUSE_S
+        self._last_sent, self._send_at = own_age, now + _INTERVAL_S
         return True
 
-    def is_to_be_kept(self, now: float) -> bool:
-        """Whether to have `remembered` on disk with whatever is written next; True once."""
-        if not self._has_news or now < self._keep_at:
+    def should_save(self, now: float) -> bool:
+        """Report whether to add the remembered ages to the next journal write, and if so record that."""
+        if not self._changed or now < self._save_at:
             return False
-        self._has_news, self._keep_at = False, now + _PAUSE_S
+        self._changed, self._save_at = False, now + _INTERVAL_S
         return True
 
 
 class AgeExchange:
-    """On the engine's thread. `went_back` is called when others know that this manager had promised more."""
+    """Exchanges ages with peers on the Raft thread. Calls `on_rollback` if this manager was rolled back."""
 
     def __init__(
         self,
         storage: Storage,
         raft: Consensus,
         send: Callable[[str, Message], bool],
-        went_back: Callable[[], None],
+        on_rollback: Callable[[], None],
     ) -> None:
         self._storage = storage
         self._raft = raft
         self._send = send
-        self._went_back = went_back
+        self._on_rollback = on_rollback
         self._process = int.from_bytes(os.urandom(8), "little")
         self._ages = Ages(storage.journal.remembered)
         self._connected: set[str] = set()
@@ -100,57 +100,58 @@ class AgeExchange:
         return Age(self._storage.since, journal.written, journal.written_at_start, self._process)
 
     def remembers_more(self, node_id: str, than: Age) -> bool:
-        """Whether that manager, if it were `than`, went back in time."""
+        """Report whether the remembered age of a peer is greater than `than`."""
         known = self._ages.remembered.get(node_id)
         return known is not None and than.is_before(known)
 
     def connected(self, node_id: str) -> None:
-        self._say_to(node_id)
+        self._send_age(node_id)
         self._connected.add(node_id)
 
     def disconnected(self, node_id: str) -> None:
         self._connected.discard(node_id)
 
-    def dismisses(self, node_id: str, message: Message) -> bool:
-        """Whether a message is not to be acted on: it was for the witness, or its sender went back in time
-        and does not know that yet."""
+    def intercept(self, node_id: str, message: Message) -> bool:
+        """Report whether Raft must ignore a message: an age report, or one from an unrecovered rolled-back
+        peer.
+        """
         if message["type"] == codec.AGE:
             if node_id in self._raft.peers:
                 self._compare(node_id, message["age"], message["remembered"])
             return True
         if node_id not in self._connected:
-            self._say_to(node_id)  # before an answer that it may count on
+            self._send_age(node_id)  # the age must precede any reply that the peer relies on
         if self._ages.reminder(node_id) is None:
             return False
         if message["type"] == codec.PRE_VOTE_REQUEST:
-            self._say_to(node_id)
+            self._send_age(node_id)
         return message["type"] not in _HARMLESS or message.get("recalls") is False
 
-    def go_on(self, now: float) -> None:
-        """Say and keep what is new, if it is time."""
+    def advance(self, now: float) -> None:
+        """Send this manager's age and save the peers' ages, when each is due."""
         peers = self._raft.peers
         if peers is not self._members:
             self._members = peers
-            self._ages.forget_but(peers)
-        if self._ages.is_to_be_said(self.age, now):
+            self._ages.retain(peers)
+        if self._ages.should_send(self.age, now):
             for node_id in peers:
-                self._say_to(node_id)
-        if self._ages.is_to_be_kept(now):
+                self._send_age(node_id)
+        if self._ages.should_save(now):
             self._storage.journal.remember(dict(self._ages.remembered))
 
-    def _say_to(self, node_id: str) -> None:
+    def _send_age(self, node_id: str) -> None:
         remembered = self._ages.reminder(node_id)
         self._send(node_id, {"type": codec.AGE, "age": self.age, "remembered": remembered})
 
     def _compare(self, node_id: str, age: Age, remembered: Age | None) -> None:
-        """Another one says how far it is, and perhaps that this one was further."""
-        self._ages.hear(node_id, age)
+        """Process a peer's age, and the greater age that the peer may remember of this manager."""
+        self._ages.record(node_id, age)
         if self._ages.reminder(node_id) is not None:
-            self._say_to(node_id)
+            self._send_age(node_id)
         if remembered is None or self._storage.copied:
             return
         if self.age.is_before(remembered):
-            log.error("this manager went back in time: it had promised more than it knows of", by=node_id)
-            self._went_back()
+            log.error("this manager's state was rolled back; a peer remembers later writes", by=node_id)
+            self._on_rollback()
         else:
-            self._say_to(node_id)  # it has heard something late
+            self._send_age(node_id)  # the peer's reminder is outdated

@@ -1,4 +1,4 @@
-"""What a manager's Raft tells operators and metrics of itself: its state, and what it measures."""
+"""Raft's status and metrics, for operators and Prometheus."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.storage.journal import Journal
 
 BOUNDS_S: Final = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
-"""Upper bounds of the buckets: from a fast disk's sync to the time that a proposal is waited for."""
+"""The buckets' upper bounds, from the sync time of a fast disk to the proposal timeout."""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """The state after one step of the engine. `last_…` is the journal's end, whether it was agreed on or not.
+    """Raft's state after one engine step. `last_index` and `last_term` may refer to an uncommitted entry.
 
-    `matched`: up to which entry each other manager has the log, for all that the leader knows; empty for a
-    manager that does not lead. `snapshot_index` 0: there is no snapshot.
+    `matched` has each follower's match index, and is empty except on the leader. `snapshot_index` is 0 if
+    there is no snapshot.
     """
 
     term: int
@@ -35,7 +35,7 @@ class RaftStatus:
 
 
 def status_of(raft: Consensus, journal: Journal, snapshot_index: int) -> RaftStatus:
-    """On the engine's thread, as all that it reads."""
+    """Return the current Raft status. Call this on the Raft thread."""
     return RaftStatus(
         term=raft.term,
         leads=raft.leads,
@@ -51,7 +51,7 @@ def status_of(raft: Consensus, journal: Journal, snapshot_index: int) -> RaftSta
 
 
 class Histogram:
-    """Durations in seconds. `counts`: per bucket, the last one for what is above all bounds."""
+    """A histogram of durations in seconds. The last of `counts` is the overflow bucket."""
 
     __slots__ = ("bounds_s", "counts", "sum_s")
 
@@ -67,14 +67,14 @@ class Histogram:
 
 @dataclass(slots=True)
 class Measures:
-    """Since this manager's start.
+    """Raft's counters and histograms since this manager started.
 
-    `commits`: from a proposal at this manager, leading, until it was applied here. `syncs`: sealing, writing
-    and syncing what the journal gathered. `elections`: how often this manager stood. `failed`: proposals
-    that were refused or came to nothing.
+    `commits`: the time from a proposal on this leader until it was applied here. `syncs`: the time to
+    encrypt, write and sync the journal. `elections`: campaigns by this manager. `failed`: proposals that were
+    rejected or did not commit.
 
-    The engine's thread writes, any thread reads: plain numbers, no locks. A reader may see one observation
-    counted in one number and not yet in another; the next time it has both.
+    The Raft thread writes and any thread reads, without locks. A reader may briefly see an observation in one
+    field but not yet in another.
     """
 
     commits: Histogram = field(default_factory=Histogram)

@@ -1,4 +1,4 @@
-"""The thread that Raft and its connections run on: an event loop of its own, which may wait for the disk."""
+"""The Raft thread, whose own event loop runs Raft and its connections and may block on the disk."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from typing import Any, Final, Protocol, TypeVar
 import uvloop
 
 T = TypeVar("T")
-_TURNS: Final = 10
-_GRAIN_S: Final = 0.001
-"""uvloop counts whole milliseconds: with one more no timer goes off before its time."""
+_ITERATIONS: Final = 10
+_RESOLUTION_S: Final = 0.001
+"""uvloop rounds to whole milliseconds; adding one keeps timers from firing early."""
 
 _STALL_S: Final = 0.2
-"""The host gave this thread no time, or stood still itself."""
+"""A step that is later than this means that the thread was starved or the host was paused."""
 
 
-def hand_to(loop: asyncio.AbstractEventLoop, act: Callable[[], None]) -> None:
-    """Have `act` called on that loop, from any thread; nothing once it is closed."""
+def call_on_loop(loop: asyncio.AbstractEventLoop, action: Callable[[], None]) -> None:
+    """Schedule `action` on `loop` from any thread. Do nothing if the loop is closed."""
     if not loop.is_closed():
-        loop.call_soon_threadsafe(act)
+        loop.call_soon_threadsafe(action)
 
 
 class RaftThread:
-    """Started by `start`, ended by `stop`; both are called on another event loop."""
+    """A thread with its own event loop for Raft. Call `start` and `stop` from another event loop."""
 
     loop: asyncio.AbstractEventLoop
 
@@ -45,12 +45,12 @@ class RaftThread:
         self._thread.start()
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Have `work` done there; what it returns or raises."""
+        """Run a coroutine on the Raft thread and return its result."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
 
-    def post(self, act: Callable[[], None]) -> None:
-        """Have `act` called there, in order. From any thread; nothing once it has ended."""
-        hand_to(self.loop, act)
+    def post(self, action: Callable[[], None]) -> None:
+        """Schedule `action` on the Raft thread, in order, from any thread. Do nothing once it has stopped."""
+        call_on_loop(self.loop, action)
 
     async def stop(self) -> None:
         if self.running:
@@ -59,127 +59,127 @@ class RaftThread:
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
-        _come_first()
+        _raise_priority()
         try:
             self.loop.run_forever()
-            self.loop.run_until_complete(_settle())
+            self.loop.run_until_complete(_run_pending_callbacks())
         finally:
             self.loop.close()
 
 
-def _come_first() -> None:
-    """Real-time priority, where the daemon may take it: what others compute on this host must cost the swarm
-    neither its leader nor time at each write. The thread has little to do; its children do not inherit it.
+def _raise_priority() -> None:
+    """Give this thread real-time priority if permitted, so that load on the host cannot delay Raft.
+
+    The thread uses little CPU, and its children do not inherit the priority.
     """
     with suppress(PermissionError):
         os.sched_setscheduler(0, os.SCHED_RR | os.SCHED_RESET_ON_FORK, os.sched_param(1))
 
 
-async def _settle() -> None:
-    """Connections that were closed are told so by the loop, in a few turns."""
-    for _ in range(_TURNS):
+async def _run_pending_callbacks() -> None:
+    """Run a few loop iterations, so that closed connections get their callbacks."""
+    for _ in range(_ITERATIONS):
         await asyncio.sleep(0)
 
 
-class Paces(Protocol):
-    """Who says when Raft makes its steps."""
+class StepScheduler(Protocol):
+    """The interface through which the engine schedules its steps."""
 
     def wake(self) -> None: ...
-    def nudge(self) -> None: ...
+    def wake_local(self) -> None: ...
     def run(self) -> None: ...
     def stop(self) -> None: ...
 
 
-class Unpaced:
-    """Replaces a Pacer where the caller makes the steps."""
+class NullScheduler:
+    """A pacer that schedules nothing, for callers that run the steps themselves."""
 
     def wake(self) -> None: ...
-    def nudge(self) -> None: ...
+    def wake_local(self) -> None: ...
     def run(self) -> None: ...
     def stop(self) -> None: ...
 
 
 class StepBatch:
-    """Gathers what is asked for in a turn of an event loop; hands it on at its end, for one step of Raft."""
+    """Collects the calls of one event loop iteration and passes them on together, for a single Raft step."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, hand_on: Callable[..., None]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, submit: Callable[..., None]) -> None:
         self._loop = loop
-        self._hand_on = hand_on
-        self._acts: list[Callable[[], None]] = []
+        self._submit = submit
+        self._actions: list[Callable[[], None]] = []
 
-    def add(self, act: Callable[[], None]) -> None:
-        if not self._acts:
-            self._loop.call_soon(self._end)
-        self._acts.append(act)
+    def add(self, action: Callable[[], None]) -> None:
+        if not self._actions:
+            self._loop.call_soon(self._flush)
+        self._actions.append(action)
 
-    def _end(self) -> None:
-        acts, self._acts = self._acts, []
-        self._hand_on(*acts)
+    def _flush(self) -> None:
+        actions, self._actions = self._actions, []
+        self._submit(*actions)
 
 
 class Pacer:
-    """Calls `step` once for all that came in meanwhile, and again after the seconds that it returns."""
+    """Schedules Raft steps: one for all pending work, and the next after the delay that `step` returns."""
 
     def __init__(
         self,
         thread: RaftThread,
         step: Callable[[], float | None],
-        stood_still: Callable[[float], None] = lambda _: None,
+        on_stall: Callable[[float], None] = lambda _: None,
     ) -> None:
-        """`stood_still` is told before a step that comes so many seconds after its time."""
+        """`on_stall` is called with the delay in seconds before a step that runs much too late."""
         self._thread = thread
         self._step = step
-        self._stood_still = stood_still
+        self._on_stall = on_stall
         self._woken = False
         self._due_at = math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._timer_for = math.inf
-        """The time that it was set for."""
+        """The deadline for which the timer was set."""
 
     def wake(self) -> None:
-        """There is something to do. From any thread."""
+        """Schedule a step. Thread-safe."""
         if not self._woken:
             self._woken = True
             self._thread.post(self._run_if_woken)
 
-    def nudge(self) -> None:
-        """Have a step made; called on the thread itself. The step comes after everything that arrived at the
-        same time."""
+    def wake_local(self) -> None:
+        """Schedule a step from the Raft thread, to run after the other events that are already pending."""
         if not self._woken:
             self._woken = True
             self._thread.loop.call_soon(self._run_if_woken)
 
     def run(self) -> None:
-        """A step now, on the thread."""
+        """Run a step now. Raft thread only."""
         self._woken = False
         if (late_s := time.monotonic() - self._due_at) > _STALL_S:
-            self._stood_still(late_s)
+            self._on_stall(late_s)
         pause_s = self._step()
         self._due_at = math.inf if pause_s is None else time.monotonic() + pause_s
         self._set_timer()
 
     def stop(self) -> None:
-        """On the thread: no step any more."""
+        """Stop running steps. Raft thread only."""
         self._step = lambda: None
         self._due_at = math.inf
         if self._timer is not None:
             self._timer.cancel()
 
     def _run_if_woken(self) -> None:
-        if self._woken:  # or a step since then has taken everything
+        if self._woken:  # otherwise another step has already done the work
             self.run()
 
     def _set_timer(self) -> None:
-        """One that goes off too early is left: setting a timer anew in every step costs more."""
+        """Arm the timer. Keep one that fires too early, because re-arming in every step costs more."""
         if self._timer is not None and self._due_at < self._timer_for:
             self._timer.cancel()
             self._timer = None
         if self._timer is None and self._due_at < math.inf:
             self._timer_for = self._due_at
-            pause_s = self._due_at - time.monotonic() + _GRAIN_S
-            self._timer = self._thread.loop.call_later(pause_s, self._time_is_up)
+            pause_s = self._due_at - time.monotonic() + _RESOLUTION_S
+            self._timer = self._thread.loop.call_later(pause_s, self._on_timer)
 
-    def _time_is_up(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if time.monotonic() >= self._due_at:
             self.run()

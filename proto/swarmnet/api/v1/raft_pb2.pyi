@@ -27,9 +27,9 @@ class RaftMember(_message.Message):
     RAFT_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
-    """host:port of its API: where to dial, not who it is"""
+    """host:port of its API; not part of its identity"""
     raft_address: _builtins.str
-    """host:port of its Raft"""
+    """host:port of its Raft listener"""
     def __init__(
         self,
         *,
@@ -99,11 +99,11 @@ class RaftJoinResponse(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]:
-        """the caller among them"""
+        """including the caller"""
 
     @_builtins.property
     def at(self) -> Global___RaftLogEnd:
-        """the entry that made the caller one, or one behind it"""
+        """the entry that added the caller, or a later one"""
 
     def __init__(
         self,
@@ -175,7 +175,7 @@ class RaftLocateResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
-    """who answers; its own address may be new, and not known to it yet"""
+    """the responder, whose listed address may be outdated"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]: ...
     def __init__(
@@ -203,20 +203,20 @@ class RaftHello(_message.Message):
     DOUBLE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     speaker: _builtins.bytes
-    """random, the same as long as the process lives; empty from 0.1.0"""
+    """random ID of the sender's process; empty from 0.1.0"""
     recalls: _builtins.bool
-    """it takes no part before others told what its directory may lack"""
+    """the sender is recovering an outdated state directory"""
     double: _builtins.str
-    """another host, with its Raft at this address, is refused as the receiver"""
+    """Raft address of a rejected duplicate of the receiver"""
     cluster_version: _builtins.int
     """as in NodeCapabilities"""
     @_builtins.property
     def member(self) -> Global___RaftMember:
-        """who connects, at its addresses as of now"""
+        """the sender, with its current addresses"""
 
     @_builtins.property
     def known(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]:
-        """where managers are as far as it knows, and where else they may be"""
+        """all addresses of managers that the sender knows"""
 
     def __init__(
         self,
@@ -245,11 +245,11 @@ class RaftWelcome(_message.Message):
     RIVAL_FIELD_NUMBER: _builtins.int
     KNOWN_FIELD_NUMBER: _builtins.int
     refused: _builtins.bool
-    """the other end is no member; may come at any time"""
+    """the client is not a member; may be sent at any time"""
     wait: _builtins.bool
-    """this end has no part in a swarm yet, or the other is below the cluster version"""
+    """the server is not in a swarm yet, or the client is below the cluster version"""
     rival: _builtins.str
-    """with `refused`: another host is that manager, at this address of its Raft"""
+    """with `refused`: Raft address of the host that is accepted as that manager"""
     @_builtins.property
     def known(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]:
         """as in RaftHello"""
@@ -280,7 +280,7 @@ class RaftBatch(_message.Message):
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     @_builtins.property
     def hello(self) -> Global___RaftHello:
-        """what the sender says of itself from now on, if it is something else"""
+        """an update of the sender's hello, if it has changed"""
 
     def __init__(
         self,
@@ -316,7 +316,7 @@ class RaftMessage(_message.Message):
     AGE_FIELD_NUMBER: _builtins.int
     REMEMBERED_FIELD_NUMBER: _builtins.int
     term: _builtins.int
-    """the sender's"""
+    """the sender's term"""
     @_builtins.property
     def append(self) -> Global___RaftAppend: ...
     @_builtins.property
@@ -343,13 +343,13 @@ class RaftMessage(_message.Message):
     def introduction(self) -> Global___RaftIntroduction: ...
     @_builtins.property
     def age(self) -> Global___RaftAge:
-        """With a pre_vote for term 0, which means nothing to 0.1.0: how far the sender's directory is. It is
-        the first message on each connection, and comes again while that grows.
+        """The sender's age, for rollback detection. It accompanies a pre_vote for term 0, which 0.1.0 ignores. It
+        is the first message on each connection and is repeated while the age grows.
         """
 
     @_builtins.property
     def remembered(self) -> Global___RaftAge:
-        """the receiver was that far, and said less since: it went back"""
+        """the receiver's earlier, greater age: it was rolled back"""
 
     def __init__(
         self,
@@ -382,7 +382,7 @@ Global___RaftMessage: _TypeAlias = RaftMessage  # noqa: Y015
 
 @_typing.final
 class RaftAge(_message.Message):
-    """How far a manager is with what it promised: from this it can be told that one went back in time."""
+    """How much a manager has written durably. A decrease shows that the manager was rolled back."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -391,13 +391,13 @@ class RaftAge(_message.Message):
     FOUND_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
     since: _builtins.int
-    """when its state directory became this manager's; grows with each time"""
+    """when it adopted its state directory; grows each time"""
     written: _builtins.int
-    """up to where its journal is on disk"""
+    """the journal's write counter"""
     found: _builtins.int
-    """up to where it was when the process started"""
+    """the write counter at process start"""
     process: _builtins.int
-    """random, another one for each"""
+    """random ID of the process"""
     def __init__(
         self,
         *,
@@ -479,11 +479,11 @@ class RaftAppendReply(_message.Message):
     next_index: _builtins.int
     """the first index that the sender still needs"""
     success: _builtins.bool
-    """all below it equals the leader's log and is on disk"""
+    """all earlier entries match the leader's and are durable"""
     reset: _builtins.bool
-    """the logs do not meet: start again from next_index"""
+    """the logs do not match: resend from next_index"""
     full: _builtins.bool
-    """the sender's disk has no room: it takes no new entries for now"""
+    """the sender's disk is full: it accepts no new entries"""
     def __init__(
         self,
         *,
@@ -502,7 +502,7 @@ Global___RaftAppendReply: _TypeAlias = RaftAppendReply  # noqa: Y015
 
 @_typing.final
 class RaftSnapshotChunk(_message.Message):
-    """Part of an encoded RaftSnapshot followed by its SHA-256. No data: the snapshot is not ready yet."""
+    """A chunk of an encoded RaftSnapshot followed by its SHA-256. Empty data means that no snapshot is ready."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -540,7 +540,7 @@ class RaftVoteRequest(_message.Message):
     last_index: _builtins.int
     last_term: _builtins.int
     handed_over: _builtins.bool
-    """the leader asked for it: vote although it is still heard"""
+    """leadership transfer: vote even if the leader is alive"""
     def __init__(
         self,
         *,
@@ -573,7 +573,7 @@ Global___RaftVote: _TypeAlias = RaftVote  # noqa: Y015
 
 @_typing.final
 class RaftPreVote(_message.Message):
-    """"If you stood for election, you would get my vote." No answer means no."""
+    """Grants a pre-vote. A rejection is not sent."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -609,8 +609,8 @@ Global___RaftStale: _TypeAlias = RaftStale  # noqa: Y015
 
 @_typing.final
 class RaftIntroduction(_message.Message):
-    """The answer to whoever asks for a pre-vote, hence hears no leader, or is on a copy of its state directory and has
-    forgotten what it promised: the members, as the sender knows them, and how far it is. What it says is on its disk.
+    """The reply to a pre-vote request, which comes from a manager that has no leader or is recovering an outdated
+    state directory. It has the sender's member list and log end, both durable.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -619,7 +619,7 @@ class RaftIntroduction(_message.Message):
     END_FIELD_NUMBER: _builtins.int
     RECALLS_FIELD_NUMBER: _builtins.int
     recalls: _builtins.bool
-    """the sender itself is on such a copy"""
+    """the sender is recovering too"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]: ...
     @_builtins.property
@@ -677,7 +677,7 @@ Global___RaftProbe: _TypeAlias = RaftProbe  # noqa: Y015
 
 @_typing.final
 class RaftMembership(_message.Message):
-    """A change of the members, as a command in the log."""
+    """A membership change, as stored in a log entry."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -704,7 +704,7 @@ Global___RaftMembership: _TypeAlias = RaftMembership  # noqa: Y015
 class RaftJournalFrame(_message.Message):
     """On disk.
 
-    What became durable in one step. A segment of the journal is a row of these.
+    The changes made durable by one sync. A journal segment is a sequence of frames.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -741,15 +741,15 @@ class RaftJournalFrame(_message.Message):
     REMEMBERED_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     vote: _builtins.str
-    """who got this node's vote in that term, or empty"""
+    """the node ID voted for in that term, or empty"""
     commit_index: _builtins.int
     closes: _builtins.bool
-    """last frame of a segment: the journal goes on in the next"""
+    """last frame of a segment: the journal continues in the next"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftJournalRecord]: ...
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]:
-        """first frame of all only: as of the first entry"""
+        """the journal's first frame only: the initial members"""
 
     @_builtins.property
     def start(self) -> Global___RaftSegmentStart:
@@ -757,11 +757,11 @@ class RaftJournalFrame(_message.Message):
 
     @_builtins.property
     def joined_at(self) -> Global___RaftLogEnd:
-        """while the log does not hold that entry yet"""
+        """set until the log has reached that entry"""
 
     @_builtins.property
     def remembered(self) -> _containers.MessageMap[_builtins.str, Global___RaftAge]:
-        """how far other managers were, by node id; now and then"""
+        """the peers' ages by node ID; written occasionally"""
 
     def __init__(
         self,
@@ -792,9 +792,9 @@ class RaftJournalRecord(_message.Message):
     TRUNCATE_FROM_FIELD_NUMBER: _builtins.int
     RESTART_AFTER_FIELD_NUMBER: _builtins.int
     truncate_from: _builtins.int
-    """this index and all after it are gone"""
+    """drop this index and all later ones"""
     restart_after: _builtins.int
-    """a snapshot up to this index took the place of the log"""
+    """a snapshot up to this index replaced the log"""
     @_builtins.property
     def entry(self) -> Global___RaftEntry: ...
     def __init__(
@@ -823,7 +823,7 @@ class RaftSegmentStart(_message.Message):
     previous_file_id: _builtins.bytes
     """empty in the very first segment"""
     previous_frames: _builtins.int
-    """how many it had, not counting the one that closes it"""
+    """its frame count, without the closing frame"""
     def __init__(
         self,
         *,
@@ -853,7 +853,7 @@ class RaftSnapshot(_message.Message):
 
     @_builtins.property
     def last(self) -> Global___RaftEntry:
-        """the last that is in the state"""
+        """the last entry applied to the state"""
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMember]: ...
@@ -875,7 +875,7 @@ Global___RaftSnapshot: _TypeAlias = RaftSnapshot  # noqa: Y015
 
 @_typing.final
 class RaftDataKeys(_message.Message):
-    """What seals all of that: the newest seals what is written, the others still open something. Sealed in turn."""
+    """The data keys, stored under the key-encryption key. The newest encrypts; older ones only decrypt."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -903,9 +903,9 @@ class RaftDataKey(_message.Message):
     MADE_AT_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     number: _builtins.int
-    """its name in what it sealed"""
+    """identifies the key in the data that it encrypts"""
     made_at: _builtins.int
-    """the last entry that was in the state when it was made"""
+    """the applied index when the key was created"""
     secret: _builtins.bytes
     """32 bytes"""
     def __init__(

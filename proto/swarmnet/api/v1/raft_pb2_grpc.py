@@ -26,17 +26,16 @@ if _version_not_supported:
 
 
 class RaftStub:
-    """How managers agree. Their messages go over TLS connections at a port of its own (2374), with the same
-    certificates: TLS 1.3, both sides checked, ALPN "swarmnet-raft/1", one connection for each direction of a pair.
-    Each message follows its length (4 bytes, little-endian; at most 4 MiB). Who connects sends a RaftHello, gets a
-    RaftWelcome, and then sends RaftBatches, in order; a newer connection of the same manager ends the older one.
-    Members are welcome, and managers that a member vouches for (RaftIntroduction).
-    Who a peer is comes from its certificate, never from a message.
+    """Membership of managers in Raft. This service is served on the managers' port, to managers of the same swarm
+    only.
 
-    What stands below under "on disk" never travels: it is how a manager keeps its part, sealed under a data key of
-    its own.
+    Raft messages use a separate port (2374) and the same certificates: mutual TLS 1.3, ALPN "swarmnet-raft/1",
+    one connection per pair and direction. Each message is prefixed with its length (4 bytes, little-endian; at
+    most 4 MiB). The client sends a RaftHello, receives a RaftWelcome, and then sends RaftBatches in order. A
+    manager's new connection closes its old one. Members are accepted, and so are managers that a member has
+    listed in a RaftIntroduction. A peer's identity comes from its certificate, never from a message.
 
-    This service is for coming and going. It is served on the managers' port to managers of the same cluster only.
+    The messages under "On disk" below are a manager's storage format, encrypted with its own data key.
     """
 
     def __init__(self, channel):
@@ -63,38 +62,37 @@ class RaftStub:
 
 
 class RaftServicer:
-    """How managers agree. Their messages go over TLS connections at a port of its own (2374), with the same
-    certificates: TLS 1.3, both sides checked, ALPN "swarmnet-raft/1", one connection for each direction of a pair.
-    Each message follows its length (4 bytes, little-endian; at most 4 MiB). Who connects sends a RaftHello, gets a
-    RaftWelcome, and then sends RaftBatches, in order; a newer connection of the same manager ends the older one.
-    Members are welcome, and managers that a member vouches for (RaftIntroduction).
-    Who a peer is comes from its certificate, never from a message.
+    """Membership of managers in Raft. This service is served on the managers' port, to managers of the same swarm
+    only.
 
-    What stands below under "on disk" never travels: it is how a manager keeps its part, sealed under a data key of
-    its own.
+    Raft messages use a separate port (2374) and the same certificates: mutual TLS 1.3, ALPN "swarmnet-raft/1",
+    one connection per pair and direction. Each message is prefixed with its length (4 bytes, little-endian; at
+    most 4 MiB). The client sends a RaftHello, receives a RaftWelcome, and then sends RaftBatches in order. A
+    manager's new connection closes its old one. Members are accepted, and so are managers that a member has
+    listed in a RaftIntroduction. A peer's identity comes from its certificate, never from a message.
 
-    This service is for coming and going. It is served on the managers' port to managers of the same cluster only.
+    The messages under "On disk" below are a manager's storage format, encrypted with its own data key.
     """
 
     def Join(self, request, context):
-        """Asks the leader to add the caller, whose ports are open already. PERMISSION_DENIED for a node that the state
-        does not want as a manager; FAILED_PRECONDITION when the leader cannot reach them, the caller is below the
-        cluster version, or another change is under way; NOT_LEADER on a follower. Again is the same.
+        """Asks the leader to add the caller, whose ports must already be open. Idempotent. PERMISSION_DENIED if the
+        node's desired role is not manager; FAILED_PRECONDITION if the leader cannot reach the caller, the caller
+        is below the cluster version, or another change is in progress; NOT_LEADER on a follower.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Asks the leader to remove the caller. A leader that asks this of itself hands over its leadership and
-        answers NOT_LEADER: ask the next one. FAILED_PRECONDITION for the only manager.
+        """Asks the leader to remove the caller. A leader that asks to remove itself transfers its leadership and
+        returns NOT_LEADER; retry on the new leader. FAILED_PRECONDITION for the only manager.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Locate(self, request, context):
-        """Where the managers are, the one that is asked among them, as far as it knows; it needs no leader for that.
+        """Returns all managers' addresses as the responding manager knows them. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -127,17 +125,16 @@ def add_RaftServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Raft:
-    """How managers agree. Their messages go over TLS connections at a port of its own (2374), with the same
-    certificates: TLS 1.3, both sides checked, ALPN "swarmnet-raft/1", one connection for each direction of a pair.
-    Each message follows its length (4 bytes, little-endian; at most 4 MiB). Who connects sends a RaftHello, gets a
-    RaftWelcome, and then sends RaftBatches, in order; a newer connection of the same manager ends the older one.
-    Members are welcome, and managers that a member vouches for (RaftIntroduction).
-    Who a peer is comes from its certificate, never from a message.
+    """Membership of managers in Raft. This service is served on the managers' port, to managers of the same swarm
+    only.
 
-    What stands below under "on disk" never travels: it is how a manager keeps its part, sealed under a data key of
-    its own.
+    Raft messages use a separate port (2374) and the same certificates: mutual TLS 1.3, ALPN "swarmnet-raft/1",
+    one connection per pair and direction. Each message is prefixed with its length (4 bytes, little-endian; at
+    most 4 MiB). The client sends a RaftHello, receives a RaftWelcome, and then sends RaftBatches in order. A
+    manager's new connection closes its old one. Members are accepted, and so are managers that a member has
+    listed in a RaftIntroduction. A peer's identity comes from its certificate, never from a message.
 
-    This service is for coming and going. It is served on the managers' port to managers of the same cluster only.
+    The messages under "On disk" below are a manager's storage format, encrypted with its own data key.
     """
 
     @staticmethod

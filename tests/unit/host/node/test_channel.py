@@ -1,4 +1,4 @@
-"""What nodes and clients notice of a manager that says nothing any more."""
+"""Nodes and clients detect a manager that stops responding."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _FASTER = 20
 
 
 @pytest.mark.parametrize("options", [CHANNEL_OPTIONS, managers._OPTIONS], ids=["node", "client"])
-async def test_a_manager_that_hangs_is_left_before_its_workers_are_taken_for_dead(
+async def test_hung_manager_is_detected_before_its_workers_are_marked_down(
     options: tuple[tuple[str, int], ...],
 ) -> None:
     times = {name: value for name, value in options if "keepalive_time" in name or "ping" in name}

@@ -1,4 +1,4 @@
-"""A node's identity on disk, as workers keep it and as managers do: there after any crash, and only whole."""
+"""The identity files of workers and managers survive any crash and are used only if consistent."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def open_files(request: pytest.FixtureRequest) -> Open:
     return request.param
 
 
-def test_an_identity_is_found_again_and_is_for_its_owner_only(open_files: Open, tmp_path: Path) -> None:
+def test_identity_round_trips_with_owner_only_permissions(open_files: Open, tmp_path: Path) -> None:
     files, identity = open_files(tmp_path), MANAGER.worker()
     assert files.load() is None
     files.save(identity)
@@ -39,7 +39,7 @@ def test_an_identity_is_found_again_and_is_for_its_owner_only(open_files: Open, 
 
 
 def test_a_crash_in_a_renewal_leaves_an_identity(open_files: Open, tmp_path: Path) -> None:
-    """The new certificate is there, its key still under the other name."""
+    """The new certificate is in place, but its key is still in node.key.next."""
     files, folder = open_files(tmp_path), tmp_path / "certificates"
     old, new = MANAGER.worker(), MANAGER.worker()
     files.save(old)
@@ -52,7 +52,7 @@ def test_a_crash_in_a_renewal_leaves_an_identity(open_files: Open, tmp_path: Pat
     assert files.load() == old
 
 
-def test_a_crash_in_the_renewal_after_that_leaves_one_too(
+def test_crash_in_two_consecutive_renewals_leaves_an_identity(
     open_files: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files, folder = open_files(tmp_path), tmp_path / "certificates"
@@ -76,7 +76,7 @@ def test_a_crash_in_the_renewal_after_that_leaves_one_too(
 
 @pytest.mark.parametrize("changed", ["root.pem", "node.pem", "node.key"])
 @pytest.mark.parametrize("by", ["another's", "junk", "nothing"])
-def test_an_identity_that_does_not_fit_together_is_not_used(
+def test_inconsistent_identity_files_are_rejected(
     changed: str, by: str, open_files: Open, tmp_path: Path
 ) -> None:
     files = open_files(tmp_path / "mine")

@@ -1,4 +1,4 @@
-"""Both daemons keep their certificate: renewed in time, of the root that issues, and reported."""
+"""Both daemons renew their certificate in time, follow root rotations, and report to the managers."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def renewal(manager: StandIn, files: IdentityFiles | ManagerFiles, clock: Clock)
 
 
 @asynccontextmanager
-async def kept(renewal: Renewal) -> AsyncIterator[None]:
+async def renewing(renewal: Renewal) -> AsyncIterator[None]:
     job = asyncio.create_task(renewal.run())
     try:
         async with asyncio.timeout(TIMEOUT_S):
@@ -73,7 +73,7 @@ async def kept(renewal: Renewal) -> AsyncIterator[None]:
 
 
 async def pauses_of(renewal: Renewal, monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The first ten, none of which is waited for."""
+    """Return the renewal loop's first ten sleep durations, without sleeping."""
     pauses: list[float] = []
     enough = asyncio.Event()
 
@@ -85,13 +85,13 @@ async def pauses_of(renewal: Renewal, monkeypatch: pytest.MonkeyPatch) -> list[f
         return False
 
     monkeypatch.setattr(renewal, "_sleep", sleep)
-    async with kept(renewal):
+    async with renewing(renewal):
         await enough.wait()
     return pauses
 
 
 def rotate(manager: StandIn) -> Authority:
-    """The manager issues by another root, which the old one vouches for, and has a certificate of it."""
+    """Switch the manager to a new root that the old one cross-signs. Return the old root."""
     old, manager.root = manager.root, Authority.create(CLUSTER, START)
     manager.chain_pem = old.certify(manager.root.root_pem, START)
     manager.roots_pem = manager.root.root_pem + old.root_pem
@@ -100,7 +100,7 @@ def rotate(manager: StandIn) -> Authority:
     return old
 
 
-async def test_what_is_in_use_is_reported(manager: StandIn, renewal: Renewal) -> None:
+async def test_current_certificate_and_roots_are_reported(manager: StandIn, renewal: Renewal) -> None:
     await renewal.keep()
     assert manager.renewals == []
     (report,) = manager.reports
@@ -109,7 +109,7 @@ async def test_what_is_in_use_is_reported(manager: StandIn, renewal: Renewal) ->
 
 
 @pytest.mark.parametrize(("days", "renewals"), [(44, 0), (73, 1)])
-async def test_it_is_renewed_between_half_and_four_fifths_of_its_life(
+async def test_certificate_is_renewed_between_50_and_80_percent_of_its_lifetime(
     days: int,
     renewals: int,
     manager: StandIn,
@@ -127,7 +127,7 @@ async def test_it_is_renewed_between_half_and_four_fifths_of_its_life(
     assert files.load() == renewal.identity
 
 
-async def test_a_key_that_may_be_known_is_replaced_until_it_is(manager: StandIn, renewal: Renewal) -> None:
+async def test_key_replacement_is_retried_until_it_succeeds(manager: StandIn, renewal: Renewal) -> None:
     before, manager.renewal_error = renewal.identity, Unavailable("not now")
     with pytest.raises(Unavailable):
         await renewal.replace_key()
@@ -138,18 +138,18 @@ async def test_a_key_that_may_be_known_is_replaced_until_it_is(manager: StandIn,
     assert len(manager.renewals) == 2
 
 
-async def test_a_host_that_slept_renews_as_soon_as_it_wakes(
+async def test_suspended_host_renews_on_resume(
     manager: StandIn, renewal: Renewal, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The hour after which managers are asked again has not begun by the host's own count."""
-    monkeypatch.setattr(renewal_module, "_LOOK_S", 0.01)
-    async with kept(renewal):
+    """The monotonic clock has not advanced, so the hourly report is not due yet."""
+    monkeypatch.setattr(renewal_module, "_CLOCK_CHECK_S", 0.01)
+    async with renewing(renewal):
         await manager.reported.acquire()
         clock.now += timedelta(days=73)
         await manager.renewed.acquire()
 
 
-async def test_what_fails_is_tried_again_ever_less_often(
+async def test_failures_are_retried_with_exponential_backoff(
     manager: StandIn, renewal: Renewal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await manager.kill()
@@ -158,16 +158,16 @@ async def test_what_fails_is_tried_again_ever_less_often(
         assert 0.8 * longest_s <= pause_s <= longest_s
 
 
-async def test_a_clock_that_is_ahead_of_new_certificates_makes_no_storm(
+async def test_clock_far_ahead_does_not_cause_a_renewal_loop(
     renewal: Renewal, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What managers issue is due at once there: the next try waits as after a failure."""
+    """Each new certificate is immediately due, so the loop backs off as after a failure."""
     clock.now += timedelta(days=73)
     pauses = await pauses_of(renewal, monkeypatch)
     assert pauses[-1] > 50 * pauses[0]
 
 
-async def test_a_certificate_that_comes_due_while_it_is_reported_is_renewed_at_once(
+async def test_certificate_that_becomes_due_during_a_report_is_renewed_immediately(
     manager: StandIn, renewal: Renewal, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     report, pauses = renewal._report, []
@@ -184,18 +184,18 @@ async def test_a_certificate_that_comes_due_while_it_is_reported_is_renewed_at_o
 
     monkeypatch.setattr(renewal, "_report", late)
     monkeypatch.setattr(renewal, "_sleep", sleep)
-    async with kept(renewal):
+    async with renewing(renewal):
         await manager.renewed.acquire()
         assert pauses == []
 
 
-# Other roots
+# Root rotation
 
 
-async def test_it_moves_to_another_root_at_once_and_forgets_the_old_one(
+async def test_node_follows_a_root_rotation_and_drops_the_old_root(
     manager: StandIn, renewal: Renewal, files: IdentityFiles | ManagerFiles
 ) -> None:
-    async with kept(renewal):
+    async with renewing(renewal):
         await manager.reported.acquire()
         rotate(manager)
         renewal.hear_of_roots(manager.roots_pem)
@@ -209,10 +209,10 @@ async def test_it_moves_to_another_root_at_once_and_forgets_the_old_one(
     assert files.load() == renewal.identity
 
 
-async def test_a_crash_between_roots_and_certificate_is_made_good(
+async def test_renewal_recovers_from_a_crash_between_saving_roots_and_certificate(
     manager: StandIn, renewal: Renewal, files: IdentityFiles | ManagerFiles, tmp_path: Path
 ) -> None:
-    """The roots came first to the disk: managers have no news about them, and still it has to renew."""
+    """The new roots are already on disk, so the managers report no change, but the node must still renew."""
     rotate(manager)
     (tmp_path / "certificates" / "root.pem").write_bytes(manager.roots_pem)
     identity = files.load()
@@ -222,7 +222,7 @@ async def test_a_crash_between_roots_and_certificate_is_made_good(
     assert again.identity.is_current()
 
 
-async def test_roots_that_change_all_the_time_are_an_error_not_a_busy_loop(
+async def test_constantly_changing_roots_raise_an_error(
     manager: StandIn, renewal: Renewal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = rotate(manager)
@@ -236,14 +236,14 @@ async def test_roots_that_change_all_the_time_are_an_error_not_a_busy_loop(
         await renewal.keep()
 
 
-async def test_no_authority_counts_that_the_trusted_one_does_not_vouch_for(
+async def test_root_without_a_cross_signature_is_rejected(
     manager: StandIn, renewal: Renewal, files: IdentityFiles | ManagerFiles
 ) -> None:
-    """Whoever tells of it, and though the certificate fits that authority's root and the key."""
+    """The new certificate matches the new root and the key, but does not chain to a trusted root."""
     before = renewal.identity
     manager.root = Authority.create(CLUSTER, START)
     manager.roots_pem = manager.root.root_pem
-    with pytest.raises(Internal, match="a certificate that does not fit the request"):
+    with pytest.raises(Internal, match="a certificate that does not match the request"):
         await renewal.keep()
     assert renewal.identity == files.load() == before
 
@@ -258,10 +258,10 @@ async def test_another_nodes_certificate_is_not_used(
     assert renewal.identity == files.load() == before
 
 
-# What an operator is told
+# Error messages
 
 
-async def test_an_expired_certificate_is_not_used_and_says_what_to_do(renewal: Renewal, clock: Clock) -> None:
+async def test_expired_certificate_raises_an_error_with_advice(renewal: Renewal, clock: Clock) -> None:
     clock.now += timedelta(days=91)
     with pytest.raises(Unauthenticated, match="this node's certificate expired at 20") as caught:
         renewal.valid_identity()
@@ -269,14 +269,14 @@ async def test_an_expired_certificate_is_not_used_and_says_what_to_do(renewal: R
     assert f"swarmnet node rm {renewal.identity.node_id}" in caught.value.hint
 
 
-async def test_a_manager_of_another_root_is_told_from_one_that_cannot_be_reached(
+async def test_unknown_root_is_distinguished_from_an_unreachable_manager(
     manager: StandIn, renewal: Renewal
 ) -> None:
     error = Unavailable("cannot reach it")
     assert await renewal.explain(manager.address, error) is error
-    async with running(stranger := StandIn()):
-        explained = await renewal.explain(stranger.address, error)
+    async with running(foreign := StandIn()):
+        explained = await renewal.explain(foreign.address, error)
     assert isinstance(explained, Unauthenticated)
-    assert "has a certificate of a root that this node does not know" in explained.message
+    assert "has a certificate from an unknown root CA" in explained.message
     assert "`swarmnet swarm leave` here, then join again" in explained.message
-    assert await renewal.explain(stranger.address, error) is error
+    assert await renewal.explain(foreign.address, error) is error

@@ -59,7 +59,7 @@ def test_a_state_is_kept_though_its_first_start_was_cut_short(
 
 @pytest.mark.parametrize(
     ("left", "advice"),
-    [("raft/snapshot", "Put back what is missing"), ("node-id", "Do not put an older copy in its place")],
+    [("raft/snapshot", "Put back what is missing"), ("node-id", "Do not replace it with an older copy")],
 )
 def test_what_is_left_of_a_state_is_no_free_directory(tmp_path: Path, left: str, advice: str) -> None:
     """The certificates are gone, and more: the rest may be all that somebody has of the swarm."""

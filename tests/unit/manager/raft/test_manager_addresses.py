@@ -1,4 +1,4 @@
-"""Managers with new addresses find each other again: by what was agreed, by what others tell, by hand."""
+"""Managers whose addresses change find each other through the state, their peers, or an operator."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of, until
 
 from swarmnet.manager.cluster.addresses import reconnect
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.raft.transport.known_addresses import MAX_PLACES, KnownAddresses
+from swarmnet.manager.raft.transport.known_addresses import MAX_REPORTED, KnownAddresses
 
 pytestmark = pytest.mark.slow
 X, ME = name_of(1), name_of(2)
@@ -23,7 +23,7 @@ def at(host: str, node_id: str = X) -> Member:
     return Member(node_id, f"{host}:2377", f"{host}:2374")
 
 
-def test_a_managers_own_word_counts_most_then_the_state_then_the_log() -> None:
+def test_announced_address_wins_over_state_and_log() -> None:
     known, logged = KnownAddresses(at("me", ME)), at("log")
     assert (known.best(logged), known.others(logged)) == (logged, ())
     known.agree({X: "state:2377"})
@@ -36,16 +36,16 @@ def test_a_managers_own_word_counts_most_then_the_state_then_the_log() -> None:
     assert (known.best(logged), known.others(logged)[1]) == (at("moved"), at("said"))
 
 
-def test_what_others_tell_has_a_limit() -> None:
+def test_reported_addresses_are_limited() -> None:
     known, logged = KnownAddresses(at("me", ME)), at("log")
-    known.hear(at(f"host{number}") for number in range(3 * MAX_PLACES))
+    known.hear(at(f"host{number}") for number in range(3 * MAX_REPORTED))
     known.hear([at("h" * 1000)])
-    newest_first = (at(f"host{3 * MAX_PLACES - 1 - number}") for number in range(MAX_PLACES))
+    newest_first = (at(f"host{3 * MAX_REPORTED - 1 - number}") for number in range(MAX_REPORTED))
     assert known.others(logged) == tuple(newest_first)
 
 
 async def move(movers: Iterable[Manager]) -> None:
-    """All of them are off before the first is back."""
+    """Stop all these managers, then restart them on new ports."""
     movers = list(movers)
     await asyncio.gather(*(each.stop() for each in movers))
     for manager in movers:
@@ -60,7 +60,7 @@ async def all_agree(made: Cluster, command: bytes) -> None:
     await until(lambda: all(each.node.members == members for each in made.managers))
 
 
-async def test_managers_that_move_one_by_one_stay_together(tmp_path: Path) -> None:
+async def test_managers_that_move_one_by_one_stay_connected(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         for turn in range(2):
             for manager in made.managers:
@@ -68,7 +68,7 @@ async def test_managers_that_move_one_by_one_stay_together(tmp_path: Path) -> No
                 await all_agree(made, f"{turn} {manager.node_id}".encode())
 
 
-async def test_one_that_stayed_brings_the_others_together(tmp_path: Path) -> None:
+async def test_moved_managers_reconnect_through_one_that_stayed(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         stayed, *moved = made.managers
         await move(moved)
@@ -77,7 +77,7 @@ async def test_one_that_stayed_brings_the_others_together(tmp_path: Path) -> Non
         await all_agree(made, b"moved, too")
 
 
-async def test_when_all_moved_at_once_one_is_told_where_the_others_are(tmp_path: Path) -> None:
+async def test_all_moved_managers_reconnect_once_one_gets_the_addresses(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         first, *others = made.managers
         await move(made.managers)
@@ -85,7 +85,7 @@ async def test_when_all_moved_at_once_one_is_told_where_the_others_are(tmp_path:
         await all_agree(made, b"together again")
 
 
-async def test_managers_are_found_at_once_though_none_has_seen_yet_that_it_moved(tmp_path: Path) -> None:
+async def test_reconnect_finds_managers_that_do_not_know_their_new_address_yet(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         first, *others = made.managers
         before = {each.node_id: each.member for each in made.managers}
@@ -102,7 +102,7 @@ async def test_managers_are_found_at_once_though_none_has_seen_yet_that_it_moved
         await all_agree(made, b"together again")
 
 
-async def test_a_manager_that_gets_another_address_while_it_runs_says_so(tmp_path: Path) -> None:
+async def test_running_manager_announces_its_new_address(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         moving = made.managers[1]
         moving.node.addresses.move(now := replace(moving.member, address="127.0.0.1:1"))

@@ -1,15 +1,15 @@
-"""Two hosts that are one manager: told while both try, and as news only once."""
+"""Tracking of hosts that duplicate a manager's identity."""
 
 from __future__ import annotations
 
-from swarmnet.manager.raft.cloned_managers import ClonedManagers
+from swarmnet.manager.raft.cloned_managers import DuplicateTracker
 
 
-def test_a_double_is_news_once_and_gone_when_it_tries_no_more() -> None:
-    cloned_managers = ClonedManagers()
-    assert cloned_managers.note("m2", "192.0.2.9:2374", 10.0)
-    assert not cloned_managers.note("m2", "192.0.2.9:2374", 11.0)
-    assert cloned_managers.of("m2", 16.0) == "192.0.2.9:2374"
-    assert cloned_managers.of("m2", 16.1) == cloned_managers.of("m3", 10.0) == ""
-    assert cloned_managers.note("m2", "192.0.2.8:2374", 12.0)
-    assert cloned_managers.note("m2", "192.0.2.8:2374", 400.0)
+def test_duplicate_is_reported_once_and_expires_when_it_stops_connecting() -> None:
+    duplicates = DuplicateTracker()
+    assert duplicates.note("m2", "192.0.2.9:2374", 10.0)
+    assert not duplicates.note("m2", "192.0.2.9:2374", 11.0)
+    assert duplicates.of("m2", 16.0) == "192.0.2.9:2374"
+    assert duplicates.of("m2", 16.1) == duplicates.of("m3", 10.0) == ""
+    assert duplicates.note("m2", "192.0.2.8:2374", 12.0)
+    assert duplicates.note("m2", "192.0.2.8:2374", 400.0)

@@ -1,4 +1,4 @@
-"""Messages and entries survive the wire unchanged; what is malformed, or could run code, does not get in."""
+"""Messages and entries round-trip unchanged; malformed or pickled data is rejected."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ TERMLESS = (
 
 
 @given(MESSAGES, NUMBERS)
-def test_every_message_survives_the_wire(message: Message, term: int) -> None:
+def test_every_message_round_trips(message: Message, term: int) -> None:
     term = message.get("term", term)
     if message["type"] not in TERMLESS:
         message = {**message, "term": term}
@@ -119,7 +119,7 @@ def test_every_message_survives_the_wire(message: Message, term: int) -> None:
 
 
 @given(CONTENTS, NUMBERS, NUMBERS)
-def test_every_entry_survives_the_log(content: bytes | Change, index: int, term: int) -> None:
+def test_every_entry_round_trips(content: bytes | Change, index: int, term: int) -> None:
     entry = entry_of(content, index, term)
     assert from_proto(to_proto(entry)) == entry
     assert decode_payload(entry.command[1:]) == content
@@ -145,7 +145,7 @@ def test_an_entry_above_the_limit_is_refused() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_junk_from_a_member_is_an_error_and_nothing_else(junk: bytes) -> None:
+def test_arbitrary_entry_bytes_are_valid_or_raise_value_error(junk: bytes) -> None:
     message = raft.RaftMessage(term=1)
     message.append.previous_index = 1
     message.append.entries.add(index=2, term=1, command=junk)
@@ -172,12 +172,12 @@ def test_junk_from_a_member_is_an_error_and_nothing_else(junk: bytes) -> None:
         ),
     ],
 )
-def test_a_message_that_makes_no_sense_is_refused(message: raft.RaftMessage) -> None:
+def test_malformed_message_is_rejected(message: raft.RaftMessage) -> None:
     with pytest.raises(ValueError):
         codec.decode(message)
 
 
-def test_what_the_library_would_forward_or_cut_in_pieces_cannot_be_sent() -> None:
+def test_forwarded_commands_and_split_entries_cannot_be_encoded() -> None:
     with pytest.raises(ValueError, match="apply_command"):
         codec.encode({"type": "apply_command", "command": b"x"}, 1)
     with pytest.raises(ValueError, match="above the limit"):
@@ -200,7 +200,7 @@ def test_a_snapshot_arrives_whole_or_not_at_all() -> None:
     assert [incoming.add(chunk) for chunk in chunks][-1] == snapshot
 
 
-def test_the_library_is_the_one_that_all_this_was_written_for() -> None:
+def test_installed_pysyncobj_has_the_expected_source() -> None:
     source = Path(pysyncobj.syncobj.__file__).read_bytes()
     assert hashlib.sha256(source).hexdigest() == SYNCOBJ_SHA256, "read the changes, then library.py again"
 

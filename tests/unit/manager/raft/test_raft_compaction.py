@@ -1,5 +1,4 @@
-"""Snapshots are taken and taken over whole or not at all, and whatever goes wrong, Raft goes on or stops: it
-never waits for ever."""
+"""Snapshots are taken and installed atomically, and a failure never makes Raft hang."""
 
 from __future__ import annotations
 
@@ -19,7 +18,7 @@ FOLDER = Path("/raft")
 
 @pytest.fixture
 def prompt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Try again at once."""
+    """Retry failed snapshots immediately."""
     monkeypatch.setattr(compaction, "_RETRY_S", 0.0)
 
 
@@ -52,7 +51,7 @@ def fails(disk: MemoryDisk, operation: str, name: str, number: int) -> None:
     disk.fault = fault
 
 
-async def test_the_log_is_cut_only_after_the_snapshot_is_on_disk() -> None:
+async def test_log_is_compacted_only_after_the_snapshot_is_durable() -> None:
     net, disks = await led_by_a("A")
     write(net, 60, "A")
     many = len(segments_in(disks["A"], FOLDER / "A/journal"))
@@ -65,7 +64,7 @@ async def test_the_log_is_cut_only_after_the_snapshot_is_on_disk() -> None:
 
 
 @pytest.mark.usefixtures("prompt")
-async def test_a_snapshot_that_finds_no_room_is_tried_again_and_the_log_stays() -> None:
+async def test_snapshot_on_a_full_disk_is_retried_and_the_log_is_kept() -> None:
     net, disks = await led_by_a("A")
     write(net, 60, "A")
     fails(disks["A"], "write", "snapshot", errno.ENOSPC)
@@ -78,7 +77,7 @@ async def test_a_snapshot_that_finds_no_room_is_tried_again_and_the_log_stays() 
 
 
 @pytest.mark.usefixtures("prompt")
-async def test_a_state_that_cannot_be_encoded_stops_no_later_snapshot() -> None:
+async def test_encoding_failure_does_not_block_later_snapshots() -> None:
     net, _ = await led_by_a("A")
     write(net, 5, "A")
 
@@ -94,7 +93,7 @@ async def test_a_state_that_cannot_be_encoded_stops_no_later_snapshot() -> None:
     assert net["A"].stored.journal.first.index > 1
 
 
-async def test_a_disk_that_fails_under_a_snapshot_stops_the_manager() -> None:
+async def test_disk_error_during_a_snapshot_stops_the_manager() -> None:
     net, disks = await led_by_a("A")
     write(net, 5, "A")
     fails(disks["A"], "sync", "snapshot", errno.EIO)
@@ -102,7 +101,7 @@ async def test_a_disk_that_fails_under_a_snapshot_stops_the_manager() -> None:
         compact(net)
 
 
-async def test_a_lagging_manager_without_room_gets_the_snapshot_when_it_has_some(
+async def test_full_lagging_follower_gets_the_snapshot_once_it_has_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     net, disks = await led_by_a("ABC")
@@ -124,7 +123,7 @@ async def test_a_lagging_manager_without_room_gets_the_snapshot_when_it_has_some
 
 
 def chunks_sent(net: Net, source: str, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Of snapshots, from now on."""
+    """Return a list that collects the snapshot chunks that `source` sends from now on."""
     chunks: list[bytes] = []
     transmit = net[source].transmit
 

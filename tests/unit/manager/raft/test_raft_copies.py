@@ -1,4 +1,4 @@
-"""A manager on a copy of its Raft directory: what it promised since the copy was made is not forgotten."""
+"""A manager started on a copy of its Raft directory does not break the promises made since the copy."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.raft_cluster import Cluster, Manager, cluster, until
 from tests.unit.raft_replay import Net
 
 from swarmnet.host import libc
-from swarmnet.manager.raft.storage.anchor import drop_anchor, is_copy, since
+from swarmnet.manager.raft.storage.anchor import is_copy, since, write_anchor
 from swarmnet.manager.raft.storage.disk import REAL_DISK, File, RealDisk
 
 pytestmark = pytest.mark.slow
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def net(tmp_path: Path) -> Iterator[Net]:
-    """A leads, and all have what is known to all."""
+    """Return a cluster in which A leads and all managers have one entry."""
     net = Net("ABC", tmp_path)
     net["A"].campaign()
     net.settle()
@@ -32,20 +32,20 @@ def net(tmp_path: Path) -> Iterator[Net]:
 
 
 class FullDisk(RealDisk):
-    """Without room for the name of one more file."""
+    """A disk on which creating a file fails with ENOSPC."""
 
     def create(self, path: Path) -> File:
         raise OSError(errno.ENOSPC, "No space left on device")
 
 
 def copy(folder: Path, to: Path) -> None:
-    """As `cp -a`, in place of what is there. A file that is being written may go meanwhile."""
+    """Replace `to` with a copy of `folder`, skipping temporary files that may vanish meanwhile."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(folder, to, ignore=shutil.ignore_patterns("*.new"))
 
 
-def set_back(net: Net, folder: Path) -> None:
-    """A and B agree on one more change, then B's directory is put back to what it was before."""
+def roll_back_b(net: Net, folder: Path) -> None:
+    """Commit one more entry on A and B, then restore B's directory from before that entry."""
     net.kill("C")
     net["B"].kill()
     copy(folder / "B", folder / "backup")
@@ -60,7 +60,7 @@ def set_back(net: Net, folder: Path) -> None:
 
 
 def elect(net: Net, names: str) -> list[str]:
-    """Who leads after all of these miss their leader."""
+    """Make these managers' election timers expire, and return the resulting leaders."""
     for _ in range(3):
         for name in names:
             net[name].miss_leader()
@@ -68,14 +68,16 @@ def elect(net: Net, names: str) -> list[str]:
     return [name for name in names if net[name].raft.leads]
 
 
-def test_a_full_disk_keeps_the_anchor_that_is_there(tmp_path: Path) -> None:
-    drop_anchor(REAL_DISK, tmp_path, 5)
-    drop_anchor(FullDisk(), tmp_path, 6)
+def test_full_disk_keeps_the_existing_anchor(tmp_path: Path) -> None:
+    write_anchor(REAL_DISK, tmp_path, 5)
+    write_anchor(FullDisk(), tmp_path, 6)
     assert (since(REAL_DISK, tmp_path), is_copy(REAL_DISK, tmp_path)) == (5, False)
 
 
-async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Path) -> None:
-    set_back(net, tmp_path)
+async def test_acknowledged_entry_survives_an_election_with_a_restored_manager(
+    net: Net, tmp_path: Path
+) -> None:
+    roll_back_b(net, tmp_path)
     net.kill("A")
     net.start("B")
     net.start("C")
@@ -90,7 +92,7 @@ async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Pa
     assert not net["B"].engine.candidacy.missing()
 
 
-async def test_a_whole_swarm_is_moved_to_other_disks(net: Net, tmp_path: Path) -> None:
+async def test_all_managers_can_move_to_other_disks(net: Net, tmp_path: Path) -> None:
     net.kill("ABC")
     for name in "ABC":
         copy(tmp_path / name, tmp_path / "disk")
@@ -106,7 +108,7 @@ async def test_a_whole_swarm_is_moved_to_other_disks(net: Net, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-async def test_a_manager_comes_back_on_another_disk_and_all_goes_on(tmp_path: Path, size: int) -> None:
+async def test_manager_resumes_on_another_disk(tmp_path: Path, size: int) -> None:
     async with cluster(tmp_path, size) as made:
         await made.put(b"before")
         moved = made.managers[-1]
@@ -121,9 +123,7 @@ async def test_a_manager_comes_back_on_another_disk_and_all_goes_on(tmp_path: Pa
 
 
 @pytest.mark.parametrize("joined", [1, 2])
-async def test_an_only_manager_from_a_backup_does_not_lead_beside_those_who_joined_since(
-    joined: int, tmp_path: Path
-) -> None:
+async def test_restored_sole_manager_follows_managers_that_joined_since(joined: int, tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as made:
         await made.put(b"alone")
         first = made.managers[0]
@@ -145,10 +145,10 @@ async def test_an_only_manager_from_a_backup_does_not_lead_beside_those_who_join
 
 @asynccontextmanager
 async def clone(made: Cluster, original: Manager, how: str) -> AsyncIterator[Manager]:
-    """Another host with a copy of its directory, or of its whole disk."""
+    """Run another host with a copy of the manager's directory or of its whole disk."""
     copy(original.directory, made.folder / "clone")
     if how == "snapshot":
-        (made.folder / "clone/anchor").unlink()  # looks like the original's own
+        (made.folder / "clone/anchor").unlink()  # makes the copy undetectable
     clone = Manager(original.node_id, original.credentials, made.folder / "clone", tuning=original.tuning)
     try:
         await clone.start()
@@ -158,17 +158,17 @@ async def clone(made: Cluster, original: Manager, how: str) -> AsyncIterator[Man
 
 
 @pytest.mark.parametrize("how", ["copy", "snapshot"])
-async def test_of_two_hosts_with_one_identity_one_counts(tmp_path: Path, how: str) -> None:
+async def test_only_one_of_two_hosts_with_the_same_identity_is_accepted(tmp_path: Path, how: str) -> None:
     async with cluster(tmp_path, 3) as made:
         await made.put(b"before")
         original = next(each for each in made.managers if not each.node.is_leader)
         async with clone(made, original, how) as copied:
-            await until(lambda: copied.node.rival() == original.member.raft_address)
+            await until(lambda: copied.node.duplicate_address() == original.member.raft_address)
             await made.put(b"with both")
             assert not copied.node.is_leader
-            assert not original.node.rival()
+            assert not original.node.duplicate_address()
             for manager in made.managers:  # the original among them
-                await until(lambda: manager.node.double(original.node_id) == copied.member.raft_address)  # noqa: B023
+                await until(lambda: manager.node.duplicate_of(original.node_id) == copied.member.raft_address)  # noqa: B023
 
             await original.stop()
             await until(lambda: not copied.node.missing())
@@ -176,7 +176,7 @@ async def test_of_two_hosts_with_one_identity_one_counts(tmp_path: Path, how: st
             await until(lambda: copied.machine.lines == [b"before", b"with both", b"with the copy"])
 
             await original.start()
-            await until(lambda: original.node.rival() == copied.member.raft_address)
+            await until(lambda: original.node.duplicate_address() == copied.member.raft_address)
             await made.put(b"with the copy still")
             await until(lambda: copied.machine.lines[-1:] == [b"with the copy still"])
             assert not original.node.is_leader
@@ -184,7 +184,7 @@ async def test_of_two_hosts_with_one_identity_one_counts(tmp_path: Path, how: st
         await until(lambda: original.machine.lines[-1:] == [b"with the copy still"])
 
 
-async def test_a_directory_of_an_earlier_release_is_no_copy(tmp_path: Path) -> None:
+async def test_directory_without_an_anchor_is_not_a_copy(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as made:
         only: Manager = made.managers[0]
         await only.stop()
@@ -193,9 +193,9 @@ async def test_a_directory_of_an_earlier_release_is_no_copy(tmp_path: Path) -> N
         assert not is_copy(REAL_DISK, tmp_path / "disk")
 
 
-def test_an_anchor_holds_only_where_it_was_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_anchor_is_valid_only_in_its_original_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(2):
-        drop_anchor(REAL_DISK, tmp_path, 7)
+        write_anchor(REAL_DISK, tmp_path, 7)
         assert not is_copy(REAL_DISK, tmp_path)
     copied = tmp_path / "copy"
     copy(tmp_path, copied)
@@ -206,6 +206,6 @@ def test_an_anchor_holds_only_where_it_was_dropped(tmp_path: Path, monkeypatch: 
     assert not is_copy(REAL_DISK, copied)
     monkeypatch.setattr(libc, "birth", lambda _path: "")
     assert is_copy(REAL_DISK, copied)
-    drop_anchor(REAL_DISK, copied, 7)
+    write_anchor(REAL_DISK, copied, 7)
     copy(copied, tmp_path / "unknown")
     assert not is_copy(REAL_DISK, tmp_path / "unknown")

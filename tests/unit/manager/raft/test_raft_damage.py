@@ -1,4 +1,4 @@
-"""A journal that is damaged, or not whole, or not this manager's is refused, with file and place."""
+"""A damaged, incomplete or foreign journal is rejected with its file name and offset."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def opened(disk: MemoryDisk) -> Journal:
 def refusal(disk: MemoryDisk) -> str:
     with pytest.raises(Internal) as refused:
         opened(disk)
-    assert "Do not put an older copy in its place" in refused.value.hint
+    assert "Do not replace it with an older copy" in refused.value.hint
     assert "join again" in refused.value.hint
     return refused.value.message
 
@@ -42,11 +42,11 @@ def test_a_crash_at_any_byte_loses_only_what_was_not_synced() -> None:
     disk = MemoryDisk()
     journal = Journal.create(disk, FOLDER, KEY, [ME])
     (name,) = segments_in(disk, FOLDER)
-    ends = [journal._segments._held[-1].end]
+    ends = [journal._segments._segments[-1].end]
     for index in range(2, 6):
         journal.append(command(index, os.urandom(20)))
         journal.sync()
-        ends.append(journal._segments._held[-1].end)
+        ends.append(journal._segments._segments[-1].end)
     whole = disk.read(FOLDER / name)[: ends[-1]]
     for size in range(ends[0], len(whole) + 1):
         for rest in (b"", bytes(1000)):
@@ -60,11 +60,11 @@ def test_a_crash_at_any_byte_loses_only_what_was_not_synced() -> None:
             assert Journal.open(disk, FOLDER, KEY, None).entries == reopened.entries
 
 
-def test_damage_before_the_end_is_refused_with_the_place() -> None:
+def test_damage_before_the_end_is_reported_with_its_offset() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 5, b"x" * 50)
     (name,) = segments_in(disk, FOLDER)
-    flip(disk, name, journal._segments._held[-1].end // 2)
+    flip(disk, name, journal._segments._segments[-1].end // 2)
     message = refusal(disk)
     assert message.startswith(f"{FOLDER / name} is damaged at byte ")
     assert "good data follows at byte" in message
@@ -92,7 +92,7 @@ def test_no_byte_of_a_closed_segment_can_change_unnoticed() -> None:
     opened(disk)
 
 
-def test_the_lost_end_of_a_closed_segment_is_refused() -> None:
+def test_truncated_closed_segment_is_rejected() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 20, b"x" * 100, SMALL)
     first, _ = segments_in(disk, FOLDER)
@@ -117,7 +117,7 @@ def test_a_missing_segment_is_refused_wherever_it_was() -> None:
         messages.append(refusal(disk))
         overwrite(disk, name, raw)
     second_index = int(names[1][17:])
-    assert f"lacks entries 1 to {second_index - 1}: an old or no snapshot" in messages[0]
+    assert f"lacks entries 1 to {second_index - 1}: its snapshot is missing" in messages[0]
     assert f"{names[0]} is followed by {names[2]}: the segment between them is missing" in messages[1]
     assert f"{names[1]} is followed by {names[3]}: the segment between them is missing" in messages[2]
     assert f"{names[2]} is not the last segment" in messages[3]

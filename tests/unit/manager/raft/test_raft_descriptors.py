@@ -1,4 +1,4 @@
-"""A manager without free file descriptors: what Raft writes goes on, or is refused and changes nothing."""
+"""Without free file descriptors, Raft's writes either succeed or fail without changing anything."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ print(REAL_DISK.names(folder), REAL_DISK.read(folder / "file"))
 
 
 def lacking(operation: str) -> MemoryDisk:
-    """A disk with data keys, on which that operation finds no descriptor from now on."""
+    """Return a disk with data keys on which `operation` fails with EMFILE."""
     disk = MemoryDisk()
     disk.make_folder(FOLDER)
     create_data_keys(disk, KEYS, KEK)
@@ -50,13 +50,13 @@ def lacking(operation: str) -> MemoryDisk:
     return disk
 
 
-def test_files_are_replaced_when_all_else_has_taken_the_descriptors(tmp_path: Path) -> None:
+def test_files_are_replaced_when_descriptors_are_exhausted(tmp_path: Path) -> None:
     command = [sys.executable, "-c", ALL_TAKEN, str(tmp_path)]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "['file'] b'99'\n"
 
 
 @pytest.mark.parametrize("operation", ["create", "rename"])
-def test_a_data_key_that_finds_no_descriptor_is_made_later(operation: str) -> None:
+def test_data_key_rotation_can_be_retried_after_emfile(operation: str) -> None:
     disk = lacking(operation)
     keys = load_data_keys(disk, KEYS, KEK)
     with pytest.raises(OSError, match="Too many open files") as refused:
@@ -71,8 +71,8 @@ def test_a_data_key_that_finds_no_descriptor_is_made_later(operation: str) -> No
     assert load_data_keys(disk, KEYS, KEK).newest.number == keys.newest.number
 
 
-def test_a_file_that_has_been_replaced_is_not_called_as_before() -> None:
+def test_failure_after_the_rename_is_not_reported_as_a_full_disk() -> None:
     disk = lacking("sync folder")
-    with pytest.raises(OSError, match="perhaps not for good: Too many open files") as unknown:
+    with pytest.raises(OSError, match="may not be durable: Too many open files") as unknown:
         replace_file(disk, KEYS, b"new")
     assert not is_full(unknown.value)

@@ -1,4 +1,4 @@
-"""Who stands for election, and when: the timer alone, and managers that talk about it."""
+"""Elections: the timer on its own, and pre-votes and votes between managers."""
 
 from __future__ import annotations
 
@@ -6,89 +6,89 @@ from pathlib import Path
 
 import pytest
 from pysyncobj import syncobj
-from tests.unit.raft_replay import PATIENT, Net
+from tests.unit.raft_replay import NO_TIMEOUTS, Net
 
 from swarmnet.manager.raft.election import Election
 from swarmnet.manager.raft.member import LogEnd
 
 
 def timer(now: float = 0.0) -> Election:
-    """Always waits for the shortest time: 1 s."""
+    """Return an election timer whose timeout is always the minimum, 1 s."""
     return Election(1.0, 2.0, lambda least, _most: least, now)
 
 
-def test_a_silent_leader_is_missed_after_a_timeout() -> None:
+def test_timer_expires_when_the_leader_is_silent() -> None:
     election = timer()
-    election.heard(10.0)
+    election.leader_heard(10.0)
     assert election.has_leader(10.9)
-    assert not election.due(10.9)
-    assert election.due(11.0)
+    assert not election.is_due(10.9)
+    assert election.is_due(11.0)
     assert not election.has_leader(11.0)
 
 
-def test_a_leader_whose_connection_broke_is_missed_in_turns() -> None:
+def test_followers_campaign_in_turn_after_losing_the_leaders_connection() -> None:
     first, second = timer(), timer()
     for turn, election in enumerate((first, second)):
-        election.heard(10.0)
-        election.lost(10.0, turn)
+        election.leader_heard(10.0)
+        election.leader_lost(10.0, turn)
         assert not election.has_leader(10.0)
-    assert first.stand_at < second.stand_at < 11.0
-    second.heard(10.05)
+    assert first.deadline < second.deadline < 11.0
+    second.leader_heard(10.05)
     assert second.has_leader(10.05)
-    assert second.stand_at == 11.05
+    assert second.deadline == 11.05
 
 
-def test_who_has_just_started_may_have_heard_a_leader() -> None:
-    """So it votes for nobody, until others had time to say what it may have forgotten."""
+def test_restarted_manager_assumes_a_live_leader() -> None:
+    """It grants no vote until its peers have had time to detect a rollback."""
     started = timer(10.0)
     assert started.has_leader(10.9)
     assert not started.has_leader(11.0)
 
 
-def test_answers_count_for_as_long_as_the_question_is_the_same() -> None:
+def test_pre_votes_count_within_one_term() -> None:
     election = timer()
-    election.ask(1.0, 7)
-    assert not election.is_backed(7, ["b", "c", "d", "e"])
-    election.granted("b", 7)
-    election.ask(1.1, 7)
-    election.granted("b", 7)
-    election.granted("stranger", 7)
-    assert not election.is_backed(7, ["b", "c", "d", "e"])
-    election.granted("c", 7)
-    assert election.is_backed(7, ["b", "c", "d", "e"])
-    election.ask(2.0, 8)
-    election.granted("d", 7)
-    assert not election.is_backed(8, ["b", "c", "d", "e"])
+    election.start_pre_vote(1.0, 7)
+    assert not election.has_quorum(7, ["b", "c", "d", "e"])
+    election.record_grant("b", 7)
+    election.start_pre_vote(1.1, 7)
+    election.record_grant("b", 7)
+    election.record_grant("non-member", 7)
+    assert not election.has_quorum(7, ["b", "c", "d", "e"])
+    election.record_grant("c", 7)
+    assert election.has_quorum(7, ["b", "c", "d", "e"])
+    election.start_pre_vote(2.0, 8)
+    election.record_grant("d", 7)
+    assert not election.has_quorum(8, ["b", "c", "d", "e"])
 
 
-def test_who_hears_a_leader_drops_its_question() -> None:
+def test_hearing_a_leader_cancels_the_pre_vote() -> None:
     election = timer()
-    election.ask(1.0, 7)
-    election.granted("b", 7)
-    election.heard(1.1)
-    election.granted("c", 7)
-    assert not election.is_backed(7, ["b", "c"])
+    election.start_pre_vote(1.0, 7)
+    election.record_grant("b", 7)
+    election.leader_heard(1.1)
+    election.record_grant("c", 7)
+    assert not election.has_quorum(7, ["b", "c"])
 
 
-def test_the_only_manager_backs_itself() -> None:
+def test_sole_manager_is_its_own_quorum() -> None:
     election = timer()
-    election.ask(1.0, 0)
-    assert election.is_backed(0, [])
+    election.start_pre_vote(1.0, 0)
+    assert election.has_quorum(0, [])
 
 
-def test_the_later_log_is_the_one_of_the_later_term() -> None:
-    assert LogEnd(2, 5).holds_all_of(LogEnd(1, 9))
-    assert LogEnd(2, 5).holds_all_of(LogEnd(2, 5))
-    assert not LogEnd(2, 5).holds_all_of(LogEnd(2, 6))
+def test_log_with_the_later_term_is_more_up_to_date() -> None:
+    assert LogEnd(2, 5).is_at_least(LogEnd(1, 9))
+    assert LogEnd(2, 5).is_at_least(LogEnd(2, 5))
+    assert not LogEnd(2, 5).is_at_least(LogEnd(2, 6))
 
 
-def test_time_in_which_a_manager_stood_still_does_not_count() -> None:
+def test_paused_time_does_not_count_towards_the_timeout() -> None:
     election = timer()
-    election.heard(10.0)
+    election.leader_heard(10.0)
     election.postpone(5.0)
     assert election.has_leader(15.9)
-    assert not election.due(15.9)
-    assert election.due(16.0)
+    assert not election.is_due(15.9)
+    assert election.is_due(16.0)
 
 
 async def led_by_a(folder: Path) -> Net:
@@ -99,7 +99,7 @@ async def led_by_a(folder: Path) -> Net:
     return net
 
 
-async def test_a_manager_that_was_cut_off_asks_for_ever_and_deposes_nobody(tmp_path: Path) -> None:
+async def test_partitioned_manager_does_not_depose_the_leader(tmp_path: Path) -> None:
     net = await led_by_a(tmp_path)
     term = net["A"].raft.term
     for _ in range(5):
@@ -129,15 +129,15 @@ async def test_managers_that_miss_their_leader_elect_another(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(("counts", "leading"), [(False, [True]), (True, [True, False])])
-async def test_a_leader_that_stood_still_does_not_take_its_followers_for_lost(
+async def test_paused_leader_does_not_step_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, counts: bool, leading: list[bool]
 ) -> None:
     now = 100.0
     monkeypatch.setattr(syncobj, "monotonicTime", lambda: now)
     net = await led_by_a(tmp_path)
-    now += 2 * PATIENT.fallback_s
+    now += 2 * NO_TIMEOUTS.fallback_s
     if not counts:
-        net["A"].engine.candidacy.stood_still(2 * PATIENT.fallback_s)
+        net["A"].engine.candidacy.on_stall(2 * NO_TIMEOUTS.fallback_s)
     net["A"].step()
     assert net["A"].leading == leading
 
@@ -152,8 +152,8 @@ async def test_a_vote_is_refused_while_the_leader_is_heard(tmp_path: Path) -> No
     assert net["C"].raft.term < net["B"].raft.term
 
 
-async def test_a_candidate_nobody_voted_for_is_taken_back_in(tmp_path: Path) -> None:
-    """It began a term that the leader must not ignore for ever: the leader's next append tells it."""
+async def test_failed_candidate_with_a_higher_term_rejoins(tmp_path: Path) -> None:
+    """The leader learns of the higher term from the reply to its next append."""
     net = await led_by_a(tmp_path)
     net["C"].raft.campaign()
     net["C"].engine._step()
@@ -170,7 +170,7 @@ async def test_a_candidate_nobody_voted_for_is_taken_back_in(tmp_path: Path) -> 
     assert [each.applied for each in net.replicas.values()] == [[b"after"]] * 3
 
 
-async def test_who_has_more_of_the_log_stands_in_place_of_who_asks(tmp_path: Path) -> None:
+async def test_manager_with_the_longer_log_campaigns_instead_of_the_requester(tmp_path: Path) -> None:
     net = await led_by_a(tmp_path)
     net["A"].put(b"word")
     net.exchange("A", "B")

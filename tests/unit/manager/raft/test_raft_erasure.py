@@ -1,4 +1,4 @@
-"""What was taken out of the state can be read in no file of any manager, with whatever keys are left."""
+"""Data deleted from the state cannot be read from any manager's files with the remaining keys."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ FOLDER = Path("/raft")
 SECRET = b"the secret of an epoch that is retired"
 KEPT = b"the secret of an epoch that is in use"
 RETIRE = b"-retired"
-"""Takes out what ends in this word, and does not name it."""
+"""The command that deletes all words ending in "retired", without containing those words itself."""
 
 
 @pytest.fixture(autouse=True)
 def snapshots_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The library looks for its dump on the real disk."""
+    """Keep pysyncobj from looking for its dump file on the real disk."""
     monkeypatch.setattr(syncobj, "os", _Files)
 
 
 class Machine(Replica):
-    """A state machine of words; RETIRE takes some out."""
+    """A replica whose state is a list of words, from which RETIRE deletes some."""
 
     def apply(self, index: int, command: bytes) -> None:
         if command == RETIRE:
@@ -103,7 +103,7 @@ async def test_nothing_is_left_of_a_retired_secret_on_any_manager() -> None:
         assert opened(before[name], keys) == b""
 
 
-async def test_an_idle_swarm_erases_too_and_goes_on() -> None:
+async def test_idle_swarm_erases_and_keeps_working() -> None:
     net = led_by_a("ABC")
     retire(net)
     last = net["A"].stored.journal.last.index
@@ -127,8 +127,8 @@ async def test_an_idle_swarm_erases_too_and_goes_on() -> None:
     assert [net[name].applied for name in "ABC"] == [[b"before", KEPT, b"after"]] * 3
 
 
-async def test_the_entry_before_the_one_that_took_it_out_is_not_kept_either() -> None:
-    """A snapshot says which two entries the log goes on from."""
+async def test_entry_before_the_deletion_is_not_kept_in_the_snapshot() -> None:
+    """A snapshot includes the last two entries that it covers."""
     net = led_by_a("A")
     net["A"].put(SECRET)
     retire(net)
@@ -136,12 +136,12 @@ async def test_the_entry_before_the_one_that_took_it_out_is_not_kept_either() ->
     assert not net.finds("A", SECRET)
 
 
-async def test_a_snapshot_that_was_under_way_keeps_its_old_key() -> None:
-    """It may hold what is to go; under the new key it would stay readable until the next one."""
+async def test_snapshot_in_progress_keeps_its_old_key() -> None:
+    """It may hold deleted data, which would stay readable under the new key until the next snapshot."""
     net = led_by_a("A")
     late: list[object] = []
     compaction = net["A"].engine._snapshots
-    compaction._run_aside = late.append
+    compaction._run_in_background = late.append
     net["A"].raft.compact()
     net["A"].step()
     assert len(late) == 1
@@ -151,13 +151,13 @@ async def test_a_snapshot_that_was_under_way_keeps_its_old_key() -> None:
     late.pop()()  # type: ignore[operator]
     (new,) = {keys_in(FOLDER / "A", KEK, net.disks["A"]).newest.number}
     assert compaction.sealed_under == new - 1
-    compaction._run_aside = lambda work: work()
+    compaction._run_in_background = lambda work: work()
     net.settle(rounds=10)
     assert (net.finds("A", SECRET), net.machine("A").keys) == (False, 1)
 
 
-async def test_a_snapshot_of_the_last_entry_is_sealed_anew() -> None:
-    """It was received, say, and nothing is written since."""
+async def test_up_to_date_snapshot_is_reencrypted() -> None:
+    """The snapshot was received from the leader, and nothing has been written since."""
     net = led_by_a("ABC")
     for word in (b"more", b"and more", RETIRE):
         net["A"].put(word)
@@ -172,7 +172,7 @@ async def test_a_snapshot_of_the_last_entry_is_sealed_anew() -> None:
     assert (net.finds("C", SECRET), net.finds("C", KEPT), net.machine("C").keys) == (False, True, 1)
 
 
-async def test_entries_behind_what_is_agreed_on_hold_up_no_more_than_themselves() -> None:
+async def test_uncommitted_entries_delay_erasure_only_until_they_commit() -> None:
     net = led_by_a("ABC")
     retire(net)
     net["A"].put(b"not agreed on")
@@ -185,7 +185,7 @@ async def test_entries_behind_what_is_agreed_on_hold_up_no_more_than_themselves(
     assert b"not agreed on" in net["A"].applied
 
 
-async def test_a_second_wish_waits_for_the_first() -> None:
+async def test_second_rotation_waits_for_the_first() -> None:
     net = led_by_a("A")
     net["A"].engine.renew_data_key()
     net["A"].engine.renew_data_key()
@@ -193,7 +193,7 @@ async def test_a_second_wish_waits_for_the_first() -> None:
 
 
 def full_after(allowed: int) -> Callable[[str, Path], None]:
-    """That many new files find room, no more."""
+    """Return a fault that lets `allowed` new files be created, then raises ENOSPC."""
     made = count()
 
     def fault(operation: str, path: Path) -> None:
@@ -203,7 +203,7 @@ def full_after(allowed: int) -> Callable[[str, Path], None]:
     return fault
 
 
-async def test_without_room_it_is_done_when_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_erasure_completes_once_the_disk_has_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure, "_RETRY_S", 0.0)
     net = led_by_a("A")
     retire(net)
@@ -220,7 +220,7 @@ async def test_without_room_it_is_done_when_there_is_room(monkeypatch: pytest.Mo
     assert net["A"].applied[-4:] == [b"written %d" % number for number in range(4)]
 
 
-async def test_a_full_disk_is_asked_for_room_now_and_then_and_the_reserve_is_left_alone() -> None:
+async def test_erasure_backs_off_on_a_full_disk() -> None:
     net = led_by_a("A")
     retire(net)
     disk = net.disks["A"]
@@ -234,8 +234,8 @@ async def test_a_full_disk_is_asked_for_room_now_and_then_and_the_reserve_is_lef
     assert net.machine("A").keys == 2
 
 
-async def test_who_wishes_for_a_new_key_again_and_again_does_not_ask_a_full_disk_each_time() -> None:
-    """As a manager that follows a turned lock."""
+async def test_repeated_rotation_requests_back_off_on_a_full_disk() -> None:
+    """A manager makes such requests after the unlock key was rotated."""
     net = led_by_a("A")
     disk = net.disks["A"]
     disk.fault = full_after(0)
@@ -247,8 +247,8 @@ async def test_who_wishes_for_a_new_key_again_and_again_does_not_ask_a_full_disk
     assert net.machine("A").keys == 1
 
 
-def story(net: Managers, words: list[bytes]) -> None:
-    """Two secrets come and go, with writes before, between and after; `words` is what was acknowledged."""
+def write_and_erase(net: Managers, words: list[bytes]) -> None:
+    """Write and erase a secret, with other writes in between. Collect acknowledged writes in `words`."""
     net["A"].campaign()
     net.settle()
     for word in (b"1", SECRET, b"2", RETIRE):
@@ -264,10 +264,10 @@ def story(net: Managers, words: list[bytes]) -> None:
 
 
 @pytest.mark.slow
-async def test_a_power_cut_after_any_operation_loses_nothing_and_the_rest_is_done_later() -> None:
+async def test_power_loss_at_any_operation_loses_nothing_and_erasure_resumes() -> None:
     whole = Managers("A")
     begun = len(whole.disks["A"].operations)
-    story(whole, [])
+    write_and_erase(whole, [])
     total = len(whole.disks["A"].operations)
     assert total - begun > 60
     for operations in range(total - begun):
@@ -276,12 +276,12 @@ async def test_a_power_cut_after_any_operation_loses_nothing_and_the_rest_is_don
             net = Managers("A", Random(seed))
             net.disks["A"].cut_after = operations
             with suppress(PowerCut):
-                story(net, words)
+                write_and_erase(net, words)
             net.disks["A"].restart()
-            recovered(net, words)
+            check_recovery(net, words)
 
 
-def recovered(net: Managers, words: list[bytes]) -> None:
+def check_recovery(net: Managers, words: list[bytes]) -> None:
     net.replicas.clear()
     net.start("A")
     net["A"].campaign()
@@ -290,7 +290,7 @@ def recovered(net: Managers, words: list[bytes]) -> None:
     commands = [each for each in net["A"].applied if each != SECRET]
     assert commands[: len(wanted)] == wanted
     net["A"].put(RETIRE)
-    net.erase("A")  # the one that the cut may have left half done
+    net.erase("A")  # finishes a rotation that the power loss interrupted
     net.erase("A")
     assert (net.finds("A", SECRET), net.machine("A").keys) == (False, 1)
     assert len(segments_in(net.disks["A"], FOLDER / "A/journal")) == 1
@@ -300,7 +300,7 @@ def recovered(net: Managers, words: list[bytes]) -> None:
     assert net["A"].stored.journal.last.command.endswith(b"after")
 
 
-async def test_a_key_that_is_gone_opens_no_segment_that_somebody_puts_back() -> None:
+async def test_restored_segment_of_a_destroyed_key_cannot_be_opened() -> None:
     net = led_by_a("A")
     retire(net)
     kept = files_of(FOLDER / "A", net.disks["A"])
@@ -308,5 +308,5 @@ async def test_a_key_that_is_gone_opens_no_segment_that_somebody_puts_back() -> 
     net.kill("A")
     (name,) = (path for path in kept if path.parent.name == "journal" and "spare" not in path.name)
     net.disks["A"].create(name).write(0, kept[name])
-    with pytest.raises(Internal, match="sealed with data key 1, which is not"):
+    with pytest.raises(Internal, match="sealed with data key 1, which is missing"):
         raft_storage.open_existing(FOLDER / "A", KEK, net.disks["A"], SMALL)

@@ -1,4 +1,4 @@
-"""A full disk stops new entries and nothing else, loses nothing, and is over when there is room again."""
+"""A full disk blocks only new entries and loses nothing; writes resume when space is freed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def led_by_a(names: str = "ABC") -> tuple[Net, dict[str, MemoryDisk]]:
 
 
 def write(net: Net, leader: str, count: int, prefix: bytes = b"") -> list[bytes]:
-    """Put that many words, everybody taking part; returns those that were promised to be kept."""
+    """Propose `count` words with all managers taking part. Return the acknowledged ones."""
     replica = net[leader]
     before = len(replica.acknowledged)
     for number in range(count):
@@ -50,15 +50,15 @@ def leaders(net: Net) -> list[str]:
     return [name for name, replica in net.replicas.items() if replica.raft.leads]
 
 
-def test_entries_are_refused_before_the_reserve_and_votes_are_not() -> None:
+def test_reserve_is_available_to_votes_but_not_to_entries() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
     fill(disk)
-    while journal.has_room(len(X)):
+    while journal.has_space(len(X)):
         put(journal, 1, X)
     with pytest.raises(ResourceExhausted, match=r"the disk is full: /raft has 0 bytes free, 4096") as refused:
         journal.claim(len(X))
-    assert "goes on by itself" in refused.value.hint
+    assert "resume automatically" in refused.value.hint
     assert journal.full
     count = len(journal.entries)
     assert count > 10
@@ -73,7 +73,7 @@ def test_entries_are_refused_before_the_reserve_and_votes_are_not() -> None:
     assert (len(reopened.entries), reopened.term) == (count + 1, 8)
 
 
-def test_room_that_was_promised_to_one_command_is_not_given_to_another() -> None:
+def test_reserved_space_is_not_given_to_another_command() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
     fill(disk)
@@ -87,10 +87,10 @@ def test_room_that_was_promised_to_one_command_is_not_given_to_another() -> None
         journal.append(command(journal.last.index + 1, X))
     journal.sync()
     assert len(Journal.open(disk, FOLDER, KEY, None, SMALL).entries) == claimed + 1
-    assert journal._segments._held[-1].end <= SMALL.limit
+    assert journal._segments._segments[-1].end <= SMALL.limit
 
 
-def test_a_failed_attempt_at_a_segment_leaves_nothing_on_the_disk() -> None:
+def test_failed_segment_allocation_leaves_no_file() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
 
@@ -99,23 +99,23 @@ def test_a_failed_attempt_at_a_segment_leaves_nothing_on_the_disk() -> None:
             raise OSError(errno.EDQUOT, "Disk quota exceeded", str(path))
 
     disk.fault = over_quota
-    assert not journal.has_room(10_000)
+    assert not journal.has_space(10_000)
     assert disk.names(FOLDER) == segments_in(disk, FOLDER)
     disk.fault = None
-    assert journal.has_room(10_000)
+    assert journal.has_space(10_000)
 
 
-def test_spare_segments_of_a_killed_process_are_given_back() -> None:
+def test_spare_segments_are_deleted_after_a_kill() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
-    assert journal.has_room(10_000)
+    assert journal.has_space(10_000)
     assert disk.names(FOLDER) != segments_in(disk, FOLDER)
     disk.kill()
     Journal.open(disk, FOLDER, KEY, None, SMALL)
     assert disk.names(FOLDER) == segments_in(disk, FOLDER)
 
 
-async def test_a_full_follower_acknowledges_nothing_new_and_catches_up_by_itself() -> None:
+async def test_full_follower_acknowledges_nothing_new_and_later_catches_up() -> None:
     net, disks = await led_by_a()
     fill(disks["C"])
     written = write(net, "A", 60)
@@ -130,7 +130,7 @@ async def test_a_full_follower_acknowledges_nothing_new_and_catches_up_by_itself
     assert net["C"].applied == written
 
 
-async def test_a_full_follower_is_not_sent_all_that_it_lacks_again_and_again() -> None:
+async def test_appends_to_a_full_follower_are_rate_limited() -> None:
     net, disks = await led_by_a()
     fill(disks["C"])
     written = write(net, "A", 250, 4 * X)
@@ -146,7 +146,7 @@ async def test_a_full_follower_is_not_sent_all_that_it_lacks_again_and_again() -
     assert net["C"].applied == written
 
 
-async def test_a_full_leader_says_so_and_hands_over() -> None:
+async def test_full_leader_rejects_writes_and_transfers_leadership() -> None:
     net, disks = await led_by_a()
     fill(disks["A"])
     written = write(net, "A", 60)
@@ -163,7 +163,7 @@ async def test_a_full_leader_says_so_and_hands_over() -> None:
     assert all(replica.applied == written + more for replica in net.replicas.values())
 
 
-async def test_a_leader_with_room_refuses_what_too_few_others_have_room_for() -> None:
+async def test_leader_rejects_writes_if_a_majority_is_full() -> None:
     net, disks = await led_by_a()
     for name in "BC":
         fill(disks[name])
@@ -181,7 +181,7 @@ async def test_a_leader_with_room_refuses_what_too_few_others_have_room_for() ->
     assert net["B"].applied == written + more
 
 
-async def test_where_all_are_full_nobody_writes_nobody_wanders_and_everything_goes_on_after() -> None:
+async def test_leader_stays_while_all_disks_are_full_and_writes_resume_afterwards() -> None:
     net, disks = await led_by_a()
     for disk in disks.values():
         fill(disk)
@@ -195,14 +195,14 @@ async def test_where_all_are_full_nobody_writes_nobody_wanders_and_everything_go
         assert leaders(net) == [name]
     for disk in disks.values():
         free(disk)
-    net.settle()  # the leader hears of it with the next heartbeat
+    net.settle()  # the next heartbeat reply reports the free space
     more = write(net, "A", 40, b"more ")
     assert len(more) == 40
     net.settle()
     assert all(replica.applied == written + more for replica in net.replicas.values())
 
 
-async def test_what_was_acknowledged_on_full_disks_survives_a_power_cut() -> None:
+async def test_writes_acknowledged_on_full_disks_survive_power_loss() -> None:
     net, disks = await led_by_a()
     for disk in disks.values():
         fill(disk)
@@ -215,7 +215,7 @@ async def test_what_was_acknowledged_on_full_disks_survives_a_power_cut() -> Non
         assert [each for each in written if each not in held] == []
 
 
-def test_what_a_crash_left_of_a_snapshot_is_given_back() -> None:
+def test_partial_snapshot_is_deleted_after_a_crash() -> None:
     disk = MemoryDisk()
     stored = directory.create(FOLDER, KEK, [ME], disk)
     put(stored.journal, 5)
@@ -229,7 +229,7 @@ def test_what_a_crash_left_of_a_snapshot_is_given_back() -> None:
     assert disk.used_bytes() == before
 
 
-async def test_a_snapshot_waits_for_room_and_leaves_none_taken() -> None:
+async def test_snapshot_that_does_not_fit_leaves_the_old_one_and_frees_its_space() -> None:
     disk = MemoryDisk()
     stored = directory.create(FOLDER, KEK, [ME], disk)
     put(stored.journal, 5)
@@ -245,7 +245,7 @@ async def test_a_snapshot_waits_for_room_and_leaves_none_taken() -> None:
     assert kept.last.index == 3
 
 
-async def test_a_disk_that_fails_stops_the_engine_at_once() -> None:
+async def test_disk_error_stops_the_engine_immediately() -> None:
     net, disks = await led_by_a("A")
 
     def fault(operation: str, path: Path) -> None:

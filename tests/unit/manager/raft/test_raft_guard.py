@@ -1,4 +1,4 @@
-"""What made pysyncobj lose acknowledged writes or get stuck, played again under the guard."""
+"""The guard prevents the cases in which pysyncobj lost acknowledged writes or got stuck."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ async def led_by_a(names: str, folder: Path) -> Net:
     return net
 
 
-async def test_a_resent_append_does_not_make_a_follower_forget(tmp_path: Path) -> None:
-    """Early acks make the leader send later entries again, in parts; the library alone cuts the rest."""
+async def test_resent_append_does_not_truncate_a_followers_log(tmp_path: Path) -> None:
+    """Early acks make the leader resend entries in parts; the plain library then truncates the rest."""
     net = await led_by_a("ABC", tmp_path)
     words = [b"%d" % number + bytes(30_000) for number in range(6)]
     net["A"].raft._library.conf.appendEntriesBatchSizeBytes = 65_536
@@ -77,7 +77,7 @@ async def test_an_ack_of_an_earlier_term_is_not_counted(tmp_path: Path) -> None:
     assert net["A"].acknowledged == []
 
 
-async def test_a_follower_with_another_tail_far_behind_catches_up(tmp_path: Path) -> None:
+async def test_lagging_follower_with_a_conflicting_tail_catches_up(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
     for name in "ABC":
         net[name].raft._library.conf.appendEntriesBatchSizeBytes = 65_536
@@ -108,7 +108,7 @@ async def test_a_vote_counts_once(tmp_path: Path) -> None:
     assert not net["A"].raft.leads
 
 
-async def test_promises_leave_after_the_disk_has_them(
+async def test_acknowledgement_is_sent_after_the_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net = await led_by_a("ABC", tmp_path)
@@ -126,13 +126,13 @@ async def test_promises_leave_after_the_disk_has_them(
     ]
 
 
-class At:
-    """A position that is put."""
+class FixedPosition:
+    """A fixed Raft position."""
 
     term, commit_index, applied_index = 5, 3, 3
 
 
-async def test_a_leader_that_contradicts_what_is_committed_is_not_followed(tmp_path: Path) -> None:
+async def test_leader_that_contradicts_a_committed_entry_is_rejected(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
     for number in range(3):
         net["A"].put(b"%d" % number)
@@ -153,7 +153,7 @@ async def test_a_leader_that_contradicts_what_is_committed_is_not_followed(tmp_p
 
 async def test_after_a_snapshot_only_its_last_entry_is_acknowledged(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
-    guard = Guard(net["A"].stored.journal, At())
+    guard = Guard(net["A"].stored.journal, FixedPosition())
     chunk = {"type": "append_entries", "term": 5, "commit_index": 99, "serialized": None}
     verdict = guard.incoming("B", 5, chunk)
     assert verdict.message is not None
@@ -164,14 +164,14 @@ async def test_after_a_snapshot_only_its_last_entry_is_acknowledged(tmp_path: Pa
     assert guard.outgoing(acknowledgement(12))["next_node_idx"] == 13
 
 
-async def test_a_reset_asks_for_no_more_than_what_follows_the_commit(tmp_path: Path) -> None:
+async def test_rejection_asks_for_at_most_the_commit_index_plus_one(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
-    guard = Guard(net["A"].stored.journal, At())
+    guard = Guard(net["A"].stored.journal, FixedPosition())
     reset = {"type": "next_node_idx", "next_node_idx": 50, "reset": True, "success": False}
     assert guard.outgoing(reset)["next_node_idx"] == 4
 
 
-async def test_a_read_needs_a_majority_that_still_follows(tmp_path: Path) -> None:
+async def test_read_needs_a_quorum_in_the_leaders_term(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
     answer = net["A"].read()
     assert answer == []
@@ -190,15 +190,15 @@ async def test_a_read_needs_a_majority_that_still_follows(tmp_path: Path) -> Non
     assert True not in late
 
 
-async def test_one_change_of_members_at_a_time(tmp_path: Path) -> None:
+async def test_only_one_membership_change_at_a_time(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
-    told: list[object] = []
+    results: list[object] = []
     for name in "DE":
         change = Change(remove=False, member=Member(name, name, name))
-        net["A"].engine.change(change, told.append, lambda _error: None)
+        net["A"].engine.change(change, results.append, lambda _error: None)
     net["A"].step()
-    assert told[0] is None
-    assert isinstance(told[1], FailedPrecondition)
+    assert results[0] is None
+    assert isinstance(results[1], FailedPrecondition)
     assert set(net["A"].raft.peers) == {"B", "C", "D"}
 
 
@@ -210,8 +210,8 @@ async def test_only_the_leader_appends(tmp_path: Path) -> None:
     assert net["A"].applied == []
 
 
-async def test_members_are_those_of_the_whole_log_whatever_of_it_is_applied(tmp_path: Path) -> None:
-    """The library makes a change when it is appended, and again when it is applied, after later ones."""
+async def test_membership_follows_the_whole_log_regardless_of_the_applied_index(tmp_path: Path) -> None:
+    """The plain library applies a change on append and again on commit, undoing later ones."""
     net = await led_by_a("ABCD", tmp_path)
     removed, added = (Change(remove, Member("D", "D", "D")) for remove in (True, False))
     for change in (removed, added):

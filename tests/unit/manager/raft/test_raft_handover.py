@@ -1,4 +1,4 @@
-"""Leadership goes where it is wanted, with commands coming all the time; where Raft stands is told."""
+"""Leadership transfer under continuous writes, and Raft's status."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from swarmnet.manager.raft.handover import HANDOVER_S, Handover
 pytestmark = pytest.mark.slow
 
 
-def test_a_handover_asks_again_and_ends_by_itself() -> None:
+def test_handover_retries_and_times_out() -> None:
     handover = Handover()
-    assert not handover.goes_on(0.0)
+    assert not handover.in_progress(0.0)
     handover.begin("m2", 10.0)
-    assert (handover.target, handover.goes_on(10.0), handover.is_due(10.0)) == ("m2", True, True)
-    handover.asked(10.0)
+    assert (handover.target, handover.in_progress(10.0), handover.is_due(10.0)) == ("m2", True, True)
+    handover.record_attempt(10.0)
     assert not handover.is_due(10.1)
     assert handover.is_due(10.3)
-    assert not handover.goes_on(10.0 + HANDOVER_S)
+    assert not handover.in_progress(10.0 + HANDOVER_S)
     assert not handover.is_due(10.0 + HANDOVER_S)
     handover.begin(None, 20.0)
     handover.end()
-    assert not handover.goes_on(20.0)
+    assert not handover.in_progress(20.0)
 
 
 class Writers:
-    """Propose without a pause, at whoever leads; `lines` are those that were accepted."""
+    """Writers that propose continuously to the current leader. `lines` are the accepted commands."""
 
     def __init__(self, made: Cluster, count: int) -> None:
         self._made = made
@@ -83,7 +83,7 @@ async def test_leadership_moves_while_writers_never_pause(named: bool, tmp_path:
         assert set(writers.lines) <= set(after.machine.lines)
 
 
-async def test_a_manager_that_is_gone_cannot_take_over(tmp_path: Path) -> None:
+async def test_transfer_to_a_stopped_manager_fails(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
         gone = next(each for each in made.managers if each is not leader)
@@ -94,8 +94,8 @@ async def test_a_manager_that_is_gone_cannot_take_over(tmp_path: Path) -> None:
         await leader.node.propose(b"goes on")
 
 
-async def test_a_manager_that_answers_nothing_is_away_though_its_connection_stays(tmp_path: Path) -> None:
-    """As one whose host has another address now: TCP takes seconds to see that."""
+async def test_silent_manager_is_unreachable_despite_its_open_connection(tmp_path: Path) -> None:
+    """This happens when a host changes its address: TCP takes seconds to notice."""
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
         silent = next(each for each in made.managers if each is not leader)
@@ -110,7 +110,7 @@ async def test_a_manager_that_answers_nothing_is_away_though_its_connection_stay
         await until(lambda: leader.node.reachable(silent.node_id))
 
 
-async def test_the_standing_tells_how_far_each_manager_is(tmp_path: Path) -> None:
+async def test_status_reports_each_managers_progress(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         leader = await made.leader()
         follower, gone = [each for each in made.managers if each is not leader]

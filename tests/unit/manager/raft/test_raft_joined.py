@@ -1,5 +1,4 @@
-"""A manager that comes back under its node id with an empty disk has forgotten what it promised: those who
-count on that must get nothing from it."""
+"""A manager that rejoins with an empty disk does not vote for candidates that rely on its old promises."""
 
 from __future__ import annotations
 
@@ -21,8 +20,8 @@ def change(net: Net, change: Change) -> None:
     net["A"].step()
 
 
-async def with_b_anew(folder: Path, *, told: bool) -> Net:
-    """C was away while B was removed, emptied, and added again."""
+async def with_b_rejoined(folder: Path, *, has_join_entry: bool) -> Net:
+    """Return a cluster in which B was removed, erased and added again while C was offline."""
     net = Net("ABCDE", folder)
     net["A"].campaign()
     net.settle()
@@ -33,7 +32,7 @@ async def with_b_anew(folder: Path, *, told: bool) -> Net:
     net.kill("B")
     shutil.rmtree(folder / "B")
     change(net, Change(remove=False, member=B))
-    if told:
+    if has_join_entry:
         net.joined_at["B"] = net["A"].stored.journal.admission_of("B")
     net.start("B")
     for other in "ACDE":
@@ -43,45 +42,47 @@ async def with_b_anew(folder: Path, *, told: bool) -> Net:
     return net
 
 
-def said(net: Net, source: str, target: str) -> set[str | None]:
-    """But for how old the source is."""
+def sent_types(net: Net, source: str, target: str) -> set[str | None]:
+    """Return the types of the queued messages from `source` to `target`, except age reports."""
     messages = map(raft.RaftMessage.FromString, net.queues[source, target])
     return {each.WhichOneof("body") for each in messages if not each.HasField("age")}
 
 
-def backed(net: Net) -> set[str | None]:
-    """What B says to D once all would elect it."""
+def sent_after_pre_vote(net: Net) -> set[str | None]:
+    """Return the message types that B sends to D after all peers have granted its pre-vote."""
     net["B"].miss_leader()
     for other in "ADE":
-        net["B"].engine._election.granted(other, net["B"].raft.term)
+        net["B"].engine._election.record_grant(other, net["B"].raft.term)
     net["B"].step()
-    return said(net, "B", "D")
+    return sent_types(net, "B", "D")
 
 
-@pytest.mark.parametrize("told", [True, False])
-async def test_it_votes_for_nobody_who_does_not_know_that_it_came_back(tmp_path: Path, told: bool) -> None:
-    net = await with_b_anew(tmp_path, told=told)
+@pytest.mark.parametrize("has_join_entry", [True, False])
+async def test_rejoined_manager_votes_only_for_candidates_with_its_join_entry(
+    tmp_path: Path, has_join_entry: bool
+) -> None:
+    net = await with_b_rejoined(tmp_path, has_join_entry=has_join_entry)
     net["B"].forget_leader()
     net["C"].miss_leader()
     net.deliver("C", "B")
-    assert ("pre_vote" in said(net, "B", "C")) is not told
+    assert ("pre_vote" in sent_types(net, "B", "C")) is not has_join_entry
     net.drop_all()
     net["C"].campaign()
     net.deliver("C", "B")
-    assert ("vote" in said(net, "B", "C")) is not told
+    assert ("vote" in sent_types(net, "B", "C")) is not has_join_entry
 
 
-async def test_it_does_not_stand_before_it_has_the_entry_that_made_it_a_member(tmp_path: Path) -> None:
-    net = await with_b_anew(tmp_path, told=True)
-    assert backed(net) == {"pre_vote_request"}
+async def test_rejoined_manager_does_not_campaign_before_it_has_its_join_entry(tmp_path: Path) -> None:
+    net = await with_b_rejoined(tmp_path, has_join_entry=True)
+    assert sent_after_pre_vote(net) == {"pre_vote_request"}
     net.settle("ABDE", 10)
     assert net["B"].applied == [b"known to all"]
     net.drop_all()
-    assert "vote_request" in backed(net)
+    assert "vote_request" in sent_after_pre_vote(net)
 
 
-async def test_it_remembers_that_over_a_restart(tmp_path: Path) -> None:
-    net = await with_b_anew(tmp_path, told=True)
+async def test_join_position_survives_a_restart(tmp_path: Path) -> None:
+    net = await with_b_rejoined(tmp_path, has_join_entry=True)
     net["B"].step()
     net.kill("B")
     net.start("B")

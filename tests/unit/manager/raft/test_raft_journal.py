@@ -1,4 +1,4 @@
-"""The journal is after a restart as it was last synced, from where a snapshot ends, under its key only."""
+"""A reopened journal matches its last sync, starts at the snapshot's end, and needs its own key."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from swarmnet.manager.raft.storage.seal import DataKey, DataKeys, create_data_ke
 FOLDER = Path("/raft/journal")
 
 
-def test_what_was_synced_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_synced_changes_survive_a_restart(tmp_path: Path) -> None:
     journal = filled(REAL_DISK, tmp_path / "journal", 3)
     journal.set_vote(7, "other")
     journal.truncate(4)
@@ -50,14 +50,14 @@ def test_what_was_synced_is_there_after_a_restart(tmp_path: Path) -> None:
     assert reopened.members() == {"me": ME}
 
 
-def test_another_key_opens_nothing(tmp_path: Path) -> None:
+def test_wrong_key_is_rejected(tmp_path: Path) -> None:
     create_data_keys(REAL_DISK, tmp_path / "data.keys", KEK)
     with pytest.raises(FailedPrecondition, match="does not open"):
         load_data_keys(REAL_DISK, tmp_path / "data.keys", SecretBytes(b"w" * 32))
     filled(REAL_DISK, tmp_path / "journal", 1)
     with pytest.raises(Internal, match="sealed with another key"):
         Journal.open(REAL_DISK, tmp_path / "journal", keys_of(b"w" * 32), None)
-    with pytest.raises(Internal, match=r"sealed with data key 1, which is not \(or no longer\) there"):
+    with pytest.raises(Internal, match=r"sealed with data key 1, which is missing"):
         Journal.open(REAL_DISK, tmp_path / "journal", keys_of(b"d" * 32, number=2), None)
     raw = bytearray((tmp_path / "data.keys").read_bytes())
     raw[40] ^= 1
@@ -67,10 +67,10 @@ def test_another_key_opens_nothing(tmp_path: Path) -> None:
 
 
 def keys_of(secret: bytes, number: int = 1) -> DataKeys:
-    return DataKeys([DataKey(SecretBytes(secret), number)], keep=lambda _keys: None)
+    return DataKeys([DataKey(SecretBytes(secret), number)], write=lambda _keys: None)
 
 
-def test_cutting_the_front_off_keeps_the_members_of_then() -> None:
+def test_trim_keeps_the_members_as_of_the_new_start() -> None:
     journal = Journal.create(MemoryDisk(), FOLDER, KEY, [ME])
     for entry in (change(2, OTHER), command(3), change(4, OTHER, remove=True), command(5)):
         journal.append(entry)
@@ -82,7 +82,7 @@ def test_cutting_the_front_off_keeps_the_members_of_then() -> None:
     assert set(journal.members()) == {"me"}
 
 
-def test_a_snapshot_keeps_the_entries_that_follow_it_only_if_they_fit(tmp_path: Path) -> None:
+def test_install_keeps_later_entries_only_if_they_match(tmp_path: Path) -> None:
     journal = filled(REAL_DISK, tmp_path / "journal", 5)
     fits, other = snapshot_of(journal, 4), snapshot_of(journal, 4)
     other.last.term = 2
@@ -92,7 +92,7 @@ def test_a_snapshot_keeps_the_entries_that_follow_it_only_if_they_fit(tmp_path: 
     assert [entry.index for entry in journal.entries] == [3, 4]
 
 
-def test_the_start_is_refused_without_the_snapshot_that_the_log_needs(tmp_path: Path) -> None:
+def test_open_fails_without_the_snapshot_that_the_log_needs(tmp_path: Path) -> None:
     stored = directory.create(tmp_path, KEK, [ME], layout=SMALL)
     put(stored.journal, 40, b"x" * 100)
     stored.snapshots.write(snapshot_of(stored.journal, 36))
@@ -113,7 +113,7 @@ def test_the_start_is_refused_without_the_snapshot_that_the_log_needs(tmp_path: 
         directory.open_existing(tmp_path, KEK)
 
 
-def test_a_snapshot_that_the_log_does_not_meet_takes_its_place(tmp_path: Path) -> None:
+def test_snapshot_beyond_the_log_replaces_it(tmp_path: Path) -> None:
     stored = directory.create(tmp_path, KEK, [ME])
     put(stored.journal, 3)
     theirs = snapshot_at(command(99, b"p", 5), command(100, b"l", 5))
@@ -131,11 +131,11 @@ def test_a_snapshot_that_the_log_does_not_meet_takes_its_place(tmp_path: Path) -
     assert reopened.journal.commit_index == 100
     reopened.close()
     (tmp_path / "snapshot").unlink()
-    with pytest.raises(Internal, match="lacks entries 1 to 100: an old or no snapshot"):
+    with pytest.raises(Internal, match="lacks entries 1 to 100: its snapshot is missing"):
         directory.open_existing(tmp_path, KEK)
 
 
-def test_a_crash_between_snapshot_and_log_is_made_good(tmp_path: Path) -> None:
+def test_open_recovers_from_a_crash_between_snapshot_and_compaction(tmp_path: Path) -> None:
     stored = directory.create(tmp_path, KEK, [ME])
     for index in range(2, 6):
         stored.journal.append(command(index))
@@ -170,7 +170,7 @@ ACTIONS = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(ACTIONS)
-def test_whatever_is_done_the_last_sync_is_what_a_restart_finds(actions: list[tuple[str, int]]) -> None:
+def test_restart_finds_the_last_synced_log_after_any_operations(actions: list[tuple[str, int]]) -> None:
     disk = MemoryDisk()
     journal = Journal.create(disk, FOLDER, KEY, [ME], SMALL)
     synced, snapshot = list(journal.entries), None

@@ -1,4 +1,4 @@
-"""Who gets through at the port of Raft while others only connect."""
+"""Idle connections to the Raft port do not lock out managers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarmnet.manager.server.peer_tls import PeerSecurity
 
 
 class Opened(asyncio.Event):
-    """A handler that tells when a connection has passed TLS."""
+    """A handler that is set once a connection has completed its TLS handshake."""
 
     def opened(self, connection: Connection) -> None:
         self.set()
@@ -25,8 +25,8 @@ class Opened(asyncio.Event):
     def frame(self, connection: Connection, raw: bytes) -> None:
         raise NotImplementedError
 
-    def paused(self, connection: Connection) -> None: ...
-    def closed(self, connection: Connection, why: str) -> None: ...
+    def read_finished(self, connection: Connection) -> None: ...
+    def closed(self, connection: Connection, reason: str) -> None: ...
 
 
 async def test_one_silent_host_does_not_keep_a_manager_out() -> None:

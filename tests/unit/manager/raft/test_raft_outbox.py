@@ -8,36 +8,36 @@ from tests.unit import raft_replay
 from tests.unit.raft_replay import Net
 
 from swarmnet.manager.raft.entries import command_of
-from swarmnet.manager.raft.outbox import Majority
-from swarmnet.manager.raft.thread import Unpaced
+from swarmnet.manager.raft.outbox import ThriftyQuorum
+from swarmnet.manager.raft.thread import NullScheduler
 
 PEERS = ("a", "b")
 
 
-def majority(peers: tuple[str, ...] = PEERS) -> Majority:
-    made = Majority(0.005)
+def majority(peers: tuple[str, ...] = PEERS) -> ThriftyQuorum:
+    made = ThriftyQuorum(0.005)
     for peer in peers:
         made.connected(peer)
     return made
 
 
-def answer(majority: Majority, node_id: str, index: int, at: float, takes_s: float) -> None:
-    majority.acknowledged(node_id, index, at)
-    majority.answered(node_id, index + 1, at + takes_s)
+def answer(majority: ThriftyQuorum, node_id: str, index: int, at: float, takes_s: float) -> None:
+    majority.record_sent(node_id, index, at)
+    majority.record_reply(node_id, index + 1, at + takes_s)
 
 
-def needed(majority: Majority, peers: tuple[str, ...] = PEERS, now: float = 10.0) -> set[str]:
+def needed(majority: ThriftyQuorum, peers: tuple[str, ...] = PEERS, now: float = 10.0) -> set[str]:
     majority.choose(peers, 1, now)
     return {each for each in peers if majority.needs(each)}
 
 
 @pytest.mark.parametrize(("followers", "count"), [(0, 0), (1, 1), (2, 1), (3, 2), (4, 2), (6, 3)])
-def test_with_the_leader_the_needed_ones_are_a_majority(followers: int, count: int) -> None:
+def test_chosen_followers_and_the_leader_form_a_quorum(followers: int, count: int) -> None:
     peers = tuple("abcdef"[:followers])
     assert len(needed(majority(peers), peers)) == count
 
 
-def test_a_needed_one_is_replaced_by_one_that_answers_in_half_the_time() -> None:
+def test_chosen_follower_is_replaced_by_one_twice_as_fast() -> None:
     m = majority()
     assert needed(m, now=0.0) == {"a"}
     answer(m, "a", 1, at=1.0, takes_s=0.010)
@@ -47,18 +47,18 @@ def test_a_needed_one_is_replaced_by_one_that_answers_in_half_the_time() -> None
     assert needed(m) == {"b"}
 
 
-def test_one_that_does_not_answer_is_not_relied_on() -> None:
+def test_follower_that_stops_replying_is_replaced() -> None:
     m = majority()
     needed(m, now=0.0)
     answer(m, "a", 1, at=1.0, takes_s=0.001)
     answer(m, "b", 1, at=1.0, takes_s=0.001)
-    m.acknowledged("a", 2, 2.0)
-    m.answered("a", 2, 2.001)  # an answer to something older
+    m.record_sent("a", 2, 2.0)
+    m.record_reply("a", 2, 2.001)  # a reply to an earlier append
     assert needed(m, now=2.0015) == {"a"}
     assert needed(m, now=2.0025) == {"b"}
 
 
-def test_who_is_not_connected_is_not_needed() -> None:
+def test_disconnected_follower_is_not_chosen() -> None:
     m = majority()
     needed(m)
     m.disconnected("a")
@@ -67,15 +67,15 @@ def test_who_is_not_connected_is_not_needed() -> None:
     assert needed(m) == set()
 
 
-def test_what_was_awaited_as_an_earlier_leader_says_nothing() -> None:
+def test_unanswered_appends_of_an_earlier_term_are_ignored() -> None:
     m = majority()
     needed(m, now=0.0)
-    m.acknowledged("a", 5, 0.0)
+    m.record_sent("a", 5, 0.0)
     m.choose(PEERS, 3, 100.0)
     assert m.needs("a")
 
 
-class Pacer(Unpaced):
+class Pacer(NullScheduler):
     """Counts how often it was woken."""
 
     def __init__(self) -> None:
@@ -84,14 +84,14 @@ class Pacer(Unpaced):
     def wake(self) -> None:
         self.woken += 1
 
-    nudge = wake
+    wake_local = wake
 
 
 class Led:
-    """Three managers on one clock: A leads and needs B, but not C."""
+    """Three managers on one clock. A is the leader and has chosen B, but not C, for its quorum."""
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(raft_replay, "PATIENT", replace(raft_replay.PATIENT, spared_s=0.005))
+        monkeypatch.setattr(raft_replay, "NO_TIMEOUTS", replace(raft_replay.NO_TIMEOUTS, defer_s=0.005))
         self.net = Net("ABC", folder)
         self.net["A"].campaign()
         self.net.settle()
@@ -104,7 +104,7 @@ class Led:
         self.net["A"].engine._step_or_fail()
 
 
-async def test_a_spared_follower_is_told_of_several_writes_at_once(
+async def test_deferred_follower_gets_several_writes_in_one_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     led = Led(tmp_path, monkeypatch)
@@ -119,7 +119,7 @@ async def test_a_spared_follower_is_told_of_several_writes_at_once(
     assert [command_of(each.command) for each in net["C"].stored.journal.entries[-2:]] == [b"1", b"2"]
 
 
-async def test_when_who_is_needed_does_not_answer_the_other_does(
+async def test_deferred_follower_completes_the_quorum_if_the_chosen_one_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     led = Led(tmp_path, monkeypatch)
@@ -133,7 +133,7 @@ async def test_when_who_is_needed_does_not_answer_the_other_does(
     assert net["A"].acknowledged == [b"1", b"2"], "from now on it is the one that is needed"
 
 
-async def test_what_is_asked_while_an_answer_is_awaited_goes_with_it(
+async def test_work_posted_while_awaiting_a_reply_does_not_wake_the_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     led = Led(tmp_path, monkeypatch)
@@ -151,7 +151,7 @@ async def test_what_is_asked_while_an_answer_is_awaited_goes_with_it(
     assert pacer.woken == 1
 
 
-async def test_it_waits_for_an_answer_no_longer_than_others_are_spared(
+async def test_wait_for_a_reply_ends_with_the_deferral(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     led = Led(tmp_path, monkeypatch)

@@ -1,4 +1,4 @@
-"""Leaders that a manager's own log does not name: it must follow them, or it is left behind for good."""
+"""A manager follows a leader that its own log does not list; otherwise it would never catch up."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from swarmnet.manager.raft.presumed_members import PresumedMembers
 ONE, OTHER = Member("one", "h1:2377", "h1:2374"), Member("other", "h2:2377", "h2:2374")
 
 
-def test_an_acquaintance_is_listened_to_for_a_while() -> None:
-    met = PresumedMembers()
-    met.introduced([ONE, OTHER], 100.0)
-    assert met.beside({"one": ONE}, 101.0) == {"other": OTHER}
-    assert met.may_say("other", "append_entries", 109.9)
-    assert not met.may_say("other", "append_entries", 110.0)
+def test_presumed_member_is_accepted_for_a_limited_time() -> None:
+    presumed = PresumedMembers()
+    presumed.introduced([ONE, OTHER], 100.0)
+    assert presumed.excluding({"one": ONE}, 101.0) == {"other": OTHER}
+    assert presumed.accepts("other", "append_entries", 109.9)
+    assert not presumed.accepts("other", "append_entries", 110.0)
 
 
-def test_nothing_that_counts_is_taken_from_one_that_is_no_member() -> None:
-    met = PresumedMembers()
-    met.introduced([ONE], 100.0)
+def test_replies_and_votes_of_presumed_members_are_ignored() -> None:
+    presumed = PresumedMembers()
+    presumed.introduced([ONE], 100.0)
     for kind in ("next_node_idx", "response_vote", "pre_vote", "probe_reply", "introduction"):
-        assert not met.may_say("one", kind, 100.0)
-    assert not met.may_say("stranger", "append_entries", 100.0)
+        assert not presumed.accepts("one", kind, 100.0)
+    assert not presumed.accepts("unknown", "append_entries", 100.0)
 
 
 async def led_by_a(names: str, folder: Path) -> Net:
@@ -39,10 +39,10 @@ async def led_by_a(names: str, folder: Path) -> Net:
 
 
 def change(net: Net, change: Change) -> None:
-    told: list[SwarmnetError | None] = []
-    net["A"].engine.change(change, told.append, lambda _error: None)
+    results: list[SwarmnetError | None] = []
+    net["A"].engine.change(change, results.append, lambda _error: None)
     net["A"].step()
-    assert told == [None]
+    assert results == [None]
 
 
 async def test_a_follower_that_was_away_follows_a_leader_that_joined_meanwhile(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ async def test_a_follower_that_was_away_follows_a_leader_that_joined_meanwhile(t
     assert set(net["C"].raft.peers) == {"A", "B", "D"}
 
 
-async def test_a_deposed_leader_follows_the_one_whose_removal_it_began(tmp_path: Path) -> None:
+async def test_deposed_leader_follows_the_manager_whose_removal_it_began(tmp_path: Path) -> None:
     net = await led_by_a("ABC", tmp_path)
     change(net, Change(remove=True, member=Member("C", "C", "C")))
     net.drop_all()

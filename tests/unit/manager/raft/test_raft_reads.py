@@ -6,15 +6,15 @@ PEERS = ("b", "c")
 TERM = 3
 
 
-class Asked:
-    """A leader's reads, and what became of them."""
+class Recorder:
+    """A leader's reads and their results."""
 
     def __init__(self) -> None:
         self.reads = Reads()
-        self.told: list[tuple[str, bool]] = []
+        self.results: list[tuple[str, bool]] = []
 
     def ask(self, name: str) -> None:
-        self.reads.ask(lambda ok: self.told.append((name, ok)))
+        self.reads.ask(lambda ok: self.results.append((name, ok)))
 
     def round(self, now: float, commit_index: int | None = 7) -> list[int]:
         return self.reads.due(TERM, commit_index, now)
@@ -22,12 +22,12 @@ class Asked:
     def answer(self, applied_index: int = 7) -> list[tuple[str, bool]]:
         for reader in self.reads.answered(TERM, applied_index, PEERS):
             reader(True)
-        self.told, told = [], self.told
-        return told
+        self.results, results = [], self.results
+        return results
 
 
-def test_one_round_answers_all_that_waited_once_a_majority_replied_and_the_state_is_there() -> None:
-    a = Asked()
+def test_one_round_serves_all_readers_after_quorum_and_apply() -> None:
+    a = Recorder()
     a.ask("1")
     a.ask("2")
     (number,) = a.round(0.0)
@@ -38,15 +38,15 @@ def test_one_round_answers_all_that_waited_once_a_majority_replied_and_the_state
     assert a.reads.idle
 
 
-def test_nothing_is_asked_before_the_leader_knows_what_is_committed() -> None:
-    a = Asked()
+def test_no_probe_is_sent_before_the_commit_index_is_known() -> None:
+    a = Recorder()
     a.ask("1")
     assert a.round(0.0, commit_index=None) == []
     assert len(a.round(0.0)) == 1
 
 
 def test_a_probe_that_got_lost_is_sent_again() -> None:
-    a = Asked()
+    a = Recorder()
     a.ask("1")
     first = a.round(0.0)
     assert a.round(0.049) == []
@@ -54,7 +54,7 @@ def test_a_probe_that_got_lost_is_sent_again() -> None:
 
 
 def test_a_reply_to_a_later_round_answers_the_earlier_ones() -> None:
-    a = Asked()
+    a = Recorder()
     a.ask("lost")
     a.round(0.0)
     a.ask("later")
@@ -63,8 +63,8 @@ def test_a_reply_to_a_later_round_answers_the_earlier_ones() -> None:
     assert a.answer() == [("lost", True), ("later", True)]
 
 
-def test_a_reply_says_nothing_about_later_rounds_or_other_terms() -> None:
-    a = Asked()
+def test_reply_does_not_count_for_later_rounds_or_other_terms() -> None:
+    a = Recorder()
     a.ask("1")
     (first,) = a.round(0.0)
     a.ask("2")
@@ -74,8 +74,8 @@ def test_a_reply_says_nothing_about_later_rounds_or_other_terms() -> None:
     assert a.answer() == [("1", True)]
 
 
-def test_who_asked_a_leader_of_another_term_is_refused() -> None:
-    a = Asked()
+def test_reads_of_another_term_fail() -> None:
+    a = Recorder()
     a.ask("1")
     a.round(0.0)
     a.ask("2")

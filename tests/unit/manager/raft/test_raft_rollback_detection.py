@@ -1,4 +1,4 @@
-"""Managers remember how far the others were: a machine that went back in time is told, and loses nothing."""
+"""Managers detect a peer that was restored from a VM snapshot, and no acknowledged entry is lost."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from swarmnet.manager.raft.member import Age, LogEnd
 from swarmnet.manager.raft.rollback_detection import Ages
 from swarmnet.manager.raft.storage import directory as storage
 from swarmnet.manager.raft.storage import disk
-from swarmnet.manager.raft.storage.anchor import drop_anchor, is_copy, since
+from swarmnet.manager.raft.storage.anchor import is_copy, since, write_anchor
 from swarmnet.manager.raft.storage.disk import REAL_DISK
 
 
 def age(since: int, written: int) -> Age:
-    """Of one process."""
+    """Return an age with a fixed process ID."""
     return Age(since, written, written_at_start=0, process=1)
 
 
-def put_back(snapshot: Path, directory: Path) -> None:
-    """As a hypervisor does it: to its manager, the directory is its own."""
+def restore_vm_snapshot(snapshot: Path, directory: Path) -> None:
+    """Restore a directory as a hypervisor does, so that its manager cannot tell that it is a copy."""
     shutil.rmtree(directory)
     shutil.copytree(snapshot, directory)
-    drop_anchor(REAL_DISK, directory, since(REAL_DISK, directory))
+    write_anchor(REAL_DISK, directory, since(REAL_DISK, directory))
     assert not is_copy(REAL_DISK, directory)
 
 
-def test_who_is_less_than_remembered_is_reminded_until_it_is_more() -> None:
+def test_peer_with_a_lower_age_is_reminded_until_its_age_is_higher() -> None:
     memory = Ages({"b": age(3, 10)})
-    memory.hear("b", age(3, 10))
+    memory.record("b", age(3, 10))
     assert memory.reminder("b") is None
-    memory.hear("b", age(3, 9))
-    memory.hear("c", age(0, 1))
+    memory.record("b", age(3, 9))
+    memory.record("c", age(0, 1))
     assert (memory.reminder("b"), memory.reminder("c")) == (age(3, 10), None)
-    memory.hear("b", age(4, 1))
+    memory.record("b", age(4, 1))
     assert memory.reminder("b") is None
     assert memory.remembered == {"b": age(4, 1), "c": age(0, 1)}
 
 
-def test_a_process_has_to_find_all_that_the_one_before_it_had_written() -> None:
+def test_new_process_must_start_with_all_earlier_writes() -> None:
     known = age(3, 10)
     assert not Age(3, 11, written_at_start=10, process=2).is_before(known)
     assert Age(3, 99, written_at_start=9, process=2).is_before(known)
@@ -52,47 +52,49 @@ def test_a_process_has_to_find_all_that_the_one_before_it_had_written() -> None:
     assert age(2, 99).is_before(known)
 
 
-def test_who_was_removed_and_joins_again_begins_anew() -> None:
+def test_removed_manager_rejoins_with_a_fresh_age() -> None:
     memory = Ages({"b": age(3, 10), "c": age(3, 10)})
-    memory.hear("b", age(3, 9))
-    memory.forget_but(["c"])
-    memory.hear("b", age(3, 1))
+    memory.record("b", age(3, 9))
+    memory.retain(["c"])
+    memory.record("b", age(3, 1))
     assert memory.reminder("b") is None
 
 
-def test_who_missed_that_takes_no_new_member_for_one_that_went_back(tmp_path: Path) -> None:
-    """All in one term: a manager was away while another one was removed, and joined again."""
+def test_rejoined_manager_is_not_mistaken_for_a_rolled_back_one(tmp_path: Path) -> None:
+    """A manager was offline while another one was removed and rejoined, all within one term."""
     memory = Ages({})
     for process, (folder, index, written) in enumerate([("first", 9, 5), ("again", 90, 0)]):
         stored = storage.create(tmp_path / folder, KEK, [], joined_at=LogEnd(3, index))
         for _ in range(written):
             stored.journal.set_vote(3, None)
             stored.journal.sync()
-        memory.hear("b", Age(stored.since, stored.journal.written, stored.journal.written_at_start, process))
+        memory.record(
+            "b", Age(stored.since, stored.journal.written, stored.journal.written_at_start, process)
+        )
         stored.close()
     assert memory.reminder("b") is None
 
 
-def test_a_directory_is_in_use_since_later_each_time(tmp_path: Path) -> None:
+def test_adoption_number_never_decreases(tmp_path: Path) -> None:
     stored = storage.create(tmp_path, KEK, [], joined_at=LogEnd(3, 1 << 40))
     joined = stored.since
-    stored.settle(3)
+    stored.mark_current(3)
     assert stored.since == joined
-    stored.settle(4)
+    stored.mark_current(4)
     assert stored.since == since(REAL_DISK, tmp_path) > joined
     stored.close()
 
 
-def test_an_age_is_said_when_it_grew_once_a_second_and_a_new_beginning_at_once() -> None:
+def test_age_is_sent_once_a_second_or_immediately_after_an_adoption() -> None:
     memory = Ages({})
-    assert memory.is_to_be_said(age(0, 1), 10.0)
-    assert not memory.is_to_be_said(age(0, 2), 10.9)
-    assert memory.is_to_be_said(age(0, 2), 11.0)
-    assert not memory.is_to_be_said(age(0, 2), 99.0)
-    assert memory.is_to_be_said(age(7, 3), 11.1)
+    assert memory.should_send(age(0, 1), 10.0)
+    assert not memory.should_send(age(0, 2), 10.9)
+    assert memory.should_send(age(0, 2), 11.0)
+    assert not memory.should_send(age(0, 2), 99.0)
+    assert memory.should_send(age(7, 3), 11.1)
 
 
-def test_others_ages_are_kept_over_a_restart(tmp_path: Path) -> None:
+def test_peers_ages_survive_a_restart(tmp_path: Path) -> None:
     stored = storage.create(tmp_path, KEK, [])
     stored.journal.remember({"b": age(1, 2)})
     stored.journal.set_vote(1, None)
@@ -107,8 +109,8 @@ def test_others_ages_are_kept_over_a_restart(tmp_path: Path) -> None:
 
 @pytest.fixture
 def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Net]:
-    """A leads; ages are said and kept all the time."""
-    monkeypatch.setattr(rollback_detection, "_PAUSE_S", 0.0)
+    """Return a cluster in which A leads, and ages are sent and saved in every step."""
+    monkeypatch.setattr(rollback_detection, "_INTERVAL_S", 0.0)
     net = Net("ABC", tmp_path)
     net["A"].campaign()
     net.settle()
@@ -119,13 +121,15 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Net]:
 @pytest.mark.sources
 @pytest.mark.parametrize("restarted", [False, True])
 @pytest.mark.slow
-async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Path, restarted: bool) -> None:
-    """C has only heard of B; A alone has what B forgot."""
+async def test_acknowledged_entry_survives_an_election_with_a_rolled_back_manager(
+    net: Net, tmp_path: Path, restarted: bool
+) -> None:
+    """C knows only B's age; only A has the entries that B lost."""
     net.kill("B")
     shutil.copytree(tmp_path / "B", tmp_path / "snapshot")
     net.start("B")
     net["A"].connect("B")
-    for _ in range(2):  # what C hears after the first is on its disk with the second
+    for _ in range(2):  # C saves the age from the first write with the second
         net["A"].put(b"known to all")
         net.settle()
     if restarted:
@@ -138,7 +142,7 @@ async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Pa
     net["A"].step()
     assert b"agreed on" in net["A"].acknowledged
     net.kill("AB")
-    put_back(tmp_path / "snapshot", tmp_path / "B")
+    restore_vm_snapshot(tmp_path / "snapshot", tmp_path / "B")
     net.start("B")
     if restarted:
         net.start("C")
@@ -151,7 +155,7 @@ async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Pa
     assert not any(net[name].raft.leads for name in "BC")
     assert [each.node_id for each in net["B"].engine.candidacy.missing()] == ["A"]
 
-    net.kill("B")  # it has not forgotten that it forgot
+    net.kill("B")  # the need for recovery survives a restart
     net.start("B")
     assert net["B"].stored.copied
     net["C"].connect("B")
@@ -166,7 +170,7 @@ async def test_what_it_had_acknowledged_is_not_voted_away(net: Net, tmp_path: Pa
 
 
 @pytest.mark.slow
-async def test_an_only_manager_waits_after_a_boot_for_those_who_joined_since(
+async def test_sole_manager_waits_after_a_reboot_for_managers_that_joined_since(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster(tmp_path, 1) as made:
@@ -179,14 +183,14 @@ async def test_an_only_manager_waits_after_a_boot_for_those_who_joined_since(
         await made.add()
         await made.put(b"together")
         await first.stop()
-        put_back(tmp_path / "snapshot", first.directory)
-        monkeypatch.setattr(disk.RealDisk, "boot", lambda _disk: "another")
+        restore_vm_snapshot(tmp_path / "snapshot", first.directory)
+        monkeypatch.setattr(disk.RealDisk, "boot_id", lambda _disk: "another")
         await first.start()
         await until(lambda: first.machine.lines == [b"together"])
 
 
 @pytest.mark.slow
-async def test_a_machine_that_is_put_back_takes_part_again_by_itself(tmp_path: Path) -> None:
+async def test_restored_machine_rejoins_automatically(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as made:
         await made.put(b"before")
         machine = next(each for each in made.managers if not each.node.is_leader)
@@ -198,7 +202,7 @@ async def test_a_machine_that_is_put_back_takes_part_again_by_itself(tmp_path: P
         others = [each.node._engine.candidacy.age_exchange for each in made.managers if each is not machine]
         await until(lambda: all(each.remembers_more(machine.node_id, kept) for each in others))
         await machine.stop()
-        put_back(tmp_path / "snapshot", machine.directory)
+        restore_vm_snapshot(tmp_path / "snapshot", machine.directory)
         joined = since(REAL_DISK, machine.directory)
         await machine.start()
         await until(lambda: machine.node._storage.since > joined and not machine.node.missing())

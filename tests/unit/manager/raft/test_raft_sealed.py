@@ -1,4 +1,4 @@
-"""Whoever has the files of a manager but not its key learns nothing of what they hold."""
+"""A manager's files reveal nothing without its key."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def open_to_others(folder: Path) -> list[Path]:
     return [path for path in folder.rglob("*") if path.stat().st_mode & 0o077]
 
 
-def worked(folder: Path) -> list[Path]:
-    """All that leads to a file: entries, members, votes, segments, a snapshot made and one received."""
+def run_cluster(folder: Path) -> list[Path]:
+    """Run a cluster that writes entries, votes, segments and snapshots. Return the managers' directories."""
     net = Net(NAMES, folder, layout=SMALL)
     first, _, third = (net[name] for name in NAMES)
     first.campaign()
@@ -46,8 +46,8 @@ def worked(folder: Path) -> list[Path]:
     return [folder / name for name in NAMES]
 
 
-async def test_no_file_holds_anything_in_clear(tmp_path: Path) -> None:
-    folders = worked(tmp_path)
+async def test_no_file_contains_plaintext(tmp_path: Path) -> None:
+    folders = run_cluster(tmp_path)
     kinds = {path.name if path.parent.name != "journal" else "segment" for path in files_under(tmp_path)}
     assert kinds == {"anchor", "data.keys", "lock", "segment", "snapshot"}
     assert sum(path.name == "snapshot" for path in files_under(tmp_path)) == 2
@@ -57,14 +57,14 @@ async def test_no_file_holds_anything_in_clear(tmp_path: Path) -> None:
     assert open_to_others(tmp_path) == []
 
 
-def test_the_search_finds_what_is_there(tmp_path: Path) -> None:
+def test_plaintext_search_finds_raw_hex_and_base64(tmp_path: Path) -> None:
     for number, raw in enumerate((SECRET, SECRET.hex().encode(), b64encode(b"xy" + SECRET + b"tail"))):
         (tmp_path / str(number)).write_bytes(bytes(100) + raw)
     assert sorted(words_in(tmp_path, [SECRET, PLAIN])) == [(str(number), SECRET) for number in range(3)]
 
 
 async def test_the_data_key_is_in_no_file_and_nothing_opens_without_it(tmp_path: Path) -> None:
-    folder, *_ = worked(tmp_path)
+    folder, *_ = run_cluster(tmp_path)
     (raw_key,) = (each.secret.reveal() for each in keys_in(folder))
     assert len(raw_key) == seal.KEY_BYTES
     assert words_in(tmp_path, [raw_key]) == []
@@ -77,14 +77,14 @@ async def test_the_data_key_is_in_no_file_and_nothing_opens_without_it(tmp_path:
 
 
 def keys_in(folder: Path) -> list[DataKey]:
-    """All the data keys that are on this manager's disk, opened."""
+    """Return all data keys on this manager's disk, decrypted."""
     keys = seal.load_data_keys(REAL_DISK, folder / "data.keys", KEK)
     return [*keys.old, keys.newest]
 
 
-async def test_the_same_entry_never_looks_the_same(tmp_path: Path) -> None:
-    """Equal commands, and the same log at two managers, show nothing in common."""
-    folders = worked(tmp_path)
+async def test_equal_entries_have_different_ciphertexts(tmp_path: Path) -> None:
+    """Neither equal commands nor the same log on two managers share a ciphertext block."""
+    folders = run_cluster(tmp_path)
     sealed = [raw for folder in folders for raw in bodies(folder)]
     blocks = [raw[at : at + 16] for raw in sealed for at in range(0, len(raw) - 15, 16)]
     assert len(blocks) > 1000
@@ -92,7 +92,7 @@ async def test_the_same_entry_never_looks_the_same(tmp_path: Path) -> None:
 
 
 def bodies(folder: Path) -> Iterator[bytes]:
-    """The sealed frames of a manager, and its snapshot."""
+    """Yield a manager's encrypted frames and snapshot."""
     for path in files_under(folder):
         if path.parent.name == "journal":
             yield from (frame[8:] for frame in path.read_bytes().rstrip(b"\0").split(b"\xf0SNF")[1:])

@@ -1,4 +1,4 @@
-"""The journal's files: begun, dropped and left half done at any moment, and always opened right."""
+"""Journal segments are created and deleted correctly, and can be reopened after a crash at any point."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ FOLDER = Path("/raft/journal")
 X = b"x" * 100
 
 
-def test_segments_follow_each_other_and_are_named_by_place_and_first_index() -> None:
+def test_segments_are_named_by_sequence_and_first_index() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 40, X, SMALL)
     names = segments_in(disk, FOLDER)
@@ -48,7 +48,7 @@ def test_segments_follow_each_other_and_are_named_by_place_and_first_index() -> 
     assert Journal.open(disk, FOLDER, KEY, None, SMALL).entries == journal.entries
 
 
-def test_an_append_is_one_write_and_one_sync_and_needs_no_room() -> None:
+def test_append_is_one_write_and_one_sync_without_new_space() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 1, X)
     used, before = disk.used_bytes(), len(disk.operations)
@@ -60,7 +60,7 @@ def test_an_append_is_one_write_and_one_sync_and_needs_no_room() -> None:
     assert disk.used_bytes() == used
 
 
-def test_what_is_too_large_for_one_frame_becomes_several_each_synced() -> None:
+def test_large_batch_is_split_into_separately_synced_frames() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
     for index in range(2, 60):
@@ -71,16 +71,16 @@ def test_what_is_too_large_for_one_frame_becomes_several_each_synced() -> None:
     assert Journal.open(disk, FOLDER, KEY, None, SMALL).entries == journal.entries
 
 
-def test_room_for_several_segments_can_be_taken_while_some_of_it_is_used() -> None:
+def test_spare_segments_can_be_reserved_while_others_are_in_use() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 0, layout=SMALL)
     for number in range(8):
-        assert journal.has_room(6000)
+        assert journal.has_space(6000)
         put(journal, 60 if number % 2 else 20, X)
     assert Journal.open(disk, FOLDER, KEY, None, SMALL).entries == journal.entries
 
 
-def test_the_front_is_dropped_by_whole_segments_that_a_snapshot_covers() -> None:
+def test_segments_covered_by_a_snapshot_are_deleted() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 60, X, SMALL)
     names = segments_in(disk, FOLDER)
@@ -96,7 +96,7 @@ def test_the_front_is_dropped_by_whole_segments_that_a_snapshot_covers() -> None
         assert reopened.entries == journal.entries
 
 
-def test_a_segment_of_entries_that_were_cut_off_later_goes_with_the_one_before() -> None:
+def test_segment_of_truncated_entries_is_deleted_with_its_predecessor() -> None:
     disk = MemoryDisk()
     journal = filled(disk, FOLDER, 60, X, SMALL)
     journal.truncate(5)
@@ -110,7 +110,7 @@ def test_a_segment_of_entries_that_were_cut_off_later_goes_with_the_one_before()
 
 @dataclass
 class Run:
-    """A manager's storage put to work; `promised` is what others were told is on its disk."""
+    """A workload on a manager's storage. `promised` holds the entries acknowledged as durable."""
 
     disk: MemoryDisk
     promised: dict[int, Entry] = field(default_factory=dict)
@@ -118,7 +118,7 @@ class Run:
     opened: Storage | None = None
 
     def work(self) -> None:
-        """All that a journal's files go through, with promises after each sync."""
+        """Run every kind of journal operation, recording the promises after each sync."""
         stored = self.opened = directory.create(FOLDER.parent, KEK, [ME], self.disk, SMALL)
         self.grow(stored, 25, term=1)
         self.vote_in(stored, 2, "other")
@@ -152,14 +152,14 @@ class Run:
         self.vote = (term, vote)
 
     def forget(self, index: int) -> None:
-        """From now on it may be gone: it is cut off, and may be so on disk at any moment."""
+        """Withdraw the promises from `index` on, because those entries are being truncated."""
         for dropped in [each for each in self.promised if each >= index]:
             del self.promised[dropped]
 
     def snapshot(
         self, stored: Storage, snapshot: raft.RaftSnapshot, trim: Callable[[int], None] | None
     ) -> None:
-        """Made here (`trim`), or received."""
+        """Store a snapshot: a local one if `trim` is given, otherwise a received one."""
         index = snapshot.last.index
         for dropped in [each for each in self.promised if each < index or trim is None]:
             del self.promised[dropped]
@@ -171,7 +171,7 @@ class Run:
         stored.journal.sync()
 
     def check(self) -> None:
-        """What is found holds every promise, and can be worked with."""
+        """Check that the reopened storage keeps every promise and accepts new writes."""
         stored = directory.open_existing(FOLDER.parent, KEK, self.disk, SMALL)
         journal = stored.journal
         entries = {each.index: each for each in journal.entries}
@@ -199,12 +199,12 @@ def run_until_cut(operations: int | None, seed: int) -> Run:
 
 
 def begun(run: Run) -> bool:
-    """Whether the founding itself was over."""
+    """Report whether the directory was fully created."""
     return run.opened is not None
 
 
 @pytest.mark.slow
-def test_a_power_cut_after_any_operation_loses_nothing_that_was_promised() -> None:
+def test_power_loss_at_any_operation_loses_no_acknowledged_entry() -> None:
     total = len(run_until_cut(None, 0).disk.operations)
     assert total > 120
     checked = 0
@@ -218,8 +218,8 @@ def test_a_power_cut_after_any_operation_loses_nothing_that_was_promised() -> No
     assert checked > total * 3
 
 
-def test_a_kill_after_any_operation_and_a_power_cut_after_the_next_start_lose_nothing() -> None:
-    """What a killed process wrote is found, and others are told of it: it has to be on the disk by then."""
+def test_kill_then_power_loss_after_the_restart_loses_nothing() -> None:
+    """A restarted manager acknowledges what the killed one wrote, so opening must make that durable."""
     total = len(run_until_cut(None, 0).disk.operations)
     for operations in range(total + 1):
         run = run_until_cut(operations, operations)
@@ -233,7 +233,7 @@ def test_a_kill_after_any_operation_and_a_power_cut_after_the_next_start_lose_no
         run.check()
 
 
-def test_a_founding_that_was_cut_off_is_done_again_or_found_done() -> None:
+def test_interrupted_creation_is_complete_or_can_be_repeated() -> None:
     outcomes = set()
     for operations in range(40):
         for seed in range(4):
@@ -251,7 +251,7 @@ def test_a_founding_that_was_cut_off_is_done_again_or_found_done() -> None:
 
 
 @pytest.mark.slow
-def test_a_crash_while_opening_loses_nothing_either() -> None:
+def test_crash_while_opening_loses_nothing() -> None:
     total = len(run_until_cut(None, 0).disk.operations)
     for operations in range(0, total, 7):
         for steps in range(12):
@@ -266,8 +266,8 @@ def test_a_crash_while_opening_loses_nothing_either() -> None:
             run.check()
 
 
-def test_what_a_failed_sync_left_in_memory_is_written_again_at_the_next_start() -> None:
-    """After a failed fdatasync the kernel takes its pages for clean: a later one would write nothing."""
+def test_frame_of_a_failed_sync_is_rewritten_at_the_next_start() -> None:
+    """After a failed fdatasync the kernel marks the pages as clean, so a later sync would write nothing."""
     disk = MemoryDisk()
     filled(disk, FOLDER, 3, X)
     (name,) = segments_in(disk, FOLDER)

@@ -1,4 +1,4 @@
-"""The snapshot's file: sealed in pieces, read as a whole."""
+"""The snapshot file is encrypted in pieces and read as a whole."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.manager.raft.storage.snapshot import SnapshotFile
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 300_000])
-def test_a_state_that_is_given_apart_is_in_the_snapshot(size: int) -> None:
+def test_state_passed_separately_is_part_of_the_snapshot(size: int) -> None:
     keys, disk = DataKeys([DataKey(SecretBytes(bytes(32)))], lambda _: None), MemoryDisk()
     disk.make_folder(Path("/raft"))
     file = SnapshotFile(disk, Path("/raft/snapshot"), keys)

@@ -1,4 +1,4 @@
-"""A step of Raft: as little as a command needs, in an order that promises nothing too early."""
+"""An engine step does the minimum of work, and acknowledges nothing before it is durable."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ REPLY = {**acknowledgement(3), "full": False}
 
 
 class Watched:
-    """What leaves, and when the journal was synced."""
+    """Records the recipients of messages and the journal syncs, in order."""
 
     def __init__(self) -> None:
         self.seen: list[object] = []
@@ -51,7 +51,7 @@ class Watched:
         self.seen.append("sync")
 
 
-def test_only_promises_wait_for_the_disk_and_all_stay_in_order() -> None:
+def test_only_promises_wait_for_the_sync_and_order_is_kept() -> None:
     watched = Watched()
     outbox = Outbox(watched, watched.sync)  # type: ignore[arg-type]  # the one method that it calls
     outbox.add("B", HEARTBEAT, 1)
@@ -67,7 +67,7 @@ def test_only_promises_wait_for_the_disk_and_all_stay_in_order() -> None:
     assert watched.seen[3:] == [["C"]]
 
 
-def test_what_several_are_told_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_to_several_peers_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[raft.RaftMessage] = []
     watched = Watched()
     monkeypatch.setattr(watched, "transmit", lambda messages: sent.extend(each for _, each in messages))
@@ -84,14 +84,14 @@ def test_what_several_are_told_is_encoded_once(monkeypatch: pytest.MonkeyPatch) 
     assert [(each.term, each.append.commit_index) for each in sent] == [(1, 1), (1, 1), (1, 2), (2, 2)]
 
 
-def test_a_batch_is_cut_where_it_gets_too_large() -> None:
+def test_large_batch_is_split() -> None:
     chunk = raft.RaftMessage(term=1, snapshot_chunk=raft.RaftSnapshotChunk(data=bytes(1_500_000)))
     decoded = [raft.RaftBatch.FromString(each) for each in batches([chunk] * 3)]
     assert [len(each.messages) for each in decoded] == [2, 1]
     assert list(batches([])) == []
 
 
-def test_the_loop_takes_a_slice_of_much_that_was_agreed_on_and_all_in_order() -> None:
+def test_results_are_delivered_in_order_in_time_slices() -> None:
     done: list[int] = []
     loop: deque[Callable[[], None]] = deque()
     results = Results(loop.append, lambda error: pytest.fail(str(error)), clock=lambda: len(done) * 0.001)
@@ -125,15 +125,15 @@ async def led_by_a(folder: Path) -> Net:
 
 
 def posted(net: Net, source: str, target: str) -> None:
-    """Deliver as the thread does: posted, for the step after."""
+    """Queue the pending messages for the target's next step, as the transport does."""
     queue, engine = net.queues[source, target], net[target].engine
     while queue:
         message = raft.RaftMessage.FromString(queue.popleft())
-        engine.take(source, message.term, codec.decode(message))
+        engine.enqueue_message(source, message.term, codec.decode(message))
 
 
 def ticks(net: Net, name: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The ticks of the library from now on."""
+    """Return a list that records the library's ticks from now on."""
     seen: list[str] = []
     tick = net[name].raft.tick
 
@@ -145,7 +145,7 @@ def ticks(net: Net, name: str, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return seen
 
 
-async def test_a_reply_that_lets_nothing_be_committed_costs_no_step(
+async def test_reply_that_commits_nothing_causes_no_tick(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net = await led_by_a(tmp_path)
@@ -165,9 +165,7 @@ async def test_a_reply_that_lets_nothing_be_committed_costs_no_step(
     assert len(seen) == 3, "when it is time, the step is made"
 
 
-async def test_a_reply_that_a_handover_waits_for_is_acted_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reply_during_a_handover_causes_a_tick(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     net = await led_by_a(tmp_path)
     net["A"].put(b"word")
     for follower in "BC":
@@ -181,9 +179,7 @@ async def test_a_reply_that_a_handover_waits_for_is_acted_on(
     assert len(seen) == 1
 
 
-async def test_a_second_answer_to_a_probe_costs_no_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_redundant_probe_reply_causes_no_tick(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     net = await led_by_a(tmp_path)
     answers = net["A"].read()
     for follower in "BC":
@@ -197,7 +193,7 @@ async def test_a_second_answer_to_a_probe_costs_no_step(
     assert (answers, len(seen)) == ([True], 1)
 
 
-async def test_a_follower_has_it_on_disk_before_it_replies_and_replies_before_it_applies(
+async def test_follower_syncs_then_replies_then_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     net = await led_by_a(tmp_path)
@@ -220,9 +216,9 @@ def noted(done: list[str], what: str, act: Callable[..., Any]) -> Callable[..., 
     return watched
 
 
-async def test_its_thread_comes_first_where_that_is_allowed_and_no_child_of_it() -> None:
+async def test_raft_thread_gets_real_time_priority_but_its_children_do_not() -> None:
     def real_time() -> int:
-        """What this host lets a thread have."""
+        """Try to get real-time priority, and return the policy that this host grants."""
         with suppress(PermissionError):
             os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
         return os.sched_getscheduler(0)
@@ -240,17 +236,17 @@ async def test_its_thread_comes_first_where_that_is_allowed_and_no_child_of_it()
 
 
 class Paced:
-    """A pacer on a thread; `pause_s` is what its next steps return."""
+    """A pacer on a Raft thread. Its steps return `pause_s`."""
 
     def __init__(self) -> None:
         self.thread = RaftThread()
         self.steps: list[float] = []
         self.pause_s: float | None = None
-        self.stood_still_s: list[float] = []
+        self.stalls_s: list[float] = []
 
     async def start(self) -> Pacer:
         self.thread.start()
-        return Pacer(self.thread, self._step, self.stood_still_s.append)
+        return Pacer(self.thread, self._step, self.stalls_s.append)
 
     def _step(self) -> float | None:
         self.steps.append(time.monotonic())
@@ -265,14 +261,14 @@ class Paced:
         await self.thread.call(asyncio.sleep(0))
 
     def pause(self, pause_s: float | None) -> Callable[[], None]:
-        """To be set on the thread, where no step comes between."""
+        """Return a function that sets `pause_s`, to run on the thread so that no step intervenes."""
         return lambda: setattr(self, "pause_s", pause_s)
 
 
-async def test_who_wakes_it_several_times_gets_one_step() -> None:
+async def test_several_wakeups_cause_one_step() -> None:
     paced = Paced()
     pacer = await paced.start()
-    await paced.do(pacer.wake, pacer.nudge, pacer.wake)
+    await paced.do(pacer.wake, pacer.wake_local, pacer.wake)
     assert len(paced.steps) == 1
     await paced.do(pacer.wake, pacer.run)
     assert len(paced.steps) == 2, "a step made meanwhile has taken everything"
@@ -281,7 +277,7 @@ async def test_who_wakes_it_several_times_gets_one_step() -> None:
     await paced.thread.stop()
 
 
-async def test_it_steps_again_when_it_is_due_and_not_before() -> None:
+async def test_next_step_runs_when_due_and_not_earlier() -> None:
     paced = Paced()
     pacer = await paced.start()
     await paced.do(paced.pause(0.02), pacer.run, paced.pause(0.1), pacer.run, paced.pause(None))
@@ -293,17 +289,17 @@ async def test_it_steps_again_when_it_is_due_and_not_before() -> None:
     await paced.thread.stop()
 
 
-async def test_a_thread_that_was_given_no_time_is_told_how_long() -> None:
+async def test_stalled_thread_reports_the_delay() -> None:
     paced = Paced()
     pacer = await paced.start()
     await paced.do(paced.pause(0.01), pacer.run, lambda: time.sleep(0.5), paced.pause(None))
     await until(lambda: len(paced.steps) == 2)
-    (late_s,) = paced.stood_still_s
+    (late_s,) = paced.stalls_s
     assert 0.45 < late_s < paced.steps[1] - paced.steps[0]
     await paced.thread.stop()
 
 
-async def test_the_members_are_worked_out_when_they_change(tmp_path: Path) -> None:
+async def test_peers_mapping_is_rebuilt_only_when_members_change(tmp_path: Path) -> None:
     net = await led_by_a(tmp_path)
     members = net["A"].raft.peers
     net["A"].put(b"word")

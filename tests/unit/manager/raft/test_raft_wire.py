@@ -1,4 +1,4 @@
-"""Raft's connections: who gets one, what becomes of a peer's older one, and of what is no message."""
+"""The Raft transport: admission of peers, replacement of connections, and malformed messages."""
 
 from __future__ import annotations
 
@@ -39,73 +39,73 @@ if TYPE_CHECKING:
     from swarmnet.manager.raft.guard import Message
 
 ROOT = Authority.create(CLUSTER, datetime.now(UTC))
-HERE, PEER, STRANGER = name_of(1), name_of(2), name_of(3)
-CERTIFICATES = {node_id: certificate(ROOT, node_id) for node_id in (HERE, PEER, STRANGER)}
+HERE, PEER, UNTRUSTED = name_of(1), name_of(2), name_of(3)
+CERTIFICATES = {node_id: certificate(ROOT, node_id) for node_id in (HERE, PEER, UNTRUSTED)}
 
 
 def member(node_id: str, port: int = 1) -> Member:
     return Member(node_id, "192.0.2.1:2377", f"127.0.0.1:{port}")
 
 
-class Heard:
-    """What a wire told, as (what, node, number or address)."""
+class RecordedEvents:
+    """Records a transport's events as tuples of the event, the node, and a number or address."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.told: asyncio.Queue[tuple[object, ...]] = asyncio.Queue()
+        self.queue: asyncio.Queue[tuple[object, ...]] = asyncio.Queue()
 
     def received(self, node_id: str, term: int, message: Message) -> None:
-        self._tell("probe", node_id, message["number"])
+        self._record("probe", node_id, message["number"])
 
-    def paused(self) -> None:
+    def read_finished(self) -> None:
         pass
 
     def connected(self, node_id: str) -> None:
-        self._tell("connected", node_id)
+        self._record("connected", node_id)
 
     def disconnected(self, node_id: str, *, refused: bool) -> None:
-        self._tell("disconnected", node_id, refused)
+        self._record("disconnected", node_id, refused)
 
     def announced(self, member: Member) -> None:
-        self._tell("announced", member.node_id, member.raft_address)
+        self._record("announced", member.node_id, member.raft_address)
 
-    def noticed(self, node_id: str, action: str, address: str) -> None:
-        self._tell(action, node_id, address)
+    def node_event(self, node_id: str, action: str, address: str) -> None:
+        self._record(action, node_id, address)
 
-    def doubled(self, rival: str) -> None:
-        self._tell("doubled", rival)
+    def duplicate_found(self, address: str) -> None:
+        self._record("duplicate found", address)
 
-    def met(self, stranger: Member) -> None:
+    def unknown_peer_seen(self, outsider: Member) -> None:
         pass
 
-    def heard_of(self, members: object) -> None:
-        """What becomes of that: test_manager_addresses.py."""
+    def addresses_reported(self, members: object) -> None:
+        """Ignore reported addresses, which test_manager_addresses.py covers."""
 
-    def _tell(self, *what: object) -> None:
-        self._loop.call_soon_threadsafe(self.told.put_nowait, what)
+    def _record(self, *what: object) -> None:
+        self._loop.call_soon_threadsafe(self.queue.put_nowait, what)
 
     async def next(self) -> tuple[object, ...]:
-        return await asyncio.wait_for(self.told.get(), TIMEOUT_S)
+        return await asyncio.wait_for(self.queue.get(), TIMEOUT_S)
 
 
 @asynccontextmanager
 async def wire_of(
     node_id: str, *others: Member, port: int = 0, judge: Judge = trust_all
-) -> AsyncIterator[tuple[Wire, Heard]]:
-    """A wire that listens; these others are members too."""
+) -> AsyncIterator[tuple[Wire, RecordedEvents]]:
+    """Yield a listening transport, with `others` as further members, and its recorded events."""
     wire = Wire(
         member(node_id, port or free_port()), PeerSecurity(lambda: CERTIFICATES[node_id], judge), Counter()
     )
-    heard = Heard()
+    events = RecordedEvents()
     await wire.open(wire.me.raft_address)
 
     async def begin() -> None:
-        wire.attach(heard)
+        wire.attach(events)
         wire.set_managers({each.node_id: each for each in (wire.me, *others)})
 
     await wire.thread.call(begin())
     try:
-        yield wire, heard
+        yield wire, events
     finally:
         await wire.close()
 
@@ -114,8 +114,8 @@ def probe(number: int) -> raft.RaftMessage:
     return encode({"type": PROBE, "number": number}, term=1)
 
 
-async def taken_in(wire: Wire, number: int) -> Peer:
-    """A connection of PEER's that was welcomed, and sent a probe."""
+async def connect_and_probe(wire: Wire, number: int) -> Peer:
+    """Connect as PEER, expect a welcome, and send a probe."""
     peer = await Peer.connect(CERTIFICATES[PEER], wire.me)
     peer.greet(member(PEER))
     assert await peer.welcome() == raft.RaftWelcome()
@@ -123,60 +123,62 @@ async def taken_in(wire: Wire, number: int) -> Peer:
     return peer
 
 
-async def test_messages_arrive_in_order_and_a_break_is_told_on_both_sides() -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard_here), wire_of(PEER, here.me) as (peer, heard):
-        assert await heard.next() == ("connected", HERE)
+async def test_messages_arrive_in_order_and_a_disconnect_is_reported() -> None:
+    async with wire_of(HERE, member(PEER)) as (here, events_here), wire_of(PEER, here.me) as (peer, events):
+        assert await events.next() == ("connected", HERE)
         assert peer.is_connected(HERE)
         peer.thread.post(partial(peer.send, [(HERE, probe(number)) for number in range(500)]))
-        assert await heard_here.next() == ("announced", PEER, peer.me.raft_address)
-        assert [await heard_here.next() for _ in range(500)] == [
+        assert await events_here.next() == ("announced", PEER, peer.me.raft_address)
+        assert [await events_here.next() for _ in range(500)] == [
             ("probe", PEER, number) for number in range(500)
         ]
         await here.close()
-        assert await heard.next() == ("disconnected", HERE, False)
+        assert await events.next() == ("disconnected", HERE, False)
 
 
-async def test_a_peer_may_have_a_whole_snapshot_to_take_but_not_without_end(
+async def test_send_buffer_holds_a_whole_snapshot_but_is_limited(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard_here), wire_of(PEER, here.me) as (peer, heard):
-        assert await heard.next() == ("connected", HERE)
-        await heard_here.next()
+    async with wire_of(HERE, member(PEER)) as (here, events_here), wire_of(PEER, here.me) as (peer, events):
+        assert await events.next() == ("connected", HERE)
+        await events_here.next()
         monkeypatch.setattr(Connection, "unsent_bytes", MAX_SNAPSHOT_BYTES)
         for number in (1, 2):
             peer.thread.post(partial(peer.send, [(HERE, probe(number))]))
-            assert await heard_here.next() == ("probe", PEER, number)
+            assert await events_here.next() == ("probe", PEER, number)
         monkeypatch.setattr(Connection, "unsent_bytes", 2 * MAX_SNAPSHOT_BYTES)
         peer.thread.post(partial(peer.send, [(HERE, probe(3))]))
-        assert await heard.next() == ("disconnected", HERE, False)
+        assert await events.next() == ("disconnected", HERE, False)
 
 
-async def test_where_a_connected_manager_may_be_as_well_is_tried_when_the_connection_breaks() -> None:
+async def test_alternative_address_is_tried_after_the_connection_breaks() -> None:
     moved = member(PEER, free_port())
-    async with wire_of(HERE) as (here, heard):
+    async with wire_of(HERE) as (here, events):
         async with wire_of(PEER, here.me) as (peer, _):
             known = {HERE: here.me, PEER: peer.me}
             here.thread.post(partial(here.set_managers, known))
-            assert await heard.next() == ("connected", PEER)
+            assert await events.next() == ("connected", PEER)
             here.thread.post(partial(here.set_managers, known, {PEER: (moved,)}))
         async with wire_of(PEER, here.me, port=int(moved.raft_address.rpartition(":")[2])):
-            while await heard.next() != ("connected", PEER):
-                pass  # that it is gone, and where it says that it is
+            while await events.next() != ("connected", PEER):
+                pass  # skip the disconnect and the announcement
 
 
-async def test_two_hosts_at_one_address_take_no_turns() -> None:
-    """A restarted manager takes the place of the one before; that one cannot come back beside it."""
+async def test_two_hosts_at_one_address_do_not_alternate() -> None:
+    """A restarted manager replaces its previous process, which cannot reconnect while the new one is
+    connected.
+    """
     here_too = message_of(member(PEER))
-    async with wire_of(HERE, member(PEER)) as (here, heard):
-        welcomes, peers = [], []  # from Python 3.13 on a connection that nobody knows any more is closed
+    async with wire_of(HERE, member(PEER)) as (here, events):
+        welcomes, peers = [], []  # Python 3.13+ closes unreferenced connections
         for speaker in (b"first", b"second", b"first"):
             peers.append(await Peer.connect(CERTIFICATES[PEER], here.me))
             peers[-1].send(raft.RaftHello(member=here_too, speaker=speaker))
             welcomes.append(await peers[-1].welcome())
         refused = raft.RaftWelcome(refused=True, rival=here_too.raft_address)
         assert welcomes == [raft.RaftWelcome(), raft.RaftWelcome(), refused]
-        assert await heard.next() == ("duplicate", PEER, here_too.raft_address)
-        assert here.double(PEER) == here_too.raft_address
+        assert await events.next() == ("duplicate", PEER, here_too.raft_address)
+        assert here.duplicate_of(PEER) == here_too.raft_address
         for peer in peers:
             peer.close()
 
@@ -193,48 +195,48 @@ async def test_a_manager_below_the_cluster_version_is_refused_until_it_is_upgrad
 
 
 async def test_a_newer_connection_ends_the_older_one() -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard):
-        older = await taken_in(here, 1)
-        newer = await taken_in(here, 2)
-        assert [await heard.next(), await heard.next()] == [("probe", PEER, 1), ("probe", PEER, 2)]
+    async with wire_of(HERE, member(PEER)) as (here, events):
+        older = await connect_and_probe(here, 1)
+        newer = await connect_and_probe(here, 2)
+        assert [await events.next(), await events.next()] == [("probe", PEER, 1), ("probe", PEER, 2)]
         assert await older.welcome() is None
         newer.send(raft.RaftBatch(messages=[probe(3)]))
-        assert await heard.next() == ("probe", PEER, 3)
+        assert await events.next() == ("probe", PEER, 3)
         newer.close()
 
 
-async def test_a_manager_that_is_no_member_is_told_so() -> None:
-    async with wire_of(HERE) as (here, heard):
-        peer = await Peer.connect(CERTIFICATES[STRANGER], here.me)
-        peer.greet(member(STRANGER))
+async def test_non_member_is_refused() -> None:
+    async with wire_of(HERE) as (here, events):
+        peer = await Peer.connect(CERTIFICATES[UNTRUSTED], here.me)
+        peer.greet(member(UNTRUSTED))
         peer.send(raft.RaftBatch(messages=[probe(1)]))
         assert await peer.welcome() == raft.RaftWelcome(refused=True)
         assert await peer.welcome() is None
-        assert heard.told.empty()
+        assert events.queue.empty()
         assert here._refused == {"PERMISSION_DENIED": 1}
 
 
 @pytest.mark.slow
-async def test_who_says_nothing_keeps_no_other_manager_out() -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard):
-        silent = [await Peer.connect(CERTIFICATES[STRANGER], here.me) for _ in range(70)]
-        peer = await taken_in(here, 1)
-        assert await heard.next() == ("probe", PEER, 1)
+async def test_silent_connections_do_not_lock_out_a_manager() -> None:
+    async with wire_of(HERE, member(PEER)) as (here, events):
+        silent = [await Peer.connect(CERTIFICATES[UNTRUSTED], here.me) for _ in range(70)]
+        peer = await connect_and_probe(here, 1)
+        assert await events.next() == ("probe", PEER, 1)
         assert await silent[0].welcome() is None
         for connection in (peer, *silent):
             connection.close()
 
 
-async def test_a_member_that_was_removed_is_told_so() -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard):
-        peer = await taken_in(here, 1)
-        assert await heard.next() == ("probe", PEER, 1)
+async def test_removed_member_is_refused() -> None:
+    async with wire_of(HERE, member(PEER)) as (here, events):
+        peer = await connect_and_probe(here, 1)
+        assert await events.next() == ("probe", PEER, 1)
         here.thread.post(partial(here.set_managers, {HERE: here.me}))
         assert await peer.welcome() == raft.RaftWelcome(refused=True)
         assert await peer.welcome() is None
 
 
-async def test_whoever_comes_too_early_is_told_to_come_back() -> None:
+async def test_peer_is_asked_to_wait_before_the_node_has_started() -> None:
     wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE]), Counter())
     await wire.open(wire.me.raft_address)
     peer = await Peer.connect(CERTIFICATES[PEER], wire.me)
@@ -274,16 +276,18 @@ def of_another_swarm() -> Identity:
     ],
     ids=("worker", "client", "another swarm", "TLS 1.2", "no certificate"),
 )
-async def test_others_get_nothing(credentials: Identity, context: ssl.SSLContext | None) -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard):
+async def test_invalid_credentials_are_rejected(
+    credentials: Identity, context: ssl.SSLContext | None
+) -> None:
+    async with wire_of(HERE, member(PEER)) as (here, events):
         try:
             peer = await Peer.connect(credentials, here.me, context)
             peer.greet(member(PEER))
             assert await peer.welcome() is None
         except OSError as error:
-            assert isinstance(error, (ssl.SSLError, ConnectionError))  # noqa: PT017  both ways are a refusal
-        assert heard.told.empty()
-        (await taken_in(here, 1)).close()
+            assert isinstance(error, (ssl.SSLError, ConnectionError))  # noqa: PT017 - either is a rejection
+        assert events.queue.empty()
+        (await connect_and_probe(here, 1)).close()
 
 
 @pytest.mark.parametrize(
@@ -295,22 +299,22 @@ async def test_others_get_nothing(credentials: Identity, context: ssl.SSLContext
     ],
     ids=("too long", "no protobuf", "no body"),
 )
-async def test_what_is_no_message_ends_the_connection(raw: bytes) -> None:
-    async with wire_of(HERE, member(PEER)) as (here, heard):
-        peer = await taken_in(here, 1)
-        assert await heard.next() == ("probe", PEER, 1)
+async def test_malformed_message_closes_the_connection(raw: bytes) -> None:
+    async with wire_of(HERE, member(PEER)) as (here, events):
+        peer = await connect_and_probe(here, 1)
+        assert await events.next() == ("probe", PEER, 1)
         peer.write(raw)
         peer.send(raft.RaftBatch(messages=[probe(2)]))
         assert await peer.welcome() is None
-        assert heard.told.empty()
+        assert events.queue.empty()
 
 
-async def test_a_joiner_is_checked_at_its_address_and_by_its_name() -> None:
+async def test_joiner_is_verified_by_address_and_node_id() -> None:
     async with wire_of(HERE) as (here, _), wire_of(PEER) as (peer, _):
         await here.check(peer.me)
         for wrong in (
             member(PEER, free_port()),
-            Member(STRANGER, "", peer.me.raft_address),
+            Member(UNTRUSTED, "", peer.me.raft_address),
             Member(PEER, "", ""),
         ):
             with pytest.raises(FailedPrecondition, match="cannot reach"):
@@ -344,13 +348,13 @@ async def test_a_provisional_peer_is_cut_off_in_both_directions_once_its_key_is_
     trust = Trust.PROVISIONAL
     async with (
         wire_of(PEER) as (peer, _),
-        wire_of(HERE, peer.me, judge=lambda *_: trust) as (here, heard),
+        wire_of(HERE, peer.me, judge=lambda *_: trust) as (here, events),
     ):
         await peer.thread.call(_set_managers(peer, peer.me, here.me))
-        assert await heard.next() == ("connected", PEER)
+        assert await events.next() == ("connected", PEER)
         assert not here.is_listed(PEER)
         await peer.thread.call(_set_managers(peer, peer.me, member(HERE, free_port())))
-        incoming = await taken_in(here, 1)
+        incoming = await connect_and_probe(here, 1)
         trust = Trust.REFUSED
         incoming.send(raft.RaftBatch(messages=[probe(2)]))
         assert await incoming.welcome() is None
@@ -358,7 +362,7 @@ async def test_a_provisional_peer_is_cut_off_in_both_directions_once_its_key_is_
         again.greet(member(PEER))
         assert await again.welcome() is None
         here.thread.post(partial(here.send, [(PEER, probe(3))]))
-        while (await heard.next())[0] != "disconnected":
+        while (await events.next())[0] != "disconnected":
             pass
 
 
@@ -366,14 +370,14 @@ async def _set_managers(wire: Wire, *members: Member) -> None:
     wire.set_managers({each.node_id: each for each in members})
 
 
-class _Deaf:
+class _NullHandler:
     def opened(self, connection: Connection) -> None: ...
     def frame(self, connection: Connection, raw: bytes) -> None: ...
-    def paused(self, connection: Connection) -> None: ...
-    def closed(self, connection: Connection, why: str) -> None: ...
+    def read_finished(self, connection: Connection) -> None: ...
+    def closed(self, connection: Connection, reason: str) -> None: ...
 
 
-async def test_who_is_stopping_connects_to_nobody_any_more() -> None:
+async def test_closing_transport_opens_no_new_links() -> None:
     async with wire_of(PEER) as (peer, _):
         wire = Wire(member(HERE, free_port()), PeerSecurity(lambda: CERTIFICATES[HERE]), Counter())
         await wire.open(wire.me.raft_address)
@@ -381,7 +385,7 @@ async def test_who_is_stopping_connects_to_nobody_any_more() -> None:
         async def close() -> int:
             closing = asyncio.ensure_future(wire._close())
             await asyncio.sleep(0)
-            wire.attach(Heard())
+            wire.attach(RecordedEvents())
             wire.set_managers({PEER: peer.me})
             await closing
             return len(wire._links)
@@ -391,12 +395,12 @@ async def test_who_is_stopping_connects_to_nobody_any_more() -> None:
         assert left == 0
 
 
-async def test_what_is_lost_is_sent_again_at_a_steady_pace() -> None:
-    """Both ends; tcp_thin_linear_timeouts of the kernel's ip-sysctl.rst."""
+async def test_connections_use_linear_retransmission_timeouts() -> None:
+    """Both ends set tcp_thin_linear_timeouts (see the kernel's ip-sysctl.rst)."""
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[socket.socket] = loop.create_future()
 
-    class Accepted(_Deaf):
+    class Accepted(_NullHandler):
         def opened(self, connection: Connection) -> None:
             assert connection._transport is not None
             accepted.set_result(connection._transport.get_extra_info("socket"))
@@ -404,37 +408,39 @@ async def test_what_is_lost_is_sent_again_at_a_steady_pace() -> None:
     server = await loop.create_server(lambda: Connection(Accepted()), "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
-        transport, connection = await loop.create_connection(lambda: Connection(_Deaf()), "127.0.0.1", port)
+        transport, connection = await loop.create_connection(
+            lambda: Connection(_NullHandler()), "127.0.0.1", port
+        )
         for sock in (transport.get_extra_info("socket"), await accepted):
             assert sock.getsockopt(socket.IPPROTO_TCP, 16) == 1
         connection.abort("done")
 
 
-async def seen_from_here(other: Member, wanted: Absence) -> None:
-    """TimeoutError unless that is why it is away."""
+async def wait_for_absence(other: Member, wanted: Absence) -> None:
+    """Wait until the reason for the peer's absence is `wanted`. Raise TimeoutError otherwise."""
     async with wire_of(HERE, other) as (here, _), asyncio.timeout(TIMEOUT_S):
-        while here.absence(other.node_id) is not wanted:  # noqa: ASYNC110 - a failed try tells nobody
+        while here.absence(other.node_id) is not wanted:  # noqa: ASYNC110 - a failed attempt raises no event
             await asyncio.sleep(0.01)
 
 
 @pytest.mark.slow
-async def test_why_a_manager_is_away_is_seen_from_here() -> None:
-    await seen_from_here(member(PEER, free_port()), Absence.STOPPED)
+async def test_reason_for_a_peers_absence_is_classified() -> None:
+    await wait_for_absence(member(PEER, free_port()), Absence.STOPPED)
     with silent_address() as address:
-        await seen_from_here(Member(PEER, address, address), Absence.SILENT)
-    async with wire_of(STRANGER) as (stranger, _):
-        await seen_from_here(Member(PEER, "", stranger.me.raft_address), Absence.STRANGER)
-        await seen_from_here(stranger.me, Absence.REFUSES)
-    async with wire_of(PEER, member(HERE)) as (peer, _), wire_of(HERE, peer.me) as (here, heard):
-        assert await heard.next() == ("connected", PEER)
+        await wait_for_absence(Member(PEER, address, address), Absence.SILENT)
+    async with wire_of(UNTRUSTED) as (outsider, _):
+        await wait_for_absence(Member(PEER, "", outsider.me.raft_address), Absence.UNTRUSTED)
+        await wait_for_absence(outsider.me, Absence.REFUSES)
+    async with wire_of(PEER, member(HERE)) as (peer, _), wire_of(HERE, peer.me) as (here, events):
+        assert await events.next() == ("connected", PEER)
         assert here.absence(PEER) is Absence.UNKNOWN
 
 
-async def test_a_locked_manager_says_so_and_frees_the_port_when_it_is_unlocked() -> None:
+async def test_locked_manager_is_recognized_and_frees_the_port_when_unlocked() -> None:
     locked = member(PEER, free_port())
-    door = LockedListener(locked.raft_address)
+    listener = LockedListener(locked.raft_address)
     for _ in range(2):
-        await door.open()
-        await seen_from_here(locked, Absence.LOCKED)
-        await door.close()
-        await seen_from_here(locked, Absence.STOPPED)
+        await listener.open()
+        await wait_for_absence(locked, Absence.LOCKED)
+        await listener.close()
+        await wait_for_absence(locked, Absence.STOPPED)

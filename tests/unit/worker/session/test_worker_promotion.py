@@ -244,7 +244,7 @@ def taking(manager: StandIn, csr_pem: str, role: CallerRole = CallerRole.WORKER)
 
 
 async def test_it_takes_over_only_what_fits(host: Host, manager: StandIn) -> None:
-    mismatch = "the certificate is not a worker's for the key that was offered"
+    mismatch = "the certificate is not a worker certificate for the offered key"
     async with host.up() as stub:
         async with refused(FailedPrecondition, "no key was offered"):
             await stub.TakeOver(taking(manager, make_request().pem.decode()))

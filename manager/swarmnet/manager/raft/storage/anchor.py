@@ -1,13 +1,12 @@
-"""How a manager knows that its Raft directory is the one that it used last, and not a copy of it.
+"""Detection of a Raft directory that is a copy, such as a restored backup, and so may be outdated.
 
-A copy may be old: a backup, or what somebody moved to another disk. The file `anchor` holds its own birth as
-the file system tells it (disk.Disk.birth), and is made anew at each start and stop. In a copy it holds that
-of another file. Beside that it says since when the directory is this manager's: later than that of one which
-was copied from it, or which it was copied from.
+The file `anchor` contains its own inode number and creation time (`Disk.birth`), and is recreated at each
+start and stop. In a copy these do not match the file. The anchor also records when the manager adopted the
+directory, which orders a directory and its copies.
 
-Where the file system tells no birth, or where the whole disk is put back (a virtual machine's snapshot), a
-copy looks like the directory itself. Others may know better (rollback_detection.py). An only manager knows no
-others: it takes its directory for a copy whenever the machine was started since.
+A copy is undetectable if the file system has no creation times, or if the whole disk was restored from a VM
+snapshot. Peers may detect that (rollback_detection.py). A sole manager has no peers, so it treats its
+directory as a copy after every reboot.
 """
 
 from __future__ import annotations
@@ -19,75 +18,77 @@ from swarmnet.manager.raft.storage.disk import Disk, is_full
 
 _NAME: Final = "anchor"
 _UNKNOWN: Final = "-"
-_DOUBTED: Final = b"?"
+_INVALID: Final = b"?"
 
 
 def is_copy(disk: Disk, directory: Path) -> bool:
-    """False also for a directory that release 0.1.0 made: it has no anchor."""
-    birth, *_ = _noted(disk, directory)
+    """Report whether the directory is a copy. A 0.1.0 directory has no anchor and counts as the original."""
+    birth, *_ = _read_anchor(disk, directory)
     return birth not in {"", _UNKNOWN} and birth != disk.birth(directory / _NAME)
 
 
-def is_after_a_boot(disk: Disk, directory: Path) -> bool:
-    """Whether the machine was started since the directory was used last."""
-    *_, boot = _noted(disk, directory)
+def has_rebooted(disk: Disk, directory: Path) -> bool:
+    """Report whether the machine has rebooted since the directory was last used."""
+    *_, boot = _read_anchor(disk, directory)
     return boot not in {"", disk.boot()}
 
 
 def since(disk: Disk, directory: Path) -> int:
-    """When this directory, or that of which it is a copy, became the manager's: a number that grows."""
-    _, began, _ = _noted(disk, directory)
+    """Return the increasing number that marks when the manager adopted this directory or its original."""
+    _, began, _ = _read_anchor(disk, directory)
     return int(began) if began.isascii() and began.isdigit() else 0
 
 
 def renew(disk: Disk, directory: Path) -> None:
-    """When a manager stops: what was copied while it ran is a copy also where that is put over this
-    directory's own files."""
-    if not (is_copy(disk, directory) or is_after_a_boot(disk, directory)):
-        drop_anchor(disk, directory, since(disk, directory))
+    """Recreate the anchor at shutdown, unless the directory may be a copy.
+
+    A copy taken while the manager ran is then detected even if it is written over the original files.
+    """
+    if not (is_copy(disk, directory) or has_rebooted(disk, directory)):
+        write_anchor(disk, directory, since(disk, directory))
 
 
-def doubt(disk: Disk, directory: Path) -> None:
-    """This directory went back in time: it counts as a copy, also after a restart. That takes no room."""
+def invalidate(disk: Disk, directory: Path) -> None:
+    """Mark the directory as a copy, durably. This overwrites in place, so it works on a full disk."""
     try:
         file = disk.open(directory / _NAME)
     except FileNotFoundError:
         return
     try:
-        file.write(0, _DOUBTED)
+        file.write(0, _INVALID)
         file.sync()
     finally:
         file.close()
 
 
-def _noted(disk: Disk, directory: Path) -> tuple[str, str, str]:
-    """The directory's birth, the start of its present use, and the machine's boot id."""
+def _read_anchor(disk: Disk, directory: Path) -> tuple[str, str, str]:
+    """Return the anchor's fields: its file identity, the adoption number and the boot ID."""
     try:
-        noted = disk.read(directory / _NAME).decode(errors="replace").split("\n")
+        fields = disk.read(directory / _NAME).decode(errors="replace").split("\n")
     except FileNotFoundError:
-        noted = []
-    birth, began, boot, *_ = [*noted, "", "", ""]
+        fields = []
+    birth, began, boot, *_ = [*fields, "", "", ""]
     return birth, began, boot
 
 
-def drop_anchor(disk: Disk, directory: Path, began: int) -> None:
-    """This directory is the manager's since then. A full disk keeps the anchor that is there."""
-    path, fresh = directory / _NAME, directory / f"{_NAME}.new"
+def write_anchor(disk: Disk, directory: Path, began: int) -> None:
+    """Write a new anchor with the adoption number `began`. On a full disk, keep the existing anchor."""
+    path, temporary = directory / _NAME, directory / f"{_NAME}.new"
     try:
-        file = disk.create(fresh)
+        file = disk.create(temporary)
     except OSError as error:
         if not is_full(error):
             raise
         return
     try:
-        file.write(0, f"{disk.birth(fresh) or _UNKNOWN}\n{began}\n{disk.boot()}".encode())
+        file.write(0, f"{disk.birth(temporary) or _UNKNOWN}\n{began}\n{disk.boot()}".encode())
         file.sync()
     except OSError as error:
         if not is_full(error):
             raise
-        disk.remove(fresh)
+        disk.remove(temporary)
         return
     finally:
         file.close()
-    disk.rename(fresh, path)
+    disk.rename(temporary, path)
     disk.sync_folder(directory)

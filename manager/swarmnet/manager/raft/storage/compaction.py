@@ -1,7 +1,7 @@
-"""Taking, sending and taking over snapshots, so that the log stays short.
+"""Log compaction: taking, sending and installing snapshots.
 
-A snapshot is taken in three steps on three threads: the engine says up to which entry, the event loop freezes
-the state machine once it has applied just that much, and a thread of its own encodes, seals and writes.
+Taking a snapshot involves three threads: the Raft thread picks the last entry, the event loop freezes the
+state machine once it has applied exactly that entry, and a background thread encodes, encrypts and writes.
 """
 
 from __future__ import annotations
@@ -26,24 +26,23 @@ log = structlog.get_logger()
 
 Encode = Callable[[], bytes]
 Freeze = Callable[[Callable[[Encode], None]], None]
-"""Has the machine frozen when it has applied all that it was given so far, and passes the result on."""
+"""Freezes the state machine after it has applied all queued entries, and passes its encoder to a callback."""
 
 LOG_BYTES: Final = 16 * 1024 * 1024
-"""The log is cut at this size, whatever the number of its entries. A manager that starts applies all of it
-before it answers anybody."""
+"""The log is compacted at this size, whatever its entry count, because a start must replay all of it."""
 _RETRY_S: Final = 10.0
-_NOT_NOW: Final = Chunk(b"", first=True, last=True)
+_EMPTY_CHUNK: Final = Chunk(b"", first=True, last=True)
 
 
-def in_a_thread(work: Callable[[], None]) -> None:
-    """Have it done beside everything else."""
+def run_in_thread(work: Callable[[], None]) -> None:
+    """Run `work` on a new daemon thread."""
     threading.Thread(target=work, name="raft-snapshot", daemon=True).start()
 
 
 class Compaction:
-    """The engine's snapshots. Called on its thread, but for what `take` starts.
+    """Takes, sends and installs the engine's snapshots. Its methods are called on the Raft thread.
 
-    `newest` is the last entry in the snapshot on disk; 0 = there is none.
+    `newest` is the last index in the snapshot on disk, or 0 if there is none.
     """
 
     def __init__(
@@ -59,7 +58,7 @@ class Compaction:
         broken: Callable[[Exception], None],
         wake: Callable[[], None],
         clock: Callable[[], float],
-        run_aside: Callable[[Callable[[], None]], None],
+        run_in_background: Callable[[Callable[[], None]], None],
     ) -> None:
         self._file = file
         self._journal = journal
@@ -71,7 +70,7 @@ class Compaction:
         self._broken = broken
         self._wake = wake
         self._clock = clock
-        self._run_aside = run_aside
+        self._run_in_background = run_in_background
         self._outgoing: dict[str, Outgoing] = {}
         self._incoming = Incoming()
         self._writing = threading.Lock()
@@ -84,7 +83,7 @@ class Compaction:
 
     @property
     def sealed_under(self) -> int:
-        """The number of the data key of the snapshot on disk."""
+        """The number of the data key that encrypts the snapshot on disk."""
         return self._file.sealed_under
 
     def __fspath__(self) -> str:
@@ -103,17 +102,17 @@ class Compaction:
         return result, taken
 
     def take(self, previous: Entry, last: Entry) -> None:
-        """Start taking a snapshot as of `last`."""
+        """Start taking a snapshot that includes the entries up to `last`."""
         self._taking, self._result = previous[1], None
         snapshot = raft.RaftSnapshot(
             previous=entries.to_proto(entries.without_command(previous)),
             last=entries.to_proto(last),
             members=member.to_proto(self._journal.members(last[1]).values()),
         )
-        self._freeze(partial(self._write_aside, snapshot))
+        self._freeze(partial(self._write_in_background, snapshot))
 
     def install(self) -> tuple[Entry, Entry, list[Member]]:
-        """Hand the snapshot just received, or found at the start, to the library and the state machine."""
+        """Install the snapshot just received or loaded. Return its last two entries and the members."""
         snapshot, self._to_install = self._to_install, None
         assert snapshot is not None, "no snapshot was given"
         self._installed(snapshot)
@@ -121,10 +120,10 @@ class Compaction:
         return entries.from_proto(snapshot.previous), entries.from_proto(snapshot.last), list(found.values())
 
     def next_chunk(self, node_id: str) -> Chunk | None:
-        """The next piece for a manager that lags, empty while it has no room; None without a snapshot."""
+        """Return a follower's next snapshot chunk: empty if its disk is full, None if there is none."""
         if self._is_full(node_id):
             self.cancel(node_id)
-            return _NOT_NOW
+            return _EMPTY_CHUNK
         if node_id not in self._outgoing:
             if (snapshot := self._file.read()) is None:
                 return None
@@ -135,9 +134,9 @@ class Compaction:
         return chunk
 
     def receive(self, chunk: Chunk) -> bool:
-        """Take in a piece; True when a snapshot is whole, newer than what is here, and on disk.
+        """Add a chunk from the leader. Return True once a complete, newer snapshot is stored on disk.
 
-        A full disk is no error: the leader is told so (`lacks_room`), and sends it again when there is room.
+        A full disk is not an error: the leader learns of it (`lacks_space`) and resends when there is space.
         """
         snapshot = self._incoming.add(chunk)
         if snapshot is None or snapshot.last.index <= self._applied_index() or not self._store(snapshot):
@@ -148,13 +147,13 @@ class Compaction:
         return True
 
     def reseal(self) -> None:
-        """Have the snapshot on disk sealed under the newest data key that may see it, soon."""
+        """Start re-encrypting the snapshot on disk with the newest data key allowed for its index."""
         if not self._resealing and self._clock() >= self._retry_at:
             self._resealing = True
-            self._run_aside(self._reseal)
+            self._run_in_background(self._reseal)
 
-    def lacks_room(self) -> bool:
-        """Whether a snapshot that was sent here could still not be stored."""
+    def lacks_space(self) -> bool:
+        """Report whether the disk still lacks space for the last snapshot that could not be stored."""
         if self._lacks_bytes and self._file.free_bytes() > self._lacks_bytes:
             self._lacks_bytes = 0
         return self._lacks_bytes > 0
@@ -162,19 +161,23 @@ class Compaction:
     def cancel(self, node_id: str) -> None:
         self._outgoing.pop(node_id, None)
 
-    def _write_aside(self, snapshot: raft.RaftSnapshot, encode: Encode) -> None:
-        self._run_aside(partial(self._write, snapshot, encode))
+    def _write_in_background(self, snapshot: raft.RaftSnapshot, encode: Encode) -> None:
+        self._run_in_background(partial(self._write, snapshot, encode))
 
     def _write(self, snapshot: raft.RaftSnapshot, encode: Encode) -> None:
-        """Whatever goes wrong, it ends with a result: the log stays as long as it is, which is safe."""
-        self._result = SnapshotStatus.FAILED if not self._written(snapshot, encode) else SnapshotStatus.DONE
+        """Encode and store a snapshot, and always set a result. After a failure the log just stays
+        uncompacted.
+        """
+        self._result = (
+            SnapshotStatus.FAILED if not self._encode_and_store(snapshot, encode) else SnapshotStatus.DONE
+        )
         self._wake()
 
-    def _written(self, snapshot: raft.RaftSnapshot, encode: Encode) -> bool:
+    def _encode_and_store(self, snapshot: raft.RaftSnapshot, encode: Encode) -> bool:
         try:
             state = encode()
         except Exception:
-            log.exception("the state could not be encoded for a snapshot", index=snapshot.last.index)
+            log.exception("cannot encode the state for a snapshot", index=snapshot.last.index)
             return False
         try:
             return self._store(snapshot, state)
@@ -183,7 +186,9 @@ class Compaction:
             return False
 
     def _reseal(self) -> None:
-        """A full disk leaves the old one; it is tried again."""
+        """Rewrite the snapshot under the newest allowed key. On a full disk, keep the old one and retry
+        later.
+        """
         try:
             with self._writing:
                 if (snapshot := self._file.read()) is not None:
@@ -196,8 +201,10 @@ class Compaction:
         self._wake()
 
     def _store(self, snapshot: raft.RaftSnapshot, state: bytes = b"") -> bool:
-        """Make it the one on disk, unless a newer one is. False on a full disk; any other OSError is one.
-        `state` as in SnapshotFile.write."""
+        """Write the snapshot unless a newer one is on disk. Return False if the disk is full.
+
+        Other OSErrors propagate. `state` is as in `SnapshotFile.write`.
+        """
         try:
             with self._writing:
                 if snapshot.last.index > self.newest:
@@ -208,7 +215,9 @@ class Compaction:
                 raise
             self._lacks_bytes = snapshot.ByteSize() + len(state)
             path, free = self._file.__fspath__(), self._file.free_bytes()
-            log.error("no room for a snapshot", path=path, bytes=self._lacks_bytes, free=free)  # noqa: TRY400
+            log.error(  # noqa: TRY400
+                "no disk space for a snapshot", path=path, bytes=self._lacks_bytes, free=free
+            )
             return False
         log.debug("snapshot stored", index=snapshot.last.index, bytes=len(state or snapshot.state))
         return True

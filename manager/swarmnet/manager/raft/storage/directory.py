@@ -1,4 +1,4 @@
-"""A manager's Raft directory: data keys, journal, snapshot, and the lock that keeps a second process out."""
+"""A manager's Raft directory: data keys, journal, snapshot, and a lock against a second process."""
 
 from __future__ import annotations
 
@@ -15,10 +15,23 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.manager.raft import member
 from swarmnet.manager.raft.entries import NO_OP, Entry, to_proto
 from swarmnet.manager.raft.member import LogEnd, Member
-from swarmnet.manager.raft.storage.anchor import doubt, drop_anchor, is_after_a_boot, is_copy, renew, since
+from swarmnet.manager.raft.storage.anchor import (
+    has_rebooted,
+    invalidate,
+    is_copy,
+    renew,
+    since,
+    write_anchor,
+)
 from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk, Lock, damaged, is_full, remove_unfinished
 from swarmnet.manager.raft.storage.journal import LAYOUT, Journal
-from swarmnet.manager.raft.storage.seal import DataKeys, Keep, create_data_keys, keeper, load_data_keys
+from swarmnet.manager.raft.storage.seal import (
+    DataKeys,
+    KeyWriter,
+    create_data_keys,
+    key_writer,
+    load_data_keys,
+)
 from swarmnet.manager.raft.storage.segments import Layout, Segments
 from swarmnet.manager.raft.storage.snapshot import SnapshotFile
 
@@ -29,49 +42,51 @@ _INDEX_BITS: Final = 32
 
 @dataclass(slots=True)
 class Storage:
-    """Opened, and locked until `close`. `snapshot` is the one found at the start, until it is taken."""
+    """An open Raft directory, locked until `close`. `snapshot` is the one loaded at start, until taken."""
 
     keys: DataKeys
     journal: Journal
     snapshots: SnapshotFile
     snapshot: raft.RaftSnapshot | None
     _lock: Lock
-    _keep_under: Callable[[SecretBytes], Keep]
+    _keep_under: Callable[[SecretBytes], KeyWriter]
     _renew_anchor: Callable[[], None]
     _drop_anchor: Callable[[int], None]
     _doubt_anchor: Callable[[], None]
     since: int = 0
-    """When it became this manager's directory (`_moment`)."""
+    """The log position at which the manager adopted this directory, as one number (`_adoption_number`)."""
     copied: bool = False
-    """It is a copy, or went back in time: it may lack what the manager promised (promise_recovery.py)."""
+    """True if the directory was copied or rolled back, and may lack promises (promise_recovery.py)."""
     on_change: Callable[[], None] = lambda: None
-    """Called when `since` or `copied` is another."""
+    """Called when `since` or `copied` changes."""
 
-    def doubt(self) -> None:
-        """Somebody knows that it lacks something."""
+    def mark_outdated(self) -> None:
+        """Mark the directory as outdated, durably, until a recovery has finished."""
         self._doubt_anchor()
         self.copied = True
         self.on_change()
 
-    def settle(self, term: int) -> None:
-        """It is this manager's directory from that term on, and lacks nothing."""
-        began = max(self.since, _moment(LogEnd(term, 0)))
+    def mark_current(self, term: int) -> None:
+        """Mark the directory as up to date, and as adopted by this manager in `term`."""
+        began = max(self.since, _adoption_number(LogEnd(term, 0)))
         self._drop_anchor(began)
         self.since, self.copied = began, False
         self.on_change()
 
     def take_snapshot(self) -> raft.RaftSnapshot | None:
-        """It is kept no longer: what it holds may have to be forgotten."""
+        """Return the snapshot loaded at start and drop the reference, since it may hold secrets deleted
+        later.
+        """
         taken, self.snapshot = self.snapshot, None
         return taken
 
     def seal_under(self, kek: SecretBytes) -> SwarmnetError | None:
-        """Keep the data keys under another key-encryption key from now on, or say why not yet.
+        """Re-encrypt the data keys with a new key-encryption key. Return an error if the disk is full.
 
-        OSError when nothing is known of the disk any more.
+        Raise OSError for any other disk failure, after which the state of the disk is unknown.
         """
         try:
-            self.keys.keep_by(self._keep_under(kek))
+            self.keys.set_writer(self._keep_under(kek))
         except OSError as error:
             if not is_full(error):
                 raise
@@ -97,9 +112,9 @@ def create(
     *,
     joined_at: LogEnd | None = None,
 ) -> Storage:
-    """An empty log among these members, of a founder or a joiner (member.Joined).
+    """Create a directory with an empty log for these members. A joiner passes `joined_at` (member.Joined).
 
-    FailedPrecondition when the directory has a log already.
+    Raise FailedPrecondition if the directory already has a log.
     """
     disk.make_folder(directory)
     lock = _lock(disk, directory)
@@ -107,12 +122,12 @@ def create(
         if has_log(directory, disk):
             raise FailedPrecondition(
                 f"{directory} already holds a manager's state",
-                hint="Start swarmnet-manager again to go on with it. To give it up for good, also if no "
-                "other manager has it: `swarmnet swarm leave --force`.",
+                hint="Restart swarmnet-manager to keep using it. To delete it permanently, even if no other "
+                "manager has a copy, run `swarmnet swarm leave --force`.",
             )
         keys = create_data_keys(disk, directory / _KEYS, kek)
-        began = _moment(joined_at) if joined_at is not None else 0
-        drop_anchor(disk, directory, began)
+        began = _adoption_number(joined_at) if joined_at is not None else 0
+        write_anchor(disk, directory, began)
         journal = Journal.create(disk, directory / "journal", keys, members, layout, joined_at=joined_at)
     except BaseException:
         lock.close()
@@ -121,32 +136,32 @@ def create(
     return Storage(keys, journal, snapshots, None, lock, *_acts(disk, directory), began)
 
 
-def _moment(end: LogEnd) -> int:
-    """Terms alone do not tell: a manager that is removed may join again in the same one."""
+def _adoption_number(end: LogEnd) -> int:
+    """Pack a log position into one number. The term is not enough: a manager may rejoin within a term."""
     return (end.term << _INDEX_BITS) + min(end.index, (1 << _INDEX_BITS) - 1)
 
 
 def _acts(
     disk: Disk, directory: Path
-) -> tuple[Callable[[SecretBytes], Keep], Callable[[], None], Callable[[int], None], Callable[[], None]]:
+) -> tuple[Callable[[SecretBytes], KeyWriter], Callable[[], None], Callable[[int], None], Callable[[], None]]:
     """What a Storage does to its directory."""
     return (
-        partial(keeper, disk, directory / _KEYS),
+        partial(key_writer, disk, directory / _KEYS),
         partial(renew, disk, directory),
-        partial(drop_anchor, disk, directory),
-        partial(doubt, disk, directory),
+        partial(write_anchor, disk, directory),
+        partial(invalidate, disk, directory),
     )
 
 
 def has_log(directory: Path, disk: Disk = REAL_DISK) -> bool:
-    """Whether a manager has its part in Raft there already, or what is left of it."""
+    """Report whether the directory contains a journal or a snapshot."""
     if not disk.is_folder(directory):
         return False
     return Segments.exist(disk, directory / "journal") or "snapshot" in disk.names(directory)
 
 
 def fitting(directory: Path, keks: Sequence[SecretBytes], disk: Disk = REAL_DISK) -> SecretBytes:
-    """The one of these key-encryption keys that opens the directory; the last, the newest, if none does."""
+    """Return the key-encryption key that opens the directory, or the last (newest) one if none does."""
     for kek in reversed(keks):
         with suppress(FailedPrecondition, FileNotFoundError):
             load_data_keys(disk, directory / _KEYS, kek)
@@ -157,8 +172,11 @@ def fitting(directory: Path, keks: Sequence[SecretBytes], disk: Disk = REAL_DISK
 def open_existing(
     directory: Path, kek: SecretBytes, disk: Disk = REAL_DISK, layout: Layout = LAYOUT
 ) -> Storage:
-    """What is on disk, checked. Internal for damage: a manager that starts with less than it promised to keep
-    could make the whole swarm forget. FailedPrecondition for a wrong key, or a second process."""
+    """Open and verify an existing directory. Raise FailedPrecondition for a wrong key or a directory in use.
+
+    Raise Internal for damage: a manager that starts without entries it acknowledged could make the whole
+    swarm lose them.
+    """
     if not disk.is_folder(directory):
         raise damaged(directory, "is missing")
     lock = _lock(disk, directory)
@@ -167,13 +185,13 @@ def open_existing(
         snapshots = SnapshotFile(disk, directory / "snapshot", keys)
         snapshot = snapshots.read()
         remove_unfinished(disk, directory)
-        disk.sync_folder(directory)  # or a power cut could bring an older one back, after the log is cut
+        disk.sync_folder(directory)  # or a power loss could restore an older snapshot after compaction
         journal = Journal.open(disk, directory / "journal", keys, snapshot, layout)
         alone = len(journal.members()) <= 1
-        copied = is_copy(disk, directory) or (alone and is_after_a_boot(disk, directory))
+        copied = is_copy(disk, directory) or (alone and has_rebooted(disk, directory))
         began = since(disk, directory)
         if not copied:
-            drop_anchor(disk, directory, began)
+            write_anchor(disk, directory, began)
     except BaseException:
         lock.close()
         raise
@@ -184,8 +202,10 @@ def open_existing(
 
 
 def create_from(directory: Path, kek: SecretBytes, me: Member, state: bytes, index: int) -> None:
-    """A log of this one member that starts with a state as of `index` (3 or more). Whoever is stopped in here
-    must start again with an empty directory. FailedPrecondition as `create`."""
+    """Create a single-member directory whose log starts with `state` at `index` (at least 3).
+
+    After a crash in here, start again with an empty directory. Raise FailedPrecondition like `create`.
+    """
     stored = create(directory, kek, [me])
     try:
         stored.journal.set_vote(_FIRST_TERM, None)
@@ -195,9 +215,9 @@ def create_from(directory: Path, kek: SecretBytes, me: Member, state: bytes, ind
 
 
 def restart_from(stored: Storage, me: Member, state: bytes, index: int) -> None:
-    """Put this state, as of `index`, in place of all of the log, with `me` as the only member.
+    """Replace the whole log with `state` at `index`, and make `me` the only member.
 
-    `index` is 2 or more above the log's end. Durable at one stroke: that of replacing the snapshot.
+    `index` must be at least 2 above the log's end. Replacing the snapshot file makes the change atomic.
     """
     term = stored.journal.term
     previous, last = (Entry(bytes([NO_OP]), at, term) for at in (index - 1, index))
@@ -207,19 +227,19 @@ def restart_from(stored: Storage, me: Member, state: bytes, index: int) -> None:
     stored.snapshots.write(snapshot)
     stored.journal.install(snapshot)
     stored.journal.sync()
-    stored.settle(term)  # the operator's word: what else there was counts no more
+    stored.mark_current(term)  # the operator chose this state, so no recovery is needed
 
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """Bytes on disk."""
+    """The disk usage of the journal and the snapshot."""
 
     journal_bytes: int
     snapshot_bytes: int
 
 
 def sizes(directory: Path) -> Sizes:
-    """The sizes of a directory in use. Files may appear and disappear meanwhile."""
+    """Return the disk usage of a Raft directory, tolerating files that appear or disappear meanwhile."""
     return Sizes(_bytes_of(directory.glob("journal")), _bytes_of(directory.glob("snapshot")))
 
 
@@ -236,5 +256,5 @@ def _lock(disk: Disk, directory: Path) -> Lock:
         return disk.lock(directory / "lock")
     except BlockingIOError:
         raise FailedPrecondition(
-            f"another process uses {directory}", hint="Is swarmnet-manager running already? Stop it first."
+            f"another process uses {directory}", hint="Stop the other swarmnet-manager first."
         ) from None

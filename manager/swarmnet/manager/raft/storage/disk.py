@@ -1,4 +1,4 @@
-"""All that Raft asks of a disk; files that are as before or as wanted, whatever moment the power goes."""
+"""The disk interface of Raft's storage, its real implementation, and atomic file replacement."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ T = TypeVar("T")
 _RESERVE: Final = 8
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _NO_DESCRIPTOR: Final = (errno.EMFILE, errno.ENFILE)
-"""The process has as many files open as it may, or the machine has."""
+"""The errors for reaching the process's or the system's limit of open files."""
 
 
 class File(Protocol):
-    """An open file. Written but not synced bytes may be there after a power cut, in part, or not at all.
+    """An open file. After a power loss, unsynced writes may be complete, partial or missing.
 
-    OSError from `sync` says that nothing is known of the file any more: stop using it.
+    If `sync` raises OSError, the file's state is unknown: stop using it.
     """
 
     def write(self, offset: int, data: bytes) -> None: ...
     def allocate(self, size_bytes: int) -> None:
-        """Make the file at least this long, zeros, and have room on the disk for all of it."""
+        """Extend the file with zeros to at least this size, and reserve disk space for all of it."""
 
     def truncate(self, size_bytes: int) -> None: ...
     def sync(self) -> None: ...
@@ -36,44 +36,47 @@ class File(Protocol):
 
 
 class Lock(Protocol):
-    """Held until `close`, or until the process ends."""
+    """A file lock, held until `close` or until the process exits."""
 
     def close(self) -> None: ...
 
 
 class Disk(Protocol):
-    """Every method raises OSError as the system call does. Names are durable once their folder is synced."""
+    """The file system operations that Raft uses. Each raises OSError like its system call.
+
+    Directory entries are durable once the directory is synced.
+    """
 
     def make_folder(self, path: Path) -> None:
-        """Make it (mode 0700) and what is above it, durably, if it is not there."""
+        """Durably create a directory and its missing parents, with mode 0700."""
 
     def is_folder(self, path: Path) -> bool: ...
     def names(self, folder: Path) -> list[str]: ...
     def read(self, path: Path) -> bytes: ...
     def create(self, path: Path) -> File:
-        """A new, empty file (mode 0600), in place of what has that name."""
+        """Create an empty file with mode 0600, truncating any existing one."""
 
     def open(self, path: Path) -> File:
-        """An existing file, to change it."""
+        """Open an existing file for writing."""
 
     def rename(self, path: Path, to: Path) -> None: ...
     def remove(self, path: Path) -> None: ...
     def sync_folder(self, path: Path) -> None: ...
     def free_bytes(self, folder: Path) -> int:
-        """What a process without privileges may still store there."""
+        """Return the space available to an unprivileged process."""
 
     def birth(self, path: Path) -> str:
-        """What this file has, and no copy of it; empty where the file system has no such thing."""
+        """Return an ID that distinguishes the file from any copy, or "" if the file system has none."""
 
     def boot(self) -> str:
-        """Another one each time that the machine is started."""
+        """Return an ID that changes at each boot of the machine."""
 
     def lock(self, path: Path) -> Lock:
-        """Keep every other process out. BlockingIOError when one is in."""
+        """Take an exclusive lock on the file. Raise BlockingIOError if another process holds it."""
 
 
 class RealDisk:
-    """The disk of this machine."""
+    """The `Disk` implementation for the local file system."""
 
     def make_folder(self, path: Path) -> None:
         missing = [each for each in (path, *path.parents) if not each.is_dir()]
@@ -153,7 +156,7 @@ class _RealFile:
 
 
 _reserve: Final[list[int]] = []
-"""Descriptors for Raft's files when connections have all others: without one a leader could not go on."""
+"""Spare descriptors, so that Raft can still open files when connections have used up all others."""
 
 
 def _close(descriptor: int) -> None:
@@ -164,8 +167,10 @@ def _close(descriptor: int) -> None:
 
 
 def _with_reserve(call: Callable[[], T]) -> T:
-    """What `call`, which needs a descriptor, returns. Others may be quicker to take the one that is given up
-    for it: then the next one is."""
+    """Run `call`. While it fails for lack of a descriptor, close a spare one and retry.
+
+    Another thread may take the freed descriptor first, so several spares may be needed.
+    """
     while True:
         try:
             return call()
@@ -187,49 +192,48 @@ _UNFINISHED: Final = ".new"
 
 
 def damaged(path: Path, what: str) -> Internal:
-    """The error for a file that cannot be trusted; starting without it could lose what others rely on.
+    """Return the error for a damaged Raft file, without which the manager must not start.
 
-    So could an older copy of it, which is why the hint warns of the backup that comes to mind.
+    The hint warns against restoring an older copy, which could lose entries that other managers rely on.
     """
     return Internal(
         f"{path} {what}",
-        hint="Do not put an older copy in its place: it lacks what this manager has promised since. While "
-        "other managers lead the swarm, remove this one there with `swarmnet node rm --force`, move its "
-        "state directory away, and join again. If it was the only one, move it away, too, and `swarmnet "
-        "swarm restore` the newest backup: what changed after that is lost.",
+        hint="Do not replace it with an older copy, which lacks this manager's later votes and entries. If "
+        "other managers have a leader, run `swarmnet node rm --force` there for this manager, move its "
+        "state directory away, and join again. If it was the only manager, move the directory away and run "
+        "`swarmnet swarm restore` with the newest backup; later changes are lost.",
     )
 
 
 def is_full(error: OSError) -> bool:
-    """Whether it says that there is no room, or no file descriptor, for now; everything else says that the
-    disk cannot be relied on."""
+    """Report whether the error is a temporary lack of space or descriptors. Any other error is fatal."""
     return error.errno in (errno.ENOSPC, errno.EDQUOT, *_NO_DESCRIPTOR)
 
 
 def replace_file(disk: Disk, path: Path, data: bytes) -> None:
-    """Give `path` this content, durably: new file, sync, rename, sync of the folder. If full, as before."""
-    fresh = path.with_name(path.name + _UNFINISHED)
-    file = disk.create(fresh)
+    """Replace a file atomically and durably. If the disk is full, the old file is left unchanged."""
+    temporary = path.with_name(path.name + _UNFINISHED)
+    file = disk.create(temporary)
     try:
         file.write(0, data)
         file.sync()
-        disk.rename(fresh, path)
+        disk.rename(temporary, path)
     except OSError as error:
         if is_full(error):
-            disk.remove(fresh)
+            disk.remove(temporary)
         raise
     finally:
         file.close()
     try:
         disk.sync_folder(path.parent)
-    except OSError as error:  # whatever the reason: it is no longer as before
+    except OSError as error:  # never report this as a full disk: the file has changed
         raise OSError(
-            errno.EIO, f"replaced, and perhaps not for good: {error.strerror}", str(path)
+            errno.EIO, f"file was replaced but may not be durable: {error.strerror}", str(path)
         ) from error
 
 
 def remove_unfinished(disk: Disk, folder: Path) -> None:
-    """Give back the room of what a crash left of `replace_file`."""
+    """Delete the temporary files that a crash in `replace_file` left behind."""
     for name in disk.names(folder):
         if name.endswith(_UNFINISHED):
             disk.remove(folder / name)

@@ -1,10 +1,10 @@
-"""What was taken out of the state becomes unreadable on this manager's disk, too.
+"""Cryptographic erasure: makes data that was deleted from the state unreadable on this manager's disk.
 
-    renew       a new data key seals every frame and snapshot from here on
-    compact     a snapshot without the secret lets go of all that older keys sealed
-    destroy     the old keys are no longer kept: whatever is left of those frames is noise
+    renew       a new data key encrypts all further frames and snapshots
+    compact     a snapshot without the deleted data replaces everything under older keys
+    destroy     the old keys are deleted, so any remains of their frames cannot be decrypted
 
-Each step shows on disk, so that a manager that was stopped in between goes on with the next one.
+Each step is visible on disk, so a restarted manager continues with the next one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _RETRY_S: Final = 10.0
 
 
 class Erasure:
-    """Raft's thread only. There are never more than two data keys."""
+    """Rotates the data key and destroys the old one. At most two keys exist. Raft thread only."""
 
     def __init__(
         self, keys: DataKeys, journal: Journal, snapshots: Compaction, clock: Callable[[], float]
@@ -36,22 +36,22 @@ class Erasure:
         self._retry_at = 0.0
 
     def begin(self, applied_index: int) -> None:
-        """Make all unreadable that was taken out of the state up to here; nothing while another one goes on,
-        or shortly after there was no room.
+        """Create a new data key, to erase everything deleted up to `applied_index`.
 
-        OSError when nothing is known of the disk any more.
+        Do nothing during another rotation or shortly after the disk was full. Raise OSError if the disk
+        fails.
         """
         if not self._keys.old and self._clock() >= self._retry_at:
             self._unless_full(lambda: self._keys.renew(applied_index))
 
     def step(self, applied_index: int) -> bool:
-        """Do what can be done now; True asks for a snapshot. OSError as `begin`."""
+        """Run the rotation's next step. Return True if it needs a snapshot. May raise OSError."""
         if not self._keys.old or self._clock() < self._retry_at:
             return False
         newest = self._keys.newest
         if (since := self._journal.sealed_since(newest)) is None:
-            if not self._journal.seal_anew():
-                self._put_off()
+            if not self._journal.roll_segment():
+                self._retry_later()
         elif self._snapshots.newest < since - 1:
             return applied_index >= since - 1
         elif self._snapshots.sealed_under != newest.number:
@@ -59,19 +59,19 @@ class Erasure:
         elif self._journal.oldest_key is not newest:
             self._journal.drop_covered()
         else:
-            self._unless_full(self._keys.forget_old)
+            self._unless_full(self._keys.destroy_old)
             log.info("old data keys destroyed", made_at=newest.made_at)
         return False
 
     def _unless_full(self, write: Callable[[], None]) -> None:
-        """Without room it is tried again; until then what is to be erased stays."""
+        """Run `write`. If the disk is full, schedule a retry; the deleted data stays readable until then."""
         try:
             write()
         except OSError as error:
             if not is_full(error):
                 raise
-            self._put_off()
+            self._retry_later()
 
-    def _put_off(self) -> None:
+    def _retry_later(self) -> None:
         self._retry_at = self._clock() + _RETRY_S
-        log.error("no room to replace the data key", retry_in_s=_RETRY_S)
+        log.error("no disk space to rotate the data key", retry_in_s=_RETRY_S)

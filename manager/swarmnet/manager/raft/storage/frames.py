@@ -1,11 +1,11 @@
-"""What a segment of the journal looks like: a header, then sealed frames, then zeros.
+"""The format of a journal segment: a header, then encrypted frames, then zeros.
 
     header   magic (16) · file id (16) · sequence (8) · first index (8) · number of its data key (8)
     frame    magic (4) · length (4) · CRC-32 of length and body (4) · body: AES-256-GCM under that data key
 
-A frame is written only after the one before it was synced, so a crash can tear the last frame and no other: a
-bad frame at the end is cut off (nobody was promised anything about it), a bad frame with a good one after it
-is damage, and is refused. Header and place are sealed in, so no frame can be moved or come from another file.
+A frame is written only after the previous one was synced, so a crash can tear only the last frame. A bad last
+frame was never acknowledged and is discarded. A bad frame followed by a good one is damage and is rejected.
+The header and the frame number are authenticated, so a frame cannot be moved within or between files.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ FRAME_OVERHEAD_BYTES: Final = _FRAME.size + NONCE_BYTES + TAG_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """`file_id` is random, `sequence` counts segments from 1, `first_index` of the first new entry; `key` is
-    the number of the data key that seals all of its frames."""
+    """A segment's header.
+
+    `file_id` is random, `sequence` counts segments from 1, `first_index` is the index of the first new entry,
+    and `key` is the number of the data key that encrypts the frames.
+    """
 
     file_id: bytes
     sequence: int
@@ -42,20 +45,23 @@ class Header:
     def encode(self) -> bytes:
         return _HEADER.pack(_MAGIC, self.file_id, self.sequence, self.first_index, self.key)
 
-    def seal(self, key: DataKey, place: int, body: bytes) -> bytes:
-        """The frame number `place` of this segment."""
-        sealed = key.seal(body, self.context(place))
+    def seal(self, key: DataKey, position: int, body: bytes) -> bytes:
+        """Encrypt `body` and encode it as frame number `position` of this segment."""
+        sealed = key.seal(body, self.context(position))
         length = _LENGTH.pack(len(sealed))
         return _FRAME.pack(_FRAME_MAGIC, len(sealed), zlib.crc32(sealed, zlib.crc32(length))) + sealed
 
-    def context(self, place: int) -> bytes:
-        return self.encode() + place.to_bytes(8, "little")
+    def context(self, position: int) -> bytes:
+        return self.encode() + position.to_bytes(8, "little")
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A segment's frames, opened. The last one starts at byte `last_start` and ends at `end`; `used_end` is
-    behind the last byte that is not zero: more than `end` when a frame was torn."""
+    """A segment's decrypted frames.
+
+    The last frame spans the bytes `last_start` to `end`. `used_end` follows the last non-zero byte, and
+    exceeds `end` if a frame was torn.
+    """
 
     header: Header
     key: DataKey
@@ -66,12 +72,12 @@ class Content:
 
 
 def read(path: Path, raw: bytes, keys: DataKeys) -> Content:
-    """What the segment in `path`, of these bytes, holds. Internal for damage, or another key."""
+    """Parse and decrypt the bytes of the segment at `path`. Raise Internal for damage or a wrong key."""
     if not raw.startswith(_MAGIC) or len(raw) < _HEADER.size:
-        raise damaged(path, "is damaged at byte 0: it does not start as a segment of a journal does")
+        raise damaged(path, "is damaged at byte 0: it has no journal segment header")
     header = Header(*_HEADER.unpack_from(raw)[1:])
     if (key := keys.get(header.key)) is None:
-        raise damaged(path, f"was sealed with data key {header.key}, which is not (or no longer) there")
+        raise damaged(path, f"was sealed with data key {header.key}, which is missing")
     bodies: list[bytes] = []
     start = end = _HEADER.size
     while (sealed := _body_at(raw, end)) is not None:
@@ -83,12 +89,12 @@ def read(path: Path, raw: bytes, keys: DataKeys) -> Content:
     _check_torn(path, raw, end)
     if not bodies:
         raise damaged(path, f"is damaged at byte {end}: its first frame cannot be read")
-    is_clean = raw.endswith(bytes(len(raw) - end))  # as after most stops, and ten times as fast to tell
+    is_clean = raw.endswith(bytes(len(raw) - end))  # the usual case, and ten times faster than rstrip
     return Content(header, key, bodies, start, end, end if is_clean else len(raw.rstrip(b"\0")))
 
 
 def _body_at(raw: bytes, offset: int) -> bytes | None:
-    """The sealed body of the frame at `offset`, or None when there is no whole and correct frame."""
+    """Return the encrypted body of the frame at `offset`, or None if it is incomplete or corrupt."""
     if offset + _FRAME.size > len(raw):
         return None
     magic, length, crc = _FRAME.unpack_from(raw, offset)
@@ -100,7 +106,7 @@ def _body_at(raw: bytes, offset: int) -> bytes | None:
 
 
 def _check_torn(path: Path, raw: bytes, end: int) -> None:
-    """A bad frame at `end` may be cut off only if no good one follows it."""
+    """Raise Internal if a valid frame follows the bad one at `end`, which then is not just a torn write."""
     candidate = end
     while (candidate := raw.find(_FRAME_MAGIC, candidate + 1)) >= 0:
         if _body_at(raw, candidate) is not None:

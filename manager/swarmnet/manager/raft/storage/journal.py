@@ -1,7 +1,8 @@
-"""Raft's log and promises on disk: entries, term, vote.
+"""Raft's write-ahead log: entries, the current term and the vote.
 
-Changes are gathered in memory; `sync` makes all of them durable as one frame. Nobody may be told of a change
-before that. What a durable snapshot covers leaves memory at once, and the disk by whole segments.
+Changes are buffered in memory until `sync` makes them durable as one frame; no peer may learn of a change
+before that. Entries covered by a durable snapshot leave memory immediately, and leave the disk in whole
+segments.
 """
 
 from __future__ import annotations
@@ -23,21 +24,20 @@ from swarmnet.manager.raft.storage.segments import Layout, Segments
 LAYOUT: Final = Layout()
 _RECORD_OVERHEAD_BYTES: Final = 64
 _IN_SNAPSHOT: Final = 2
-"""After a log was cut, its first two entries come from the snapshot: the snapshot's last entry and the one
-before."""
+"""After compaction, the log's first two entries come from the snapshot: its last entry and the one before."""
 assert LAYOUT.frame_bytes // 2 > MAX_COMMAND_BYTES + _RECORD_OVERHEAD_BYTES
 
 
 class Journal:
-    """Not for two threads at once. After an OSError of `sync` nothing is known of the disk: stop the process.
+    """The Raft log, in memory and on disk. Not thread-safe. If `sync` raises OSError, stop the process.
 
-    `entries` is never empty. `term` and `vote` are as last set, durable or not. `base` is who the members
-    were as of the first entry.
+    `entries` is never empty. `term` and `vote` may not be durable yet. `base` holds the members as of the
+    first entry.
     """
 
     def __init__(self, disk: Disk, folder: Path, segments: Segments, layout: Layout) -> None:
         self.entries: list[Entry] = []
-        self._changes: list[Entry] = []  # of members, among the entries
+        self._changes: list[Entry] = []  # the membership changes among the entries
         self.term = 0
         self.vote: str | None = None
         self.commit_index = FIRST_INDEX
@@ -54,7 +54,7 @@ class Journal:
         self._claimed_bytes = 0
         self._dirty = False
         self._shortened = False
-        self._tells_remembered = False
+        self._remembered_changed = False
         self._next_index = segments.first_index
         self._restarted_after: int | None = None
 
@@ -69,7 +69,7 @@ class Journal:
         *,
         joined_at: LogEnd | None = None,
     ) -> Journal:
-        """A new log, durable on return; of a joiner if it `joined_at` an entry of others' (member.Joined)."""
+        """Durably create a new log. A joining manager passes `joined_at` (member.Joined)."""
         first = raft.RaftJournalRecord(entry=entries.to_proto(FIRST_ENTRY))
         head = raft.RaftJournalFrame(
             commit_index=FIRST_INDEX, members=member.to_proto(members), records=[first]
@@ -90,9 +90,10 @@ class Journal:
         snapshot: raft.RaftSnapshot | None,
         layout: Layout = LAYOUT,
     ) -> Journal:
-        """The log as last synced, from where `snapshot` (the durable one) ends.
+        """Load the log as last synced, starting at the end of the durable `snapshot`.
 
-        Internal when it is missing, damaged, sealed with another key, or starts after the snapshot's end.
+        Raise Internal if the log is missing, damaged, encrypted with another key, or starts after the
+        snapshot.
         """
         segments, frames = Segments.open(disk, folder, keys, layout)
         journal = cls(disk, folder, segments, layout)
@@ -117,52 +118,52 @@ class Journal:
 
     @property
     def complete(self) -> bool:
-        """Whether it holds the entry at which this manager joined."""
-        return self.end.holds_all_of(self.joined_at)
+        """True if the log has reached the entry at which this manager joined or recovered."""
+        return self.end.is_at_least(self.joined_at)
 
     def join_at(self, end: LogEnd) -> None:
-        """This manager may have forgotten what it promised up to there (member.Joined)."""
+        """Set the position that the log must reach before this manager campaigns (member.Joined)."""
         self.joined_at, self._dirty = end, True
 
     def remember(self, ages: Mapping[str, Age]) -> None:
-        """How far other managers are. It is written with whatever comes next."""
-        self.remembered, self._tells_remembered = ages, True
+        """Save the peers' ages with the next write, for rollback detection."""
+        self.remembered, self._remembered_changed = ages, True
 
     @property
     def written(self) -> int:
-        """Grows with all that is on disk (member.Age)."""
+        """A counter that grows with each durable write (member.Age)."""
         return self._segments.written
 
     @property
     def written_at_start(self) -> int:
-        """`written` when it was opened."""
+        """The value of `written` when the journal was opened."""
         return self._segments.written_at_start
 
     @property
     def dirty(self) -> bool:
-        """Whether `sync` has something to write."""
+        """True if there are unsynced changes."""
         return self._dirty
 
     def sealed_since(self, key: DataKey) -> int | None:
-        """All entries that older keys sealed are below this index; None while `key` sealed nothing."""
+        """Return the index below which all entries under older keys lie, or None if `key` is still unused."""
         return self._segments.sealed_since(key)
 
     @property
     def oldest_key(self) -> DataKey:
-        """The oldest key that something in the journal is still sealed with."""
+        """The oldest data key that still encrypts part of the journal."""
         return self._segments.oldest_key
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None when the log does not hold it (any more)."""
-        place = index - self.first.index if self.entries else -1
-        return self.entries[place].term if 0 <= place < len(self.entries) else None
+        """Return the term of the entry at `index`, or None if the log does not hold it."""
+        offset = index - self.first.index if self.entries else -1
+        return self.entries[offset].term if 0 <= offset < len(self.entries) else None
 
     def after(self, index: int) -> list[Entry]:
-        """The entries behind `index`."""
+        """Return the entries after `index`."""
         return self.entries[max(0, index + 1 - self.first.index) :]
 
     def admission_of(self, node_id: str) -> LogEnd:
-        """The entry that made this one a member last, or a committed one behind it."""
+        """Return the position of the entry that last added a member, or else the log's start."""
         for entry in reversed(self.entries):
             change = entries.change_of(entry)
             if change is not None and not change.remove and change.member.node_id == node_id:
@@ -170,7 +171,7 @@ class Journal:
         return LogEnd(self.first.term, self.first.index)
 
     def members(self, index: int | None = None) -> dict[str, Member]:
-        """Who the members are by the log up to `index`, or by all of it."""
+        """Return the members as of entry `index`, or as of the end of the log."""
         members = dict(self.base)
         for entry in self._changes:
             if self.first.index < entry.index <= (self.last.index if index is None else index):
@@ -184,26 +185,26 @@ class Journal:
 
     @property
     def full(self) -> bool:
-        """Whether there is no room for the largest command."""
-        return not self.has_room(min(MAX_COMMAND_BYTES, self._frame_bytes))
+        """True if the disk has no space for a command of the maximum size."""
+        return not self.has_space(min(MAX_COMMAND_BYTES, self._frame_bytes))
 
-    def has_room(self, size_bytes: int, entries: int = 1) -> bool:
-        """Whether entries of `size_bytes` in all can be stored, beside what was claimed."""
+    def has_space(self, size_bytes: int, entries: int = 1) -> bool:
+        """Report whether entries totalling `size_bytes` fit on the disk besides the reserved space."""
         taken = self._unsynced_bytes + self._claimed_bytes
-        return self._segments.has_room(taken + size_bytes + entries * _RECORD_OVERHEAD_BYTES)
+        return self._segments.has_space(taken + size_bytes + entries * _RECORD_OVERHEAD_BYTES)
 
     def claim(self, size_bytes: int) -> None:
-        """Keep room for a command that will be appended, until `release`. ResourceExhausted: no room."""
-        if not self.has_room(size_bytes):
+        """Reserve space for a command until `release`. Raise ResourceExhausted if the disk is full."""
+        if not self.has_space(size_bytes):
             free, needed = self._disk.free_bytes(self._folder), self._segments.segment_bytes
             raise ResourceExhausted(
                 f"the disk is full: {self._folder} has {free} bytes free, {needed} are needed",
-                hint="Free space there: writing goes on by itself. Nothing is lost.",
+                hint="Free space there. Writes resume automatically; no data is lost.",
             )
         self._claimed_bytes += size_bytes + _RECORD_OVERHEAD_BYTES
 
     def release(self) -> None:
-        """What was claimed room for is appended, or never will be."""
+        """Release all space reserved by `claim`."""
         self._claimed_bytes = 0
 
     def append(self, entry: Entry) -> None:
@@ -214,24 +215,24 @@ class Journal:
         self._record(entry)
 
     def truncate(self, index: int) -> None:
-        """Drop `index` and all after it."""
-        place = index - self.first.index
-        if 0 < place < len(self.entries):
-            self._drop_from(place)
+        """Drop the entry at `index` and all later ones."""
+        offset = index - self.first.index
+        if 0 < offset < len(self.entries):
+            self._drop_from(offset)
             self._record(raft.RaftJournalRecord(truncate_from=index))
 
     def trim(self, index: int) -> None:
-        """Drop all before `index`, which a durable snapshot holds."""
-        place = index - self.first.index
-        if 0 < place < len(self.entries):
+        """Drop the entries before `index`, which a durable snapshot covers."""
+        offset = index - self.first.index
+        if 0 < offset < len(self.entries):
             self.base = self.members(index)
-            self._become(self.entries[place:])
+            self._set_entries(self.entries[offset:])
 
     def install(self, snapshot: raft.RaftSnapshot) -> None:
-        """Start the log at the two last entries of a durable snapshot, keeping what follows them here if it
-        fits on.
+        """Restart the log at a durable snapshot's last two entries, keeping later entries that follow on.
 
-        What is kept may not be what the leader has: it was acknowledged, and stays until a leader cuts it.
+        The kept entries may differ from the leader's, but they were acknowledged, so only a leader may
+        truncate them.
         """
         previous, last = entries.from_proto(snapshot.previous), entries.from_proto(snapshot.last)
         if self.term_at(last.index) == last.term:
@@ -243,14 +244,14 @@ class Journal:
             self._record(raft.RaftJournalRecord(restart_after=last.index))
         self.commit_index = max(self.commit_index, last.index)
         self.base = member.from_proto(snapshot.members)
-        self._become([previous, last, *tail])
+        self._set_entries([previous, last, *tail])
 
     def set_vote(self, term: int, vote: str | None) -> None:
         self.term, self.vote = term, vote
         self._dirty = True
 
     def sync(self) -> None:
-        """Make everything so far durable. OSError when it could not be."""
+        """Make all changes durable. Raise OSError on failure."""
         if self._dirty:
             for frame in self._frames():
                 self._segments.append(frame)
@@ -259,8 +260,8 @@ class Journal:
             self._segments.drop_before(self.first.index + _IN_SNAPSHOT)
             self._shortened = False
 
-    def seal_anew(self) -> bool:
-        """Go on under the newest data key; False without room for another segment. OSError as `sync`."""
+    def roll_segment(self) -> bool:
+        """Start a segment under the newest data key. Return False if the disk is full; may raise OSError."""
         if not self._segments.has_spare():
             return False
         self._dirty = True
@@ -268,7 +269,7 @@ class Journal:
         return True
 
     def drop_covered(self) -> None:
-        """Look again for segments that a durable snapshot, which the log was cut at, has all of."""
+        """Delete the segments whose entries are all covered by the durable snapshot."""
         self._shortened = True
         self.sync()
 
@@ -279,7 +280,7 @@ class Journal:
         self._pending.append(record)
         self._dirty = True
 
-    def _become(self, log: list[Entry]) -> None:
+    def _set_entries(self, log: list[Entry]) -> None:
         self.entries = log
         self._changes = [each for each in log if each.command[0] == entries.MEMBERSHIP]
         self.size_bytes = sum(len(each.command) for each in log)
@@ -291,14 +292,14 @@ class Journal:
         if entry.command[0] == entries.MEMBERSHIP:
             self._changes.append(entry)
 
-    def _drop_from(self, place: int) -> None:
-        self.size_bytes -= sum(len(each.command) for each in self.entries[place:])
-        del self.entries[place:]
+    def _drop_from(self, offset: int) -> None:
+        self.size_bytes -= sum(len(each.command) for each in self.entries[offset:])
+        del self.entries[offset:]
         end = self.last.index if self.entries else 0
         self._changes = [each for each in self._changes if each.index <= end]
 
     def _frames(self) -> Iterator[raft.RaftJournalFrame]:
-        """What is pending, cut into frames that are not too large, each to be synced by itself."""
+        """Yield the pending records as frames of limited size, each of which is synced separately."""
         frame, size = self._frame(), 0
         for record in self._pending:
             if size > self._frame_bytes:
@@ -316,8 +317,8 @@ class Journal:
         frame = raft.RaftJournalFrame(term=self.term, vote=self.vote or "", commit_index=self.commit_index)
         if not self.complete:
             frame.joined_at.CopyFrom(member.end_message(self.joined_at))
-        if self._tells_remembered:
-            self._tells_remembered = False
+        if self._remembered_changed:
+            self._remembered_changed = False
             for node_id, age in self.remembered.items():
                 frame.remembered[node_id].CopyFrom(age_message(age))
         return frame
@@ -350,14 +351,14 @@ class Journal:
             case _:
                 entry = entries.from_proto(record.entry)
                 if self._next_index != entry.index:
-                    raise ValueError(f"entry {entry.index} stands where entry {self._next_index} should")
+                    raise ValueError(f"found entry {entry.index}, expected entry {self._next_index}")
                 self._add(entry)
                 self._next_index = entry.index + 1
 
     def _start_from(self, snapshot: raft.RaftSnapshot | None) -> None:
-        """Put the snapshot's end before what was replayed: the process may have died between the two."""
+        """Join the replayed log to the snapshot. A crash may have happened between writing the two."""
         before = self._begins_at - 1 if self._restarted_after is None else self._restarted_after
-        self._check_reaches(before, 0 if snapshot is None else snapshot.last.index)
+        self._check_no_gap(before, 0 if snapshot is None else snapshot.last.index)
         if snapshot is None:
             if not self.entries:
                 raise damaged(self._folder, "is damaged: it holds no entry")
@@ -368,10 +369,10 @@ class Journal:
 
     @property
     def _begins_at(self) -> int:
-        """The index of the first entry, or that of the one that comes next."""
+        """The index of the first entry, or of the next entry if the log is empty."""
         return self.entries[0].index if self.entries else self._next_index
 
-    def _check_reaches(self, start: int, covered: int) -> None:
+    def _check_no_gap(self, start: int, covered: int) -> None:
         if start > covered:
-            what = f"lacks entries {covered + 1} to {start}: an old or no snapshot is with it"
-            raise damaged(self._folder, what)
+            problem = f"lacks entries {covered + 1} to {start}: its snapshot is missing or too old"
+            raise damaged(self._folder, problem)

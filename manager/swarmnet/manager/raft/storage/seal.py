@@ -1,8 +1,8 @@
-"""The data keys that seal a manager's journal and snapshots, in a file sealed under the key-encryption key.
+"""The data keys that encrypt a manager's journal and snapshots, stored under the key-encryption key.
 
-The newest seals what is written, all of them open. A new one is made when something that was taken out of the
-state is to become unreadable: once nothing on disk is sealed under the ones before it, they are destroyed.
-Changing the key-encryption key seals this one small file again, not the log.
+The newest key encrypts; all keys decrypt. A new key is created when deleted data must become unreadable, and
+older keys are destroyed once nothing on disk uses them. Changing the key-encryption key rewrites only the
+small key file, not the log.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ _FILE: Final = struct.Struct("<16sI")
 
 
 class Cipher:
-    """AES-256-GCM with random nonces: good for 2**32 seals (NIST SP 800-38D), more than a manager makes."""
+    """AES-256-GCM with random nonces, safe for 2**32 messages (NIST SP 800-38D): ample for a manager."""
 
     def __init__(self, key: SecretBytes) -> None:
         self._cipher = AESGCM(key.reveal())
 
     def seal(self, plaintext: bytes, context: bytes) -> bytes:
-        """Nonce and ciphertext. `context` says what it is and where it belongs; `open` must name the same."""
+        """Encrypt and return the nonce followed by the ciphertext. `context` is the associated data."""
         nonce = os.urandom(NONCE_BYTES)
         return nonce + self._cipher.encrypt(nonce, plaintext, context)
 
     def open(self, sealed: bytes, context: bytes) -> bytes:
-        """What `seal` was given. cryptography's InvalidTag for another key, context or changed bytes."""
+        """Decrypt the output of `seal`. Raise InvalidTag for a wrong key or context, or modified bytes."""
         return self._cipher.decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], context)
 
 
 class DataKey(Cipher):
-    """`number` is its name, ascending. `made_at`: the last entry that was in the state when it was made."""
+    """A data key. `number` identifies it and ascends; `made_at` is the applied index at its creation."""
 
     def __init__(self, secret: SecretBytes, number: int = 1, made_at: int = 0) -> None:
         super().__init__(secret)
@@ -60,7 +60,7 @@ class DataKey(Cipher):
         return f"<data key {self.number}>"
 
     def seal_in_pieces(self, pieces: Iterable[bytes | memoryview], context: bytes) -> Iterator[bytes]:
-        """What `seal` makes of all of them together, which lets no other thread run until it is done."""
+        """Encrypt like `seal`, but piece by piece, so that other threads can run in between."""
         nonce = os.urandom(NONCE_BYTES)
         encryptor = ciphers.Cipher(algorithms.AES(self.secret.reveal()), modes.GCM(nonce)).encryptor()
         encryptor.authenticate_additional_data(context)
@@ -70,16 +70,16 @@ class DataKey(Cipher):
         yield encryptor.finalize() + encryptor.tag
 
 
-Keep = Callable[[Sequence[DataKey]], None]
-"""Makes them durable, as they are to be."""
+KeyWriter = Callable[[Sequence[DataKey]], None]
+"""Durably stores the complete list of data keys."""
 
 
 class DataKeys:
-    """One thread at a time changes them; any may read. A change counts once `keep` has it."""
+    """A manager's data keys. One thread may change them and any may read. Changes are stored before use."""
 
-    def __init__(self, keys: Sequence[DataKey], keep: Keep) -> None:
+    def __init__(self, keys: Sequence[DataKey], write: KeyWriter) -> None:
         self._keys = tuple(keys)
-        self._keep = keep
+        self._write = write
 
     @property
     def newest(self) -> DataKey:
@@ -87,46 +87,49 @@ class DataKeys:
 
     @property
     def old(self) -> tuple[DataKey, ...]:
-        """Earlier keys that still open something, or did a moment ago."""
+        """The earlier keys, which have not been destroyed yet."""
         return self._keys[:-1]
 
     def get(self, number: int) -> DataKey | None:
         return next((each for each in self._keys if each.number == number), None)
 
     def as_of(self, index: int) -> DataKey:
-        """The newest that may seal a state as of that entry: a younger one must not see what went since."""
+        """Return the newest key that may encrypt the state as of `index`.
+
+        A key created later must not encrypt data that was deleted before its creation.
+        """
         return next((each for each in reversed(self._keys) if each.made_at <= index), self._keys[0])
 
     def renew(self, made_at: int) -> None:
-        """Make one that seals from now on. OSError leaves the old ones."""
-        self._become((*self._keys, DataKey(_fresh(), self.newest.number + 1, made_at)))
+        """Create and store a new key for all further writes. On OSError the keys are unchanged."""
+        self._set_keys((*self._keys, DataKey(_random_key(), self.newest.number + 1, made_at)))
 
-    def forget_old(self) -> None:
-        """Destroy all but the newest: what they sealed can never be read again. OSError: not yet."""
+    def destroy_old(self) -> None:
+        """Destroy all keys but the newest, making their data unreadable. On OSError nothing changes."""
         gone = self.old
-        self._become((self.newest,))
+        self._set_keys((self.newest,))
         for each in gone:
             each.secret.erase()
 
-    def keep_by(self, keep: Keep) -> None:
-        """Keep them in another way from now on. OSError leaves the old one."""
-        keep(self._keys)
-        self._keep = keep
+    def set_writer(self, write: KeyWriter) -> None:
+        """Store the keys with `write`, now and in future. On OSError the previous writer stays in use."""
+        write(self._keys)
+        self._write = write
 
-    def _become(self, keys: tuple[DataKey, ...]) -> None:
-        self._keep(keys)
+    def _set_keys(self, keys: tuple[DataKey, ...]) -> None:
+        self._write(keys)
         self._keys = keys
 
 
 def create_data_keys(disk: Disk, path: Path, kek: SecretBytes) -> DataKeys:
-    """Make the first data key and keep it in `path`, sealed under `kek` (32 bytes)."""
-    keys, keep = [DataKey(_fresh())], keeper(disk, path, kek)
-    keep(keys)
-    return DataKeys(keys, keep)
+    """Create the first data key and store it at `path`, encrypted with the 32-byte `kek`."""
+    keys, write = [DataKey(_random_key())], key_writer(disk, path, kek)
+    write(keys)
+    return DataKeys(keys, write)
 
 
 def load_data_keys(disk: Disk, path: Path, kek: SecretBytes) -> DataKeys:
-    """The data keys in `path`. FailedPrecondition when `kek` is not its key; Internal when it is damaged."""
+    """Load the data keys at `path`. Raise FailedPrecondition for a wrong `kek`, and Internal for damage."""
     raw = disk.read(path)
     if len(raw) < _FILE.size or _FILE.unpack_from(raw) != (_MAGIC, zlib.crc32(raw[_FILE.size :])):
         raise damaged(path, f"holds no sealed data keys: {len(raw)} bytes")
@@ -135,14 +138,14 @@ def load_data_keys(disk: Disk, path: Path, kek: SecretBytes) -> DataKeys:
     except InvalidTag:
         raise FailedPrecondition(
             f"the key-encryption key does not open {path}",
-            hint="Put back the key file of this state directory, or unlock with the swarm's unlock key.",
+            hint="Restore this state directory's key file, or unlock with the swarm's unlock key.",
         ) from None
     keys = [DataKey(SecretBytes(each.secret), each.number, each.made_at) for each in stored.keys]
-    return DataKeys(keys, keeper(disk, path, kek))
+    return DataKeys(keys, key_writer(disk, path, kek))
 
 
-def keeper(disk: Disk, path: Path, kek: SecretBytes) -> Keep:
-    """Keeps them in `path`, sealed under `kek`."""
+def key_writer(disk: Disk, path: Path, kek: SecretBytes) -> KeyWriter:
+    """Return a function that stores data keys at `path`, encrypted with `kek`."""
     return partial(_store, disk, path, kek)
 
 
@@ -157,5 +160,5 @@ def _store(disk: Disk, path: Path, kek: SecretBytes, keys: Sequence[DataKey]) ->
     replace_file(disk, path, _FILE.pack(_MAGIC, zlib.crc32(sealed)) + sealed)
 
 
-def _fresh() -> SecretBytes:
+def _random_key() -> SecretBytes:
     return SecretBytes(os.urandom(KEY_BYTES))

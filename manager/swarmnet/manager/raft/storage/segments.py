@@ -1,11 +1,11 @@
-"""The journal's files: segments, appended to one after the other, dropped whole at the front.
+"""The journal's segment files, which are filled in order and deleted whole from the front.
 
-A segment takes its full size on the disk before it is used, so that an append inside it needs no new room and
-one cheap fdatasync. A new one starts with the file id and the number of frames of the one before it, and only
-when it is durable does a last frame close that one: whatever is missing, cut or of another log shows.
+A segment is preallocated, so an append needs no new space and only a cheap fdatasync. Each segment starts
+with the file ID and frame count of its predecessor, which gets a closing frame only after the new segment is
+durable. This reveals a segment that is missing, truncated or from another log.
 
-What entries may fill ends `reserve_bytes` before the end of a segment. When the disk has no room for another
-segment, terms and votes still find theirs there.
+Entries leave the last `reserve_bytes` of a segment unused, so that terms and votes can still be written when
+the disk has no space for another segment.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ _CLOSING_BYTES: Final = 256
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})")
 _SPARE: Final = "spare-"
 _FRAMES_BITS: Final = 32
-"""More frames than a segment has bytes."""
+"""The bits of `written` that count frames: more than a segment can hold."""
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """`segment_bytes` is what a segment takes, `reserve_bytes` what entries leave of it; no frame has
-    `frame_bytes`."""
+    """The journal's size limits: of a segment, of its reserve for terms and votes, and of a frame."""
 
     segment_bytes: int = 8 * 1024 * 1024
     reserve_bytes: int = 256 * 1024
@@ -48,13 +47,13 @@ class Layout:
 
     @property
     def usable_bytes(self) -> int:
-        """What certainly fits into a new segment, however the frames come."""
+        """The number of bytes that always fit into a new segment, whatever the frame sizes."""
         return self.limit - self.frame_bytes
 
 
 @dataclass(slots=True)
 class _Segment:
-    """Every entry of the segments before it that still counts is below `first`."""
+    """A segment on disk. All live entries of earlier segments have an index below `first`."""
 
     path: Path
     header: Header
@@ -66,18 +65,17 @@ class _Segment:
 
 @dataclass
 class Segments:
-    """Not for two threads at once. After an OSError of `append` nothing is known of the end of the last
-    segment: stop the process."""
+    """The segment files of one journal. Not thread-safe. If `append` raises OSError, stop the process."""
 
     _disk: Disk
     _folder: Path
     _keys: DataKeys
     _layout: Layout
-    _held: list[_Segment]
+    _segments: list[_Segment]
     _file: File
     _next_index: int
     written_at_start: int = 0
-    """`written` when they were opened."""
+    """The value of `written` when the journal was opened."""
     _spares: list[Path] = field(default_factory=list)
     _numbers: Iterator[int] = field(default_factory=count)
 
@@ -89,20 +87,23 @@ class Segments:
     def create(
         cls, disk: Disk, folder: Path, keys: DataKeys, head: raft.RaftJournalFrame, layout: Layout
     ) -> Segments:
-        """A new journal that starts with `head`, durable on return."""
+        """Durably create a journal whose first frame is `head`."""
         disk.make_folder(folder)
         head.start.SetInParent()
         header = Header(os.urandom(16), 1, 1, keys.newest.number)
         segment, file = _start(disk, _allocate(disk, folder, 0, layout), header, keys.newest, head)
         segments = cls(disk, folder, keys, layout, [segment], file, 1)
-        segments._note(head)
+        segments._track_indexes(head)
         return segments
 
     @classmethod
     def open(
         cls, disk: Disk, folder: Path, keys: DataKeys, layout: Layout
     ) -> tuple[Segments, list[tuple[Path, raft.RaftJournalFrame]]]:
-        """The journal and its frames in order, a torn end cut off. Internal for damage or another key."""
+        """Open a journal and return it with its frames in order, discarding a torn last frame.
+
+        Raise Internal for damage or a wrong key.
+        """
         if not cls.exist(disk, folder):
             raise damaged(folder, "is missing, or holds no segment of a journal")
         paths = sorted(folder / name for name in disk.names(folder) if _NAME.fullmatch(name))
@@ -113,15 +114,15 @@ class Segments:
         _check_chain(paths, contents, frames)
         start = contents[0].header.first_index
         segments = cls(disk, folder, keys, layout, [], disk.open(paths[-1]), start)
-        for path, content, some in zip(paths, contents, frames, strict=True):
+        for path, content, segment_frames in zip(paths, contents, frames, strict=True):
             header = content.header
-            segments._held.append(
-                _Segment(path, header, content.key, len(some), content.end, header.first_index)
+            segments._segments.append(
+                _Segment(path, header, content.key, len(segment_frames), content.end, header.first_index)
             )
-            for frame in some:
-                segments._note(frame)
+            for frame in segment_frames:
+                segments._track_indexes(frame)
         segments.written_at_start = segments.written
-        segments._settle(contents[-1], frames)
+        segments._recover(contents[-1], frames)
         return segments, [
             (path, frame) for path, content in zip(paths, frames, strict=True) for frame in content
         ]
@@ -132,27 +133,27 @@ class Segments:
 
     @property
     def first_index(self) -> int:
-        """The first entry that is still there has it, or the next one will."""
-        return self._held[0].header.first_index
+        """The index of the first entry on disk, or of the next entry if there is none."""
+        return self._segments[0].header.first_index
 
     @property
     def written(self) -> int:
-        """Grows with each frame that is on disk."""
-        last = self._held[-1]
+        """A counter that grows with each frame written."""
+        last = self._segments[-1]
         return (last.header.sequence << _FRAMES_BITS) + last.frames
 
     @property
     def oldest_key(self) -> DataKey:
         """The key of the first segment: no segment has an older one."""
-        return self._held[0].key
+        return self._segments[0].key
 
     def sealed_since(self, key: DataKey) -> int | None:
-        """All entries that older keys sealed are below this index; None while `key` sealed nothing."""
-        return next((each.first for each in self._held if each.key is key), None)
+        """Return the index below which all entries under older keys lie, or None if `key` is still unused."""
+        return next((each.first for each in self._segments if each.key is key), None)
 
-    def has_room(self, size_bytes: int) -> bool:
-        """Whether entries of this size in all can be stored now; takes the room for it from the disk."""
-        if size_bytes + _CLOSING_BYTES <= self._layout.limit - self._held[-1].end:
+    def has_space(self, size_bytes: int) -> bool:
+        """Report whether entries totalling `size_bytes` fit, preallocating spare segments as needed."""
+        if size_bytes + _CLOSING_BYTES <= self._layout.limit - self._segments[-1].end:
             return True
         while len(self._spares) * self._layout.usable_bytes < size_bytes:
             if self._disk.free_bytes(self._folder) < self.segment_bytes or not self._add_spare():
@@ -160,24 +161,24 @@ class Segments:
         return True
 
     def has_spare(self) -> bool:
-        """Whether another segment can be begun; takes the room for it from the disk."""
+        """Report whether a spare segment is available, preallocating one if needed."""
         return bool(self._spares) or self._add_spare()
 
     def append(self, frame: raft.RaftJournalFrame) -> None:
-        """Add a frame, durable on return."""
+        """Append a frame and sync it."""
         body = frame.SerializeToString()
-        behind = self._held[-1].end + len(body) + FRAME_OVERHEAD_BYTES + _CLOSING_BYTES
-        is_over = behind > self._layout.limit or self._held[-1].key is not self._keys.newest
-        if is_over and (self.has_spare() or behind > self.segment_bytes):
+        new_end = self._segments[-1].end + len(body) + FRAME_OVERHEAD_BYTES + _CLOSING_BYTES
+        needs_new_segment = new_end > self._layout.limit or self._segments[-1].key is not self._keys.newest
+        if needs_new_segment and (self.has_spare() or new_end > self.segment_bytes):
             self._start_next(frame)
-        self._write(self._held[-1], self._file, body)
-        self._note(frame)
+        self._write(self._segments[-1], self._file, body)
+        self._track_indexes(frame)
 
     def drop_before(self, index: int) -> None:
-        """Delete the segments that hold only entries below `index`: a snapshot that is durable has those."""
-        while len(self._held) > 1 and self._held[1].first <= index:
-            self._disk.remove(self._held.pop(0).path)
-            self._disk.sync_folder(self._folder)  # each by itself: never a gap
+        """Delete the segments that hold only entries below `index`, which a durable snapshot covers."""
+        while len(self._segments) > 1 and self._segments[1].first <= index:
+            self._disk.remove(self._segments.pop(0).path)
+            self._disk.sync_folder(self._folder)  # sync after each one, so that a crash leaves no gap
 
     def close(self) -> None:
         self._file.close()
@@ -192,7 +193,7 @@ class Segments:
     def _start_next(self, frame: raft.RaftJournalFrame) -> None:
         if not self._spares:
             self._spares.append(_allocate(self._disk, self._folder, next(self._numbers), self._layout))
-        before, file_before = self._held[-1], self._file
+        before, file_before = self._segments[-1], self._file
         start = raft.RaftSegmentStart(previous_file_id=before.header.file_id, previous_frames=before.frames)
         head = raft.RaftJournalFrame(
             term=frame.term, vote=frame.vote, commit_index=frame.commit_index, start=start
@@ -200,7 +201,7 @@ class Segments:
         key = self._keys.newest
         header = Header(os.urandom(16), before.header.sequence + 1, self._next_index, key.number)
         segment, self._file = _start(self._disk, self._spares.pop(0), header, key, head)
-        self._held.append(segment)
+        self._segments.append(segment)
         self._close(before, file_before, head)
 
     def _close(self, segment: _Segment, file: File, state: raft.RaftJournalFrame) -> None:
@@ -210,8 +211,8 @@ class Segments:
         self._write(segment, file, closing.SerializeToString())
         file.close()
 
-    def _note(self, frame: raft.RaftJournalFrame) -> None:
-        """Follow what a frame, durable now, says about which entries count."""
+    def _track_indexes(self, frame: raft.RaftJournalFrame) -> None:
+        """Update the next index and the segments' `first` bounds from a durable frame."""
         for record in frame.records:
             match record.WhichOneof("record"):
                 case "truncate_from":
@@ -221,11 +222,11 @@ class Segments:
                 case _:
                     self._next_index = record.entry.index + 1
                     continue
-            for segment in self._held:
+            for segment in self._segments:
                 segment.first = min(segment.first, low)
 
     def _add_spare(self) -> bool:
-        """Take a segment's room from the disk. False when there is none."""
+        """Preallocate a spare segment. Return False if the disk is full."""
         try:
             self._spares.append(_allocate(self._disk, self._folder, next(self._numbers), self._layout))
         except OSError as error:
@@ -234,13 +235,13 @@ class Segments:
             return False
         return True
 
-    def _settle(self, last: Content, frames: list[list[raft.RaftJournalFrame]]) -> None:
-        """Finish what a crash left half done.
+    def _recover(self, last: Content, frames: list[list[raft.RaftJournalFrame]]) -> None:
+        """Finish any operation that a crash interrupted.
 
-        What was read may never have reached the disk, even if a later sync says so (a failed one leaves the
-        page cache clean): the last frame is written again, and others are told of it only after that.
+        The last frame may exist only in the page cache, which a failed sync marks as clean. So it is
+        rewritten and synced before any peer learns of it.
         """
-        raw = self._disk.read(self._held[-1].path)
+        raw = self._disk.read(self._segments[-1].path)
         self._file.write(last.last_start, raw[last.last_start : last.end] + bytes(last.used_end - last.end))
         self._file.sync()
         for name in self._disk.names(self._folder):
@@ -248,11 +249,11 @@ class Segments:
                 self._disk.remove(self._folder / name)
         self._disk.sync_folder(self._folder)
         if len(frames) > 1 and not frames[-2][-1].closes:
-            self._close(self._held[-2], self._disk.open(self._held[-2].path), frames[-1][0])
+            self._close(self._segments[-2], self._disk.open(self._segments[-2].path), frames[-1][0])
 
 
 def _allocate(disk: Disk, folder: Path, number: int, layout: Layout) -> Path:
-    """A file that takes a segment's room. OSError leaves nothing behind."""
+    """Create a preallocated spare segment file. On OSError, leave no file behind."""
     path = folder / f"{_SPARE}{number}"
     file = disk.create(path)
     try:
@@ -269,7 +270,7 @@ def _allocate(disk: Disk, folder: Path, number: int, layout: Layout) -> Path:
 def _start(
     disk: Disk, spare: Path, header: Header, key: DataKey, head: raft.RaftJournalFrame
 ) -> tuple[_Segment, File]:
-    """Make the spare file a segment that holds its first frame, durably."""
+    """Durably turn a spare file into a segment that holds its first frame."""
     path = spare.with_name(f"{header.sequence:016}-{header.first_index:016}")
     content = header.encode() + header.seal(key, 0, head.SerializeToString())
     file = disk.open(spare)
@@ -290,20 +291,20 @@ def _parse(path: Path, body: bytes) -> raft.RaftJournalFrame:
 def _check_chain(
     paths: list[Path], contents: list[Content], frames: list[list[raft.RaftJournalFrame]]
 ) -> None:
-    """Internal unless these are all segments of one journal from some place on."""
+    """Raise Internal unless the segments are the complete, consecutive tail of one journal."""
     for path, content in zip(paths, contents, strict=True):
         name = f"{content.header.sequence:016}-{content.header.first_index:016}"
         if path.name != name:
             raise damaged(path, f"is the segment {name}, under another name")
     if contents[0].header.sequence == 1 and frames[0][0].start.previous_file_id:
         raise damaged(paths[0], "is not the start of a journal")
-    for place, (before, after) in enumerate(pairwise(contents)):
-        _check_link(paths[place], before, paths[place + 1], after, frames[place : place + 2])
+    for position, (before, after) in enumerate(pairwise(contents)):
+        _check_successor(paths[position], before, paths[position + 1], after, frames[position : position + 2])
     if frames[-1][-1].closes:
         raise damaged(paths[-1], "is not the last segment of the journal: the one after it is missing")
 
 
-def _check_link(
+def _check_successor(
     path: Path, before: Content, next_path: Path, after: Content, frames: list[list[raft.RaftJournalFrame]]
 ) -> None:
     if after.header.sequence != before.header.sequence + 1:

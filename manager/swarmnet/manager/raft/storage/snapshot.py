@@ -1,8 +1,8 @@
-"""A snapshot on disk, and on its way to a manager that lags too far behind for the log.
+"""The snapshot file, and the transfer of snapshots to followers that lag behind the log.
 
-On disk it is sealed under a data key of this manager's, named before it; on the wire it is cut into chunks
-and ends in its SHA-256, so that what arrives with a hole, after a reconnection say, is thrown away and asked
-for again.
+On disk, a snapshot is the number of one of this manager's data keys followed by the ciphertext. On the wire
+it is split into chunks and ends with its SHA-256, so that an incomplete transfer, for example after a
+reconnection, is discarded and repeated.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Chunk(NamedTuple):
 
 
 class SnapshotFile(os.PathLike[str]):
-    """The one snapshot of this manager. `sealed_under`: the number of its data key; 0 = there is none."""
+    """This manager's snapshot file. `sealed_under` is its data key's number, or 0 if there is none."""
 
     def __init__(self, disk: Disk, path: Path, keys: DataKeys) -> None:
         self._disk = disk
@@ -54,7 +54,7 @@ class SnapshotFile(os.PathLike[str]):
         return str(self._path)
 
     def read(self) -> raft.RaftSnapshot | None:
-        """The snapshot; None when none was taken yet. Internal when it is damaged: never start without it."""
+        """Return the snapshot, or None if there is none yet. Raise Internal if it is damaged."""
         try:
             raw = self._disk.read(self._path)
         except FileNotFoundError:
@@ -70,13 +70,13 @@ class SnapshotFile(os.PathLike[str]):
         return snapshot
 
     def free_bytes(self) -> int:
-        """What the disk still has room for."""
+        """Return the free space on the snapshot's disk."""
         return self._disk.free_bytes(self._path.parent)
 
     def write(self, snapshot: raft.RaftSnapshot, state: bytes = b"") -> None:
-        """Replace the snapshot; durable on return. OSError otherwise; a full disk leaves the old one.
+        """Durably replace the snapshot. Raise OSError on failure; a full disk leaves the old one in place.
 
-        `state` is that of the snapshot, unless it is in there: to put it there is to copy it.
+        Pass the state as `state`, rather than inside `snapshot`, to avoid copying it.
         """
         key = self._keys.as_of(snapshot.last.index)
         start = _START.pack(key.number)
@@ -88,7 +88,7 @@ class SnapshotFile(os.PathLike[str]):
 
 
 def _encoded_state(state: bytes) -> Iterator[bytes | memoryview]:
-    """The field of a RaftSnapshot, in pieces: protobuf.dev, Encoding."""
+    """Yield the protobuf encoding of the RaftSnapshot.state field in pieces (protobuf.dev, Encoding)."""
     if not state:
         return
     yield bytes([raft.RaftSnapshot.STATE_FIELD_NUMBER << 3 | 2])
@@ -102,7 +102,7 @@ def _encoded_state(state: bytes) -> Iterator[bytes | memoryview]:
 
 
 class Outgoing:
-    """A snapshot on its way to one manager."""
+    """A snapshot being sent to one follower, in chunks."""
 
     def __init__(self, snapshot: raft.RaftSnapshot) -> None:
         encoded = snapshot.SerializeToString()
@@ -115,13 +115,13 @@ class Outgoing:
 
 
 class Incoming:
-    """A snapshot on its way here."""
+    """A snapshot being received from the leader, in chunks."""
 
     def __init__(self) -> None:
         self._bytes = bytearray()
 
     def add(self, chunk: Chunk) -> raft.RaftSnapshot | None:
-        """The snapshot, once its last chunk is here and all of it is right; None until then."""
+        """Add a chunk. Return the snapshot once it is complete and its digest matches, otherwise None."""
         if chunk.first:
             self._bytes.clear()
         if len(self._bytes) + len(chunk.data) > MAX_SNAPSHOT_BYTES:
@@ -138,12 +138,12 @@ class Incoming:
 
 
 def _parse(encoded: bytes) -> raft.RaftSnapshot:
-    """ValueError for anything that is not a snapshot."""
+    """Parse and validate an encoded snapshot. Raise ValueError if it is malformed."""
     try:
         snapshot = raft.RaftSnapshot.FromString(encoded)
     except DecodeError as error:
         raise ValueError("not a snapshot") from error
     previous, last = entries.from_proto(snapshot.previous), entries.from_proto(snapshot.last)
     if previous.index + 1 != last.index:
-        raise ValueError("a snapshot whose last two entries are not neighbours")
+        raise ValueError("a snapshot whose last two entries are not consecutive")
     return snapshot

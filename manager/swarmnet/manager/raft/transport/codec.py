@@ -1,4 +1,4 @@
-"""pysyncobj's messages as protobuf and back: nothing on the wire is ever unpickled."""
+"""Conversion between pysyncobj's messages and protobuf. Nothing from the network is ever unpickled."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ PRE_VOTE: Final = "pre_vote"
 STALE: Final = "stale"
 INTRODUCTION: Final = "introduction"
 AGE: Final = "age"
-"""Messages of our own, for linearizable reads and elections; the library never sees them."""
+"""swarmnet's own message types, for reads, elections and recovery. pysyncobj never sees them."""
 
 
 def encode(message: Message, term: int) -> raft.RaftMessage:
-    """A message as sent by a manager in `term`. ValueError for a type that has no business on the wire."""
+    """Encode a message from a sender in `term`. Raise ValueError for a type that must not be sent."""
     encoded = raft.RaftMessage(term=term)
     match message["type"]:
         case "append_entries" if "prevLogIdx" in message:
@@ -47,7 +47,7 @@ def encode(message: Message, term: int) -> raft.RaftMessage:
 
 
 def decode(encoded: raft.RaftMessage) -> Message:
-    """What `encode` saw. ValueError for anything malformed."""
+    """Decode a message to pysyncobj's form. Raise ValueError if it is malformed."""
     term = encoded.term
     match encoded.WhichOneof("body"):
         case "append":
@@ -129,12 +129,12 @@ def _decode_own(encoded: raft.RaftMessage) -> Message:
         case "stale":
             return {"type": STALE}
         case "introduction":
-            said = encoded.introduction
-            members = list(from_proto(said.members).values())
+            introduction = encoded.introduction
+            members = list(from_proto(introduction.members).values())
             if any(not each.node_id for each in members):
                 raise ValueError("an introduction without a node id")
-            end = end_of(said.end) if said.HasField("end") else None  # 0.1.0 omits this field
-            return {"type": INTRODUCTION, "members": members, "end": end, "recalls": said.recalls}
+            end = end_of(introduction.end) if introduction.HasField("end") else None  # 0.1.0 omits this field
+            return {"type": INTRODUCTION, "members": members, "end": end, "recalls": introduction.recalls}
         case _:
             raise ValueError("a message without a body")
 

@@ -1,9 +1,9 @@
-"""A TLS connection between two managers: whole protobuf messages, each after its length.
+"""A TLS connection between two managers that carries length-prefixed protobuf messages.
 
     length (4, little-endian) · message
 
-What comes in is given on within the event loop's call, without a task or a queue in between: every write
-comes this way several times.
+Incoming messages go to the handler directly from the event loop's callback, without a task or queue, because
+every write passes through here several times.
 """
 
 from __future__ import annotations
@@ -19,29 +19,29 @@ from google.protobuf.message import Message as Proto
 
 MAX_FRAME_BYTES: Final = 4 * 1024 * 1024
 _LENGTH: Final = struct.Struct("<I")
-_SILENT_S: Final = 8
-"""A host that takes nothing for so long is gone (tcp(7), TCP_USER_TIMEOUT)."""
+_PEER_TIMEOUT_S: Final = 8
+"""A peer that acknowledges nothing for this long is considered dead (tcp(7), TCP_USER_TIMEOUT)."""
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16  # <linux/tcp.h>; Python does not name it
 
 
 class Handler(Protocol):
-    """The owner of a connection."""
+    """The receiver of a connection's events."""
 
     def opened(self, connection: Connection) -> None: ...
     def frame(self, connection: Connection, raw: bytes) -> None:
-        """A whole message. ValueError ends the connection."""
+        """Handle one complete message. Raising ValueError aborts the connection."""
 
-    def paused(self, connection: Connection) -> None:
-        """What came in at once was all given on."""
+    def read_finished(self, connection: Connection) -> None:
+        """Handle the end of a read, after all its complete messages were delivered."""
 
-    def closed(self, connection: Connection, why: str) -> None:
-        """Told once, after `opened`."""
+    def closed(self, connection: Connection, reason: str) -> None:
+        """Handle the end of the connection. Called once, after `opened`."""
 
 
 class Connection(asyncio.Protocol):
-    """Made by the event loop for each connection, once TLS has checked both certificates.
+    """One Raft connection, created by the event loop after TLS has verified both certificates.
 
-    `peer_id` is for its handler to note who is at the other end; `listed` and `provisional` are trust.py's.
+    The handler sets `peer_id`. `check_trust` (trust.py) sets `listed` and `provisional`.
     """
 
     def __init__(self, handler: Handler) -> None:
@@ -49,12 +49,12 @@ class Connection(asyncio.Protocol):
         self.listed = self.provisional = False
         self._handler = handler
         self._received = bytearray()
-        self._why = ""
+        self._close_reason = ""
         self._transport: asyncio.Transport | None = None
 
     @property
     def peer_certificate(self) -> bytes:
-        """DER."""
+        """The peer's certificate in DER."""
         assert self._transport is not None
         found: ssl.SSLObject = self._transport.get_extra_info("ssl_object")
         return found.getpeercert(binary_form=True) or b""
@@ -67,47 +67,47 @@ class Connection(asyncio.Protocol):
         self.write_raw(message.SerializeToString())
 
     def write_raw(self, raw: bytes) -> None:
-        """A message that is encoded already."""
+        """Send a message that is already encoded."""
         assert self._transport is not None
         self._transport.write(_LENGTH.pack(len(raw)) + raw)
 
-    def end(self, why: str) -> None:
-        """Close it after what was written; nothing more is taken in."""
-        self._why = self._why or why
+    def end(self, reason: str) -> None:
+        """Close the connection after flushing pending writes, and ignore further input."""
+        self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._transport.close()
 
-    def abort(self, why: str) -> None:
-        """Close it at once."""
-        self._why = self._why or why
+    def abort(self, reason: str) -> None:
+        """Close the connection immediately, discarding pending writes."""
+        self._close_reason = self._close_reason or reason
         if self._transport is not None:
             self._transport.abort()
 
     # asyncio.Protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's are not of that class
-        _outlast_loss(transport.get_extra_info("socket"))
-        _notice_silence(transport.get_extra_info("socket"))
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
+        _use_linear_timeouts(transport.get_extra_info("socket"))
+        _enable_keepalive(transport.get_extra_info("socket"))
         self._handler.opened(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._why:
+        if self._close_reason:
             return
         self._received += data
         try:
-            self._take_frames(self._handler.frame)
-            self._handler.paused(self)
+            self._deliver_frames(self._handler.frame)
+            self._handler.read_finished(self)
         except ValueError as error:
             self.abort(str(error))
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._handler.closed(self, self._why or str(error or "the other end closed it"))
+        self._handler.closed(self, self._close_reason or str(error or "the other end closed it"))
 
-    def _take_frames(self, take: Callable[[Connection, bytes], None]) -> None:
-        """Give on what is whole. ValueError for a length beyond the limit, and as `take`."""
+    def _deliver_frames(self, deliver: Callable[[Connection, bytes], None]) -> None:
+        """Pass each complete message to `deliver`. Raise ValueError for a length above the limit."""
         received, start = self._received, 0
-        while not self._why and len(received) - start >= _LENGTH.size:
+        while not self._close_reason and len(received) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(received, start)
             if length > MAX_FRAME_BYTES:
                 raise ValueError(f"a message of {length} bytes is above the limit of {MAX_FRAME_BYTES}")
@@ -116,19 +116,17 @@ class Connection(asyncio.Protocol):
                 break
             raw = bytes(received[start + _LENGTH.size : end])
             start = end
-            take(self, raw)
+            deliver(self, raw)
         del received[:start]
 
 
-def _outlast_loss(connected: socket.socket) -> None:
-    """What is lost is sent again at a steady pace, not after twice as long each time: on a bad network a
-    leader would be missed although its host is there, for want of a few packets in a row.
-    """
+def _use_linear_timeouts(connected: socket.socket) -> None:
+    """Retransmit at a fixed interval, so that a few lost packets in a row do not cause an election."""
     connected.setsockopt(socket.IPPROTO_TCP, _TCP_THIN_LINEAR_TIMEOUTS, 1)
 
 
-def _notice_silence(connected: socket.socket) -> None:
+def _enable_keepalive(connected: socket.socket) -> None:
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _SILENT_S // 2)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PEER_TIMEOUT_S // 2)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SILENT_S * 1000)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _PEER_TIMEOUT_S * 1000)

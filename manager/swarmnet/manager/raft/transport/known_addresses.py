@@ -11,63 +11,65 @@ from typing import Final
 
 from swarmnet.manager.raft.member import Member
 
-MAX_PLACES: Final = 8
-"""Addresses kept of one manager, besides those in the log, in the state and in its own messages."""
+MAX_REPORTED: Final = 8
+"""The number of addresses kept per manager, besides those from the log, the state and its own messages."""
 _MAX_MANAGERS: Final = 64
 _MAX_ADDRESS: Final = 300
 
 
 class KnownAddresses:
-    """Pure. `logged` is always a manager as the log has it: where it was when it joined."""
+    """The candidate addresses of each manager: self-announced, from the state, or reported by others. Pure.
+
+    Any of them may be outdated, and certificates prove who is really at an address, so each is merely worth a
+    try. A `logged` argument is a member as the log has it, with its addresses at the time it joined.
+    """
 
     def __init__(self, me: Member, reported: Iterable[Member] = ()) -> None:
         self._me = me
         self._announced: dict[str, Member] = {me.node_id: me}
-        self._agreed: dict[str, str] = {}
+        self._in_state: dict[str, str] = {}
         self._reported: dict[str, tuple[Member, ...]] = {}
         self.hear(reported)
 
     def say(self, member: Member) -> None:
-        """Called when a manager has proved its identity at an address."""
+        """Record the address at which a manager has proved its identity."""
         if (before := self._announced.get(member.node_id)) not in (None, member):
-            self._note(before)
+            self._remember(before)
         self._announced[member.node_id] = member
 
     def agree(self, addresses: Mapping[str, str]) -> None:
-        """The managers' APIs (host:port) by node id, as the state has them."""
-        self._agreed = dict(addresses)
+        """Set the managers' API addresses (host:port by node ID) from the replicated state."""
+        self._in_state = dict(addresses)
 
     def hear(self, members: Iterable[Member]) -> bool:
-        """Others tell of these; whether that was news."""
+        """Add addresses that others report. Return True if any was new."""
         before = self._reported
         self._reported = dict(before)
         for member in members:
             is_known = member.node_id == self._me.node_id or self._announced.get(member.node_id) == member
             if not is_known and len(member.address) + len(member.raft_address) <= _MAX_ADDRESS:
-                self._note(member)
+                self._remember(member)
         return self._reported != before
 
     def best(self, logged: Member) -> Member:
-        """The manager's address by its own message, by the state, or by the log."""
-        return self._announced.get(logged.node_id) or self._by_the_state(logged)
+        """Return the manager's most likely address: from its own message, else the state, else the log."""
+        return self._announced.get(logged.node_id) or self._from_state(logged)
 
     def others(self, logged: Member) -> tuple[Member, ...]:
-        """Other addresses of the manager, the most probable first."""
-        addresses = dict.fromkeys(
-            (self._by_the_state(logged), *self._reported.get(logged.node_id, ()), logged)
-        )
+        """Return the manager's other addresses, the most likely first."""
+        addresses = dict.fromkeys((self._from_state(logged), *self._reported.get(logged.node_id, ()), logged))
         addresses.pop(self.best(logged), None)
         return tuple(addresses)
 
-    def _by_the_state(self, logged: Member) -> Member:
-        if (address := self._agreed.get(logged.node_id, logged.address)) == logged.address:
+    def _from_state(self, logged: Member) -> Member:
+        if (address := self._in_state.get(logged.node_id, logged.address)) == logged.address:
             return logged
         return logged.seen_at(address)
 
-    def _note(self, member: Member) -> None:
+    def _remember(self, member: Member) -> None:
         known = self._reported.pop(member.node_id, ())
         if member not in known:
-            known = (member, *known)[:MAX_PLACES]
+            known = (member, *known)[:MAX_REPORTED]
         self._reported[member.node_id] = known
         if len(self._reported) > _MAX_MANAGERS:
             del self._reported[next(iter(self._reported))]

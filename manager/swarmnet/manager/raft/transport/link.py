@@ -1,4 +1,4 @@
-"""The connection to one peer, opened again whenever it breaks; and why there is none, as far as it shows."""
+"""The outgoing connection to one peer, with reconnection and a diagnosis of connection failures."""
 
 from __future__ import annotations
 
@@ -30,40 +30,40 @@ _BATCH_BYTES: Final = 2 * 1024 * 1024
 _UNSENT_BYTES: Final = MAX_SNAPSHOT_BYTES + 64 * 1024 * 1024
 """The limit of unsent bytes to a peer: a whole snapshot and what is written meanwhile. Above it the
 connection is closed, and the peer catches up later."""
-_NOT_BELIEVED: Final = "certificate verify failed"
-"""How Python's ssl says that the other end has a certificate of a root unknown here."""
+_VERIFY_FAILED: Final = "certificate verify failed"
+"""The text in Python's ssl error when the peer's certificate comes from an unknown root CA."""
 
 LOCKED_ALERT: Final = bytes((21, 3, 3, 0, 2, 2, 49))
-"""What a locked manager says to whoever connects: a fatal alert, access_denied (RFC 8446, 5.1 and 6)."""
+"""The reply of a locked manager to any connection: a fatal access_denied alert (RFC 8446, 5.1 and 6)."""
 _LOCKED: Final = "TLSV1_ALERT_ACCESS_DENIED"
 _NO_HOST: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT)
 
 
-def unreachable(address: str, why: str) -> FailedPrecondition:
-    """The error for a joiner that is not there: it would count in majorities and be missing in them."""
+def unreachable(address: str, reason: str) -> FailedPrecondition:
+    """Return the error for an unreachable joiner, which would raise the quorum without voting."""
     return FailedPrecondition(
-        f"the leading manager cannot reach the new one at {address}: {why}",
+        f"the leader cannot reach the new manager at {address}: {reason}",
         hint="Give it an address that other managers reach (--advertise-addr), and open its ports.",
     )
 
 
 class LinkEvents(Protocol):
-    """What a link tells."""
+    """The callbacks of a `Link`."""
 
     def connected(self, node_id: str) -> None: ...
     def disconnected(self, node_id: str, *, refused: bool) -> None: ...
-    def doubled(self, rival: str) -> None:
-        """Called when the other manager listens to a second host with this manager's identity, at the address
-        `rival`."""
+    def duplicate_found(self, address: str) -> None:
+        """Handle a peer's report that it accepts another host, at `address`, as this manager."""
 
     def announced(self, member: Member) -> None: ...
-    def heard_of(self, members: Sequence[Member]) -> None: ...
+    def addresses_reported(self, members: Sequence[Member]) -> None: ...
 
 
 class Link:
-    """For messages from this manager to another one, which is at one of `addresses`; `hello` is sent first.
+    """Sends this manager's messages to one peer, trying each of `addresses` and starting with `hello`.
 
-    `connected` once the other has said welcome; `doubted` since it says that it is elsewhere.
+    `connected` is True once the peer has sent its welcome. `moved` is True once the peer has announced
+    another address.
     """
 
     def __init__(
@@ -75,9 +75,9 @@ class Link:
         judge: Judge,
     ) -> None:
         self.member = addresses[0]
-        self.connected = self.doubted = False
+        self.connected = self.moved = False
         self.absence = Absence.UNKNOWN
-        """Why it is not connected."""
+        """The reason why the peer is not connected."""
         self._addresses = addresses
         self._hello = hello
         self._context = context
@@ -87,37 +87,39 @@ class Link:
         self._answered: asyncio.Future[None] | None = None
         self._ended: asyncio.Future[str] | None = None
         self._refused = self._refusal_logged = False
-        self._seen = asyncio.Event()
+        self._retry_now = asyncio.Event()
         self._task = asyncio.get_running_loop().create_task(
             self._run(), name=f"raft-link-{self.member.node_id}"
         )
 
     @staticmethod
-    async def reach(member: Member, context: ssl.SSLContext) -> None:
-        """OSError or TimeoutError unless it answers there, and is who it is."""
-        connection = await _connect(member, context, _Silent())
+    async def probe(member: Member, context: ssl.SSLContext) -> None:
+        """Test a connection to the member. Raise OSError or TimeoutError unless it proves its identity."""
+        connection = await _connect(member, context, _NullHandler())
         connection.abort("reached")
 
-    def goes_on(self, addresses: Sequence[Member]) -> bool:
-        """Whether it need not be opened anew, now that these are the places to look at. A connection that
-        stays may break later, and is then looked for there."""
+    def update_addresses(self, addresses: Sequence[Member]) -> bool:
+        """Report whether the link can be kept with this new address list.
+
+        A connected link adopts the list, for use when it next reconnects.
+        """
         if not self.connected:
             return addresses == self._addresses
         self._addresses = addresses
-        return self.member == addresses[0] or (self.member in addresses and not self.doubted)
+        return self.member == addresses[0] or (self.member in addresses and not self.moved)
 
     def send(self, frames: Iterable[bytes]) -> None:
-        """Messages in `batches`."""
+        """Send batches encoded by `batches`. Drop them if the link is not connected."""
         if not self.connected or self._connection is None or not check_trust(self._connection, self._judge):
             return
         for each in frames:
             self._connection.write_raw(each)
         if self._connection.unsent_bytes > _UNSENT_BYTES:
-            self._connection.abort("it takes nothing")
+            self._connection.abort("the peer is not reading")
 
-    def hurry(self) -> None:
-        """Called when the other manager has just connected to this one, so it can be reached."""
-        self._seen.set()
+    def retry_now(self) -> None:
+        """Skip the reconnection delay, because the peer has just connected to this manager."""
+        self._retry_now.set()
 
     def close(self) -> None:
         self._task.cancel()
@@ -142,72 +144,75 @@ class Link:
         try:
             welcome = raft.RaftWelcome.FromString(raw)
         except DecodeError as error:
-            raise ValueError("it talks nonsense") from error
+            raise ValueError("the peer sent a malformed welcome") from error
         self._refused = welcome.refused
         if welcome.rival:
-            connection.end(f"it listens to another host as this manager, at {welcome.rival}")
-            self._events.doubled(welcome.rival)
-        self._events.heard_of(from_messages(welcome.known))
+            connection.end(f"the peer accepts another host as this manager, at {welcome.rival}")
+            self._events.duplicate_found(welcome.rival)
+        self._events.addresses_reported(from_messages(welcome.known))
         if welcome.refused or welcome.wait:
-            connection.end("it says this manager is no member" if welcome.refused else "it is not ready")
+            connection.end(
+                "the peer says this manager is not a member" if welcome.refused else "the peer is not ready"
+            )
         elif self._answered is not None and not self._answered.done():
             self._answered.set_result(None)
 
-    def paused(self, connection: Connection) -> None: ...
+    def read_finished(self, connection: Connection) -> None: ...
 
-    def closed(self, connection: Connection, why: str) -> None:
+    def closed(self, connection: Connection, reason: str) -> None:
         self._connection = None
         if self._ended is not None and not self._ended.done():
-            self._ended.set_result(why)
+            self._ended.set_result(reason)
 
-    # Inside
+    # Private methods
 
     async def _run(self) -> None:
         pause_s = _RETRY_S[0]
         while True:
-            why = await self._round()
+            reason = await self._try_addresses()
             if self.connected:
-                log.info("manager disconnected", node=self.member.node_id, reason=why)
+                log.info("manager disconnected", node=self.member.node_id, reason=reason)
                 self._down()
                 pause_s = _RETRY_S[0]
             else:
-                self._log_failure(why)
+                self._log_failure(reason)
             await self._pause(pause_s)
             pause_s = min(pause_s * 2, _RETRY_S[1])
 
     async def _pause(self, pause_s: float) -> None:
-        self._seen.clear()
+        self._retry_now.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
-                await self._seen.wait()
+                await self._retry_now.wait()
 
-    async def _round(self) -> str:
-        """Try each place, until there was a connection at one; says why it broke, or there was none."""
+    async def _try_addresses(self) -> str:
+        """Try each address until one connects, and wait for that connection to end. Return the reason."""
         likeliest, *others = self._addresses
         if not others:
-            return await self._once(likeliest)
-        places: dict[str, Member] = {}
+            return await self._try_address(likeliest)
+        targets: dict[str, Member] = {}
         for each in self._addresses:
-            places.setdefault(each.raft_address, each)
+            targets.setdefault(each.raft_address, each)
         failures: dict[str, tuple[str, Absence, bool]] = {}
-        async with aclosing(in_reach(places)) as round_:
-            async for address, port in round_:
-                self.absence, why = Absence.SILENT, str(port)
+        async with aclosing(in_reach(targets)) as probes:
+            async for address, port in probes:
+                self.absence, reason = Absence.SILENT, str(port)
                 if port is not Port.SILENT:
-                    why = await self._once(places[address])
+                    reason = await self._try_address(targets[address])
                 if self.connected:
-                    return why
-                failures[address] = why, self.absence, self._refused
-        why, self.absence, self._refused = failures[likeliest.raft_address]  # others may be anybody's by now
-        return why
+                    return reason
+                failures[address] = reason, self.absence, self._refused
+        # other addresses may have been reassigned
+        reason, self.absence, self._refused = failures[likeliest.raft_address]
+        return reason
 
-    async def _once(self, place: Member) -> str:
-        """Connect there, and wait until it breaks; says why it did."""
+    async def _try_address(self, target: Member) -> str:
+        """Connect to one address and wait until the connection ends. Return the reason."""
         loop = asyncio.get_running_loop()
         self._answered, self._ended = loop.create_future(), loop.create_future()
         self._refused = False
         try:
-            connection = await _connect(place, self._context(), self)
+            connection = await _connect(target, self._context(), self)
         except (OSError, TimeoutError) as error:
             self.absence = absence_of(error)
             return str(error) or f"no answer within {CONNECT_S} s"
@@ -215,44 +220,44 @@ class Link:
             (self._answered, self._ended), timeout=CONNECT_S, return_when=asyncio.FIRST_COMPLETED
         )
         if self._answered.done():
-            self._up(place)
+            self._up(target)
         elif not self._ended.done():
             connection.abort(f"no answer within {CONNECT_S} s")
-        why = await asyncio.shield(self._ended)
+        reason = await asyncio.shield(self._ended)
         self.absence = Absence.REFUSES if self._refused else Absence.UNKNOWN
-        return why
+        return reason
 
-    def _log_failure(self, why: str) -> None:
-        """Being refused is for the operator: this manager was taken out while it was away."""
-        if (self._refused or _NOT_BELIEVED in why) and not self._refusal_logged:
-            log.warning("refused by another manager", node=self.member.node_id, reason=why)
+    def _log_failure(self, reason: str) -> None:
+        """Log a failed attempt. Warn once about a rejection, which means that this manager was removed."""
+        if (self._refused or _VERIFY_FAILED in reason) and not self._refusal_logged:
+            log.warning("refused by another manager", node=self.member.node_id, reason=reason)
             self._refusal_logged = True
         else:
-            log.debug("manager not reached", node=self.member.node_id, reason=why)
+            log.debug("cannot connect to manager", node=self.member.node_id, reason=reason)
 
-    def _up(self, place: Member) -> None:
-        is_elsewhere, self.member = place != self.member, place
+    def _up(self, target: Member) -> None:
+        has_moved, self.member = target != self.member, target
         self.connected, self._refusal_logged = True, False
         log.info("manager connected", node=self.member.node_id, address=self.member.raft_address)
         self._events.connected(self.member.node_id)
-        if is_elsewhere:
-            self._events.announced(place)
+        if has_moved:
+            self._events.announced(target)
 
     def _down(self) -> None:
         self.connected = False
         self._events.disconnected(self.member.node_id, refused=self._refused)
 
 
-class _Silent:
-    """A connection that is only tried."""
+class _NullHandler:
+    """A handler that ignores all events, for test connections."""
 
     def opened(self, connection: Connection) -> None: ...
     def frame(self, connection: Connection, raw: bytes) -> None: ...
-    def paused(self, connection: Connection) -> None: ...
-    def closed(self, connection: Connection, why: str) -> None: ...
+    def read_finished(self, connection: Connection) -> None: ...
+    def closed(self, connection: Connection, reason: str) -> None: ...
 
 
-async def _connect(member: Member, context: ssl.SSLContext, handler: Link | _Silent) -> Connection:
+async def _connect(member: Member, context: ssl.SSLContext, handler: Link | _NullHandler) -> Connection:
     host, port = host_and_port(member.raft_address)
     async with asyncio.timeout(CONNECT_S):
         _, connection = await asyncio.get_running_loop().create_connection(
@@ -262,7 +267,7 @@ async def _connect(member: Member, context: ssl.SSLContext, handler: Link | _Sil
 
 
 def batches(messages: Sequence[raft.RaftMessage]) -> Iterator[bytes]:
-    """The messages, in order, in encoded RaftBatches for `Link.send`."""
+    """Yield the messages, in order, as encoded RaftBatches of limited size."""
     batch, size = raft.RaftBatch(), 0
     for message in messages:
         batch.messages.append(message)
@@ -275,20 +280,20 @@ def batches(messages: Sequence[raft.RaftMessage]) -> Iterator[bytes]:
 
 
 class Absence(enum.IntEnum):
-    """The numbers are those of the API (RaftAbsence)."""
+    """The reason why a peer is not connected. The values match RaftAbsence in the API."""
 
     UNKNOWN = 0
     SILENT = 1
     STOPPED = 2
     LOCKED = 3
     REFUSES = 4
-    STRANGER = 5
+    UNTRUSTED = 5
 
 
 def absence_of(error: Exception) -> Absence:
-    """What a failed connection says of the other end."""
+    """Classify a connection error as a reason for the peer's absence."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return Absence.STRANGER
+        return Absence.UNTRUSTED
     if isinstance(error, ssl.SSLError):
         return Absence.LOCKED if error.reason == _LOCKED else Absence.UNKNOWN
     if isinstance(error, ConnectionRefusedError):

@@ -1,4 +1,4 @@
-"""The port of Raft: takes connections in, a TLS handshake each, and only so many of them at once."""
+"""The listener on the Raft port, with limits on concurrent TLS handshakes."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from swarmnet.manager.raft.transport.connection import Connection, Handler
 log = structlog.get_logger()
 
 HANDSHAKE_S: Final = 3.0
-_HANDSHAKES: Final = 64
-"""At once; more are closed."""
-_FROM_ONE: Final = 16
-"""The limit of such connections from one address, so that no single host keeps the other managers out."""
+_MAX_HANDSHAKES: Final = 64
+"""The limit of concurrent handshakes. Further connections are closed."""
+_MAX_PER_ADDRESS: Final = 16
+"""The limit of concurrent handshakes per source address, so that one host cannot lock out the managers."""
 _PAUSE_S: Final = 0.1
-"""After a connection could not be taken in, for want of file descriptors say."""
+"""The pause after accept() fails, for example for lack of file descriptors."""
 
 
 class Listener:
-    """Accepts connections on one event loop. `refused` counts the clients that TLS turned away, by reason."""
+    """Accepts TLS connections on one event loop. `refused` counts the rejected clients by reason."""
 
     def __init__(
         self, address: str, handler: Handler, context: Callable[[], ssl.SSLContext], refused: Counter[str]
     ) -> None:
-        """OSError when it cannot listen there."""
+        """Listen at host:port. Raise OSError on failure."""
         host, port = host_and_port(address)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.create_server((host, port), family=family, backlog=_HANDSHAKES)
+        self._socket = socket.create_server((host, port), family=family, backlog=_MAX_HANDSHAKES)
         self._socket.setblocking(False)
         self._handler = handler
         self._context = context
         self._refused = refused
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._shaking: Counter[str] = Counter()  # handshakes under way, by address
-        self._unheard: set[socket.socket] = set()  # accepted, and nobody has looked at it yet
+        self._per_address: Counter[str] = Counter()  # handshakes in progress
+        self._unstarted: set[socket.socket] = set()  # accepted, but the handshake has not started
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._listen()
@@ -52,7 +52,7 @@ class Listener:
         for task in self._handshakes:
             task.cancel()
         await asyncio.gather(*self._handshakes, return_exceptions=True)
-        for each in (self._socket, *self._unheard):
+        for each in (self._socket, *self._unstarted):
             each.close()
 
     def _listen(self) -> None:
@@ -65,29 +65,29 @@ class Listener:
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return
         except OSError as error:
-            log.warning("a connection could not be taken in", error=str(error))
+            log.warning("cannot accept a Raft connection", error=str(error))
             self._loop.remove_reader(self._socket)
             self._loop.call_later(_PAUSE_S, self._listen)
             return
-        if len(self._handshakes) >= _HANDSHAKES or self._shaking[address] >= _FROM_ONE:
+        if len(self._handshakes) >= _MAX_HANDSHAKES or self._per_address[address] >= _MAX_PER_ADDRESS:
             self._refused["RESOURCE_EXHAUSTED"] += 1
             accepted.close()
             return
         accepted.setblocking(False)
-        self._unheard.add(accepted)
-        task = self._loop.create_task(self._shake_hands(accepted))
+        self._unstarted.add(accepted)
+        task = self._loop.create_task(self._handshake(accepted))
         self._handshakes.add(task)
-        self._shaking[address] += 1
-        task.add_done_callback(lambda done: self._shaken(done, address))
+        self._per_address[address] += 1
+        task.add_done_callback(lambda done: self._handshake_done(done, address))
 
-    def _shaken(self, done: asyncio.Task[None], address: str) -> None:
+    def _handshake_done(self, done: asyncio.Task[None], address: str) -> None:
         self._handshakes.discard(done)
-        self._shaking[address] -= 1
-        if not self._shaking[address]:
-            del self._shaking[address]
+        self._per_address[address] -= 1
+        if not self._per_address[address]:
+            del self._per_address[address]
 
-    async def _shake_hands(self, accepted: socket.socket) -> None:
-        self._unheard.discard(accepted)
+    async def _handshake(self, accepted: socket.socket) -> None:
+        self._unstarted.discard(accepted)
         try:
             await self._loop.connect_accepted_socket(
                 lambda: Connection(self._handler),
@@ -97,4 +97,4 @@ class Listener:
             )
         except (OSError, TimeoutError) as error:
             self._refused["UNAUTHENTICATED"] += 1
-            log.debug("no TLS handshake at Raft's port", error=str(error))
+            log.debug("TLS handshake failed on the Raft port", error=str(error))

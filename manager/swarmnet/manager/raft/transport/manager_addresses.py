@@ -1,7 +1,7 @@
-"""The managers with which this one speaks Raft, and their addresses, for the connections (wire.py).
+"""The addresses of this manager's Raft peers, for the transport (wire.py).
 
-What is known is kept in a file. The log has the addresses that managers had when they joined, and the state
-may be behind when this manager starts again: by then, nobody may be left where they say.
+Known addresses are saved in a file. The log has only the addresses that managers joined with, and the state
+may be outdated after a restart, so both may point to hosts where no manager is left.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ _Known: TypeAlias = tuple[Member, ...]
 
 
 class ManagerAddresses:
-    """Event loop only. `members` are all managers by node id, this one among them, where they most likely
-    are."""
+    """Keeps the transport and the address file up to date with the peers' addresses. Event loop only.
+
+    `members` has all managers, including this one, by node ID and at their most likely addresses.
+    """
 
     def __init__(self, directory: Path, wire: Wire, logged: Mapping[str, Member]) -> None:
         path = directory / _FILE
@@ -41,45 +43,45 @@ class ManagerAddresses:
         self.members: Mapping[str, Member] = self._best(logged)
 
     def view(self, members: Mapping[str, Member], presumed_members: Mapping[str, Member]) -> None:
-        """Who is there by the log, and who else is to be spoken with."""
+        """Set the members according to the log, and the presumed members."""
         self._logged, self._presumed_members = members, presumed_members
-        self._place()
+        self._publish()
 
     def say(self, member: Member) -> None:
-        """It has shown who it is, and says where."""
+        """Record the address that an authenticated manager has announced."""
         self._known_addresses.say(member)
-        self._place()
+        self._publish()
 
     def move(self, me: Member) -> None:
-        """This manager is elsewhere now."""
+        """Change this manager's own address and announce it to the peers."""
         self._wire.thread.post(partial(self._wire.move, me))
         self.say(me)
 
     def agree(self, addresses: Mapping[str, str]) -> None:
-        """The managers' APIs by node id, as the state has them."""
+        """Set the managers' API addresses (host:port by node ID) from the replicated state."""
         self._known_addresses.agree(addresses)
-        self._place()
+        self._publish()
 
     def hear(self, members: Iterable[Member]) -> None:
-        """Somebody tells where they may be."""
+        """Add possible addresses of managers that a peer or an operator reports."""
         if self._known_addresses.hear(members):
-            self._place()
+            self._publish()
 
-    def tell_wire(self) -> None:
-        """On the wire's thread, before anything changes here."""
-        self._wire.set_managers(*self._spoken_with())
+    def initialize_wire(self) -> None:
+        """Give the transport its initial peers. Call this on the Raft thread, before any update."""
+        self._wire.set_managers(*self._peer_addresses())
 
     async def close(self) -> None:
         await self._writer.close()
 
-    def _place(self) -> None:
+    def _publish(self) -> None:
         self.members = self._best(self._logged)
-        managers, elsewhere = self._spoken_with()
+        managers, elsewhere = self._peer_addresses()
         self._wire.thread.post(partial(self._wire.set_managers, managers, elsewhere))
         self._writer.keep((*managers.values(), *chain.from_iterable(elsewhere.values())))
 
-    def _spoken_with(self) -> tuple[dict[str, Member], dict[str, tuple[Member, ...]]]:
-        """The addresses of the managers that this one speaks with, and other addresses where they may be."""
+    def _peer_addresses(self) -> tuple[dict[str, Member], dict[str, tuple[Member, ...]]]:
+        """Return the best address and the alternative addresses of each member and presumed member."""
         logged = {**self._presumed_members, **self._logged}
         return self._best(logged), {id_: self._known_addresses.others(each) for id_, each in logged.items()}
 
@@ -88,13 +90,13 @@ class ManagerAddresses:
 
 
 def _load(path: Path) -> list[Member]:
-    """Without the file, or with one that makes no sense, the log and the state have to do."""
+    """Load the saved addresses. Return none if the file is missing or invalid."""
     try:
         return [Member(*map(str, each)) for each in json.loads(path.read_bytes())]
     except FileNotFoundError:
         return []
     except (ValueError, TypeError, OSError) as error:
-        log.warning("where managers were is not known from before", file=str(path), error=str(error))
+        log.warning("cannot load the saved manager addresses", file=str(path), error=str(error))
         return []
 
 

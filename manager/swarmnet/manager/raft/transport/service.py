@@ -1,4 +1,4 @@
-"""The Raft service on the managers' port. It can be served before this manager is part of a swarm."""
+"""The Raft gRPC service on the managers' port. It can be served before this manager is in a swarm."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from swarmnet.manager.server.identity import CallerRole, current_caller
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
-class Part(Protocol):
-    """This manager's part in Raft, as far as others may ask for it."""
+class RaftParticipant(Protocol):
+    """The operations of the local Raft node that the gRPC service needs."""
 
     @property
     def node_id(self) -> str: ...
@@ -25,64 +25,67 @@ class Part(Protocol):
     def members(self) -> Mapping[str, Member]: ...
 
     async def admit(self, member: Member) -> Joined:
-        """Add a member whose ports are open; returns when it counts, before that is final."""
+        """Add a reachable member. Return once the change is appended, before it is committed."""
 
     async def remove_member(self, node_id: str) -> None: ...
 
 
-async def _whoever_has_a_certificate(node_id: str, version: int) -> None:
+async def _allow_all(node_id: str, version: int) -> None:
     del node_id, version
 
 
 class RaftService(raft_pb2_grpc.RaftServicer):
-    """Answers for `part` once there is one; UNAVAILABLE until then.
+    """Serves Join, Leave and Locate from `node`, and returns UNAVAILABLE until that is set.
 
-    `may_join` is asked, on the leader, before a node is added, with the node's id and version. It raises to
-    refuse the node.
+    The leader calls `may_join` with a node's ID and version before adding it; it raises to reject the node.
     """
 
-    def __init__(self, may_join: Callable[[str, int], Awaitable[None]] = _whoever_has_a_certificate) -> None:
-        self.part: Part | None = None
+    def __init__(self, may_join: Callable[[str, int], Awaitable[None]] = _allow_all) -> None:
+        self.participant: RaftParticipant | None = None
         self._may_join = may_join
 
     async def Join(self, request: raft.RaftJoinRequest, context: Context) -> raft.RaftJoinResponse:
-        part = self._ready()
+        participant = self._require_node()
         self._check_self(request.member.node_id)
         if not request.member.address or not request.member.raft_address:
             raise InvalidArgument("a member needs its addresses", hint="Start it with --advertise-addr.")
         await self._may_join(request.member.node_id, request.cluster_version)
-        joined = await part.admit(member_of(request.member))
+        joined = await participant.admit(member_of(request.member))
         return raft.RaftJoinResponse(members=to_proto(joined.members), at=end_message(joined.at))
 
     async def Leave(self, request: raft.RaftLeaveRequest, context: Context) -> raft.RaftLeaveResponse:
-        part = self._ready()
+        participant = self._require_node()
         self._check_self(request.node_id)
-        await part.remove_member(request.node_id)
+        await participant.remove_member(request.node_id)
         return raft.RaftLeaveResponse()
 
     async def Locate(self, request: raft.RaftLocateRequest, context: Context) -> raft.RaftLocateResponse:
-        node_id, part = self._calling_manager(), self._ready()
-        if node_id not in part.members:
+        node_id, participant = self._calling_manager(), self._require_node()
+        if node_id not in participant.members:
             raise PermissionDenied(
-                f"node {node_id} is no manager of this swarm",
-                hint="`swarmnet status` on that host says whether it was taken out, and what to do first.",
+                f"node {node_id} is not a manager of this swarm",
+                hint="Run `swarmnet status` on that host to see whether it was removed and what to do.",
             )
-        return raft.RaftLocateResponse(members=to_proto(part.members.values()), node_id=part.node_id)
+        return raft.RaftLocateResponse(
+            members=to_proto(participant.members.values()), node_id=participant.node_id
+        )
 
-    def _ready(self) -> Part:
-        if self.part is None:
+    def _require_node(self) -> RaftParticipant:
+        if self.participant is None:
             raise Unavailable("this manager is not part of a swarm yet", hint="Try again in a moment.")
-        return self.part
+        return self.participant
 
     def _calling_manager(self) -> str:
         caller = current_caller()
         if caller.role is not CallerRole.MANAGER:
-            raise PermissionDenied(f"a {caller.role.value} has no part in Raft", hint="Call from a manager.")
+            raise PermissionDenied(
+                f"a {caller.role.value} cannot call the Raft service", hint="Call from a manager."
+            )
         return caller.node_id
 
     def _check_self(self, node_id: str) -> None:
         if self._calling_manager() != node_id:
             raise PermissionDenied(
-                "a manager joins and leaves for itself only",
-                hint="To remove another one: `swarmnet node rm --force NODE`.",
+                "a manager can only add or remove itself",
+                hint="To remove another manager, run `swarmnet node rm --force NODE`.",
             )

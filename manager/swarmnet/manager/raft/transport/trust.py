@@ -1,4 +1,4 @@
-"""Whether Raft talks over a connection: the key in the peer's certificate decides."""
+"""Authorization of Raft connections by the key in the peer's certificate."""
 
 from __future__ import annotations
 
