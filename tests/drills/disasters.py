@@ -67,7 +67,7 @@ def two_swarms(logs: Path, *, encrypted: bool) -> Outcome:
         swarm.on("m3", "swarm init --force-new-cluster")
         assert swarm.change("m3", "alone")
         swarm.mend("m1", "m2")
-        swarm.until("m1", "status", "there are two swarms: m3 went on alone")
+        swarm.until("m1", "status", "there are two swarms: m3 forced a new cluster")
         swarm.helped()
         for host in ("m1", "m2"):
             swarm.on(host, "swarm leave --force")

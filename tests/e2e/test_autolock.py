@@ -139,7 +139,7 @@ def test_the_lock_is_switched_on_turned_and_switched_off_again(shore: Island) ->
     newer = unlock_key_in(second.ok("swarm", "unlock-key", "--rotate"))
     assert newer != key
     eventually(lambda: locks(first) == ["behind", "current", "current"])
-    assert "Not there yet: " in first.ok("swarm", "unlock-key")
+    assert "Not updated yet: " in first.ok("swarm", "unlock-key")
     third.start()
     assert swarm_word(third) == "locked"
     assert unlock(third, newer).status == 1

@@ -119,8 +119,8 @@ def test_the_root_is_replaced_and_no_stream_breaks(swarm: Swarm, tmp_path: Path)
 
     status, _, error = operator(swarm, tmp_path / "kept", "node ls")
     assert status == 1
-    assert "was the root certificate rotated?" in error or "the root certificate was rotated since" in error
-    assert "`swarmnet swarm credentials DIR` on a manager makes new certificate files" in error
+    assert "root certificate may have been rotated" in error or "root certificate has been rotated" in error
+    assert "`swarmnet swarm credentials DIR` on a manager to create new files" in error
 
 
 @pytest.mark.usefixtures("web")

@@ -66,7 +66,7 @@ def test_a_copy_beside_its_original_does_not_count(shore: Island, goes: str) -> 
     copied.start()
     eventually(lambda: f"another host, at {third.address}" in trouble(copied))
     assert copied.swarmnet("swarm", "init", "--force-new-cluster").status == 1
-    eventually(lambda: f"is also at {copied.address}" in third.swarmnet("status").out)
+    eventually(lambda: f"has a duplicate at {copied.address}" in third.swarmnet("status").out)
     eventually(lambda: "duplicate" in first.ok("events", "--since", "10m", "--until", "0s"))
     first.create_network("meanwhile")
     assert "meanwhile" in networks(third)

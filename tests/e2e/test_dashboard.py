@@ -188,7 +188,7 @@ def test_300_nodes_are_legible_and_gone_through_by_keyboard(tmp_path: Path) -> N
         assert page.once("document.querySelector('.details')?.ariaLabel") == "w3"
         page.press("Escape")
         page.call("Input.insertText", text="nobody")
-        page.once("document.querySelector('.search output').textContent === 'nothing'")
+        page.once("document.querySelector('.search output').textContent === 'no match'")
         assert page.complaints == []
 
 

@@ -99,9 +99,9 @@ def test_runs_commands_in_a_host_from_outside(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("lab", "exec", "alice", "--", "true"), "this is not inside a lab"),
-        (("lab", "run", "--host", "m1", "--", "true"), "host name 'm1' is taken or not a name"),
-        (("lab", "run", "--host", "a b", "--", "true"), "host name 'a b' is taken or not a name"),
+        (("lab", "exec", "alice", "--", "true"), "not inside a lab"),
+        (("lab", "run", "--host", "m1", "--", "true"), "invalid or duplicate host name 'm1'"),
+        (("lab", "run", "--host", "a b", "--", "true"), "invalid or duplicate host name 'a b'"),
         (("lab", "run", "--managers", "99", "--", "true"), "at most 10 managers"),
     ],
 )

@@ -87,7 +87,7 @@ def test_when_all_managers_moved_at_once_an_operator_says_where(place: Island) -
     refused = worker.swarmnet("swarm", "reconnect", "10.9.9.78")
     assert (refused.status, "10.9.9.78:2377" in refused.err) == (1, True)
     told = worker.ok("swarm", "reconnect", first.address)
-    assert told == f"This worker looks for managers at {first.address}:2377, too.\n"
+    assert told == f"This worker now also looks for managers at {first.address}:2377.\n"
     eventually(lambda: of(worker).manager_id and len(of(worker).managers) == 3)
     eventually(lambda: '"State": "ready"' in first.ok("node", "inspect", node_id))
     assert first.ok("service", "ps", "-q", "web") == task

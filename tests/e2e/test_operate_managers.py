@@ -73,7 +73,7 @@ def test_status_tells_of_every_manager_whoever_is_asked(shore: Island) -> None:
     second.kill()
     eventually(lambda: not status(first)["Leader"]["ID"])
     table = first.ok("raft", "status")
-    assert "none: 1 of 3 managers can be reached, 2 are needed" in table
+    assert "none: 1 of 3 managers are reachable, 2 are needed" in table
     assert re.search(r"^ID +HOSTNAME +ADDRESS +STATUS +MATCH +LAG +LAST HEARD$", table, re.MULTILINE)
 
 
@@ -232,7 +232,7 @@ def test_a_manager_of_a_lost_majority_goes_on_alone(shore: Island) -> None:
     assert third.swarmnet("network", "ls").status == 1
     said = third.ok("swarm", "init", "--force-new-cluster")
     assert "is now its only manager" in said
-    assert re.search(r"Entries that were not known to be agreed on, and count now: \d+\.", said)
+    assert re.search(r"Uncommitted entries that now take effect: \d+\.", said)
     assert third.ok("info").split("ClusterID:")[1].split()[0] == cluster_id
     assert names(third) == ["kept"]
     assert [each["ID"] for each in status(third)["Managers"]] == [status(third)["Self"]]
@@ -276,7 +276,7 @@ def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -
     assert recovery_key is not None
     assert Path(file).stat().st_mode & 0o777 == 0o600
     exists = first.swarmnet("swarm", "backup", file)
-    assert (exists.status, "exists already" in exists.err) == (1, True)
+    assert (exists.status, "already exists" in exists.err) == (1, True)
     (tmp_path / "key").write_text(recovery_key[1] + "\n")
     (tmp_path / "wrong").write_text("not the recovery key\n")
     first.ok("network", "create", "--driver", "overlay", "after-the-backup")
@@ -298,7 +298,7 @@ def test_a_live_swarm_is_backed_up_and_restored(shore: Island, tmp_path: Path) -
 
     assert names(fresh) == ["kept"]
     assert fresh.ok("swarm", "join-token", "-q", "worker") != token
-    assert "Workers that wait for your word" in said
+    assert "Workers awaiting confirmation" in said
     eventually(lambda: "restored from a backup" in worker.swarmnet("info").err + worker.ok("info"))
     assert {*fresh.ok("node", "ls", "--format", "{{.Status}}").split()} == {"Ready", "Unknown"}
     waiting = fresh.ok("node", "ls", "--filter", "role=worker", "-q").strip()

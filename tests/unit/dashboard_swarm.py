@@ -1,4 +1,4 @@
-"""Made-up swarms of any size, as the managers and nodes would describe them to the dashboard."""
+"""Synthetic swarms of any size for dashboard tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _GIB: Final = 1 << 30
 
 
 def snapshot(workers: int) -> Snapshot:
-    """Three managers, the workers, two encrypted networks and one in clear; all is well."""
+    """Return a healthy swarm: three managers, the workers, two encrypted networks and a plain one."""
     nodes = [_node(f"m{i}", types.ROLE_MANAGER) for i in (1, 2, 3)]
     nodes += [_node(f"w{i}", types.ROLE_WORKER) for i in range(1, workers + 1)]
     held = {
@@ -61,7 +61,7 @@ def snapshot(workers: int) -> Snapshot:
 
 
 def crash(swarm: Snapshot, service: str, times: int, message: str) -> None:
-    """The first task of the service ends again and again, and waits for its next try."""
+    """Add `times` failed attempts of the service's first task, and leave it waiting for a restart."""
     task = next(each for each in swarm.tasks if each.spec.name == service)
     ended = []
     for i in range(times):
@@ -90,7 +90,7 @@ def _node(name: str, role: types.Role.ValueType) -> control.NodeView:
 
 
 def _tasks(workers: Sequence[str], networks: dict[str, str], payments: set[str]) -> Iterator[types.Task]:
-    """One to three on each node."""
+    """Yield one to three tasks for each worker."""
     slots = dict.fromkeys(SERVICES, 0)
     for i, node in enumerate(workers):
         for service in SERVICES[: 1 + (i * 7 + 1) % 3]:

@@ -1,4 +1,4 @@
-"""docker's API as the gateway serves it, over HTTP, with a manager's own API behind it, in this process."""
+"""An in-process Engine API server backed by a real manager API, and an HTTP client for it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from swarmnet.manager.store import Store
 
 
 class Straight(Control):
-    """A client whose calls are the manager's functions."""
+    """A client that calls a manager's API methods directly, and records the requests in `asked`."""
 
     def __init__(self, api: Any) -> None:
         self._api = api
@@ -43,13 +43,13 @@ class Straight(Control):
 class Answer:
     status: int
     body: Any
-    """Of JSON; else the text."""
+    """The decoded JSON, or the text if the response is not JSON."""
     headers: dict[str, str]
 
 
 @dataclass
 class Docker:
-    """A client of docker's API."""
+    """An Engine API client, with access to the swarm behind it."""
 
     http: TestClient[Any, Any]
     swarm: Straight

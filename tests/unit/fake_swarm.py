@@ -1,4 +1,4 @@
-"""A swarm for the command line to talk to: real gRPC on unix sockets, answers as the test scripts them."""
+"""Fake daemons for CLI tests: real gRPC servers on unix sockets, with scripted responses."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ METHODS: dict[str, MethodDescriptor] = {
     for method in service.methods
 }
 BREAK, END = object(), object()
-"""Put in `events`, they end the watch: as a dying manager does; as one that has told everything."""
+"""Markers for `events` that end a stream: BREAK with an error, as a dying manager does, and END normally."""
 
 
 class FakeSwarm(grpc.GenericRpcHandler):
-    """`answers[rpc]` lists what to say: messages, errors, or functions of the request; the last one stays.
+    """A fake daemon with scripted responses.
 
-    Backups and attachments are `pieces`, an error among them ends them. Of what a client streams, `requests`
-    has each message.
+    `answers[rpc]` lists messages, errors or functions of the request; the last entry repeats. Backup and
+    Attach stream `pieces`, up to the first error. `requests` records every message received.
     """
 
     def __init__(self, *services: str) -> None:
         self.services = services
         self.answers: dict[str, list[Any]] = {}
         self.requests: dict[str, list[Any]] = defaultdict(list)
-        self.patience_s: dict[str, float] = {}
-        """The time that the last call of each rpc had."""
+        self.deadlines_s: dict[str, float] = {}
+        """The remaining deadline of the last call of each rpc."""
         self.tells_to_renew = False
         self.events: queue.Queue[Any] = queue.Queue()
         self.pieces: Sequence[Message | SwarmnetError] = []
@@ -84,7 +84,7 @@ class FakeSwarm(grpc.GenericRpcHandler):
         return grpc.unary_unary_rpc_method_handler(answer, decode, lambda answer: answer.SerializeToString())
 
     def _dialogue(self, decode: Any) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """A manager of an earlier release has none."""
+        """Return the handler for a bidirectional stream, or None to act like a 0.1.0 manager."""
         if self.dialogue is None:
             return None
         return grpc.stream_stream_rpc_method_handler(
@@ -93,21 +93,21 @@ class FakeSwarm(grpc.GenericRpcHandler):
 
     def _answer(self, name: str, request: Message, context: grpc.ServicerContext) -> Message:
         self.requests[name].append(request)
-        self.patience_s[name] = context.time_remaining()
+        self.deadlines_s[name] = context.time_remaining()
         if self.tells_to_renew:
             context.set_trailing_metadata(((status.RENEW, "1"),))
         script = self.answers[name]
-        said = script.pop(0) if len(script) > 1 else script[0]
+        response = script.pop(0) if len(script) > 1 else script[0]
         try:
-            said = said(request) if callable(said) else said
+            response = response(request) if callable(response) else response
         except SwarmnetError as refusal:
-            said = refusal
-        if isinstance(said, SwarmnetError):
-            _abort(context, said)
-        if isinstance(said, grpc.StatusCode):
-            context.abort(said, "without any details")
-        assert isinstance(said, Message)
-        return said
+            response = refusal
+        if isinstance(response, SwarmnetError):
+            _abort(context, response)
+        if isinstance(response, grpc.StatusCode):
+            context.abort(response, "without any details")
+        assert isinstance(response, Message)
+        return response
 
     def _pieces_of(self, name: str, request: Message, context: grpc.ServicerContext) -> Iterator[Message]:
         self.requests[name].append(request)
@@ -121,7 +121,7 @@ class FakeSwarm(grpc.GenericRpcHandler):
         self.requests[name].append(request)
         context.send_initial_metadata(())
         if name == "Watch":
-            yield control_pb2.WatchEvent()  # it has begun
+            yield control_pb2.WatchEvent()  # the initial bookmark
         while (event := self.events.get()) is not BREAK and event is not END:
             yield event
         if event is BREAK:
@@ -142,7 +142,7 @@ class Result:
 
 @dataclass
 class Host:
-    """A host's run directory, the daemons in it, and the command line on it."""
+    """A fake host: a run directory with fake daemons, and a way to run the CLI against them."""
 
     run_dir: Path
     capsys: pytest.CaptureFixture[str]
@@ -175,13 +175,13 @@ class Host:
         self.capsys.readouterr()
         try:
             code = main(arguments)
-        except SystemExit as leaving:
-            code = int(leaving.code or 0)
+        except SystemExit as system_exit:
+            code = int(system_exit.code or 0)
         printed = self.capsys.readouterr()
         return Result(code, printed.out, printed.err)
 
     def stop(self) -> None:
-        """Ends every watch too: a thread that waits for an event would keep the tests from ending."""
+        """Stop the servers and end all watches, whose blocked threads would keep the test process alive."""
         for fake in self.fakes:
             for _ in fake.requests["Watch"] + fake.requests["Events"]:
                 fake.events.put(BREAK)
@@ -192,7 +192,7 @@ class Host:
 def make_host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    """The body of a `host` fixture. No setting of the person who runs the tests reaches it."""
+    """Yield a Host that is isolated from the user's own settings. Use as the body of a `host` fixture."""
     for name in ("SWARMNET_HOST", "SWARMNET_CACERT", "SWARMNET_CERT", "SWARMNET_KEY", "SWARMNET_DEBUG"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("SWARMNET_RUN_DIR", str(tmp_path))

@@ -1,4 +1,4 @@
-"""A swarm that always looks the same: objects of each kind, and answers about them to every reading rpc."""
+"""A fixed sample swarm: objects of each kind, and responses to every read-only rpc."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ NET_A, NET_B = "alpha" + "a" * 20, "beta0" + "b" * 20
 WEB, LOGS = "web00" + "s" * 20, "logs0" + "s" * 20
 
 _NO_SESSION: Final = "it has no session with the managers"
-_DEAF: Final = "nothing listens on port 80, which it publishes"
+_NO_LISTENER: Final = "nothing listens on port 80, which it publishes"
 
 
 def meta(id_: str, age_s: int = 7200) -> types.Meta:
@@ -79,7 +79,7 @@ SERVICES = [
     _service(WEB, "web", 2, 3, replicas=3, labels={"com.docker.stack.namespace": "shop", "tier": "web"},
              endpoint=types.EndpointSpec(ports=[types.PublishedPort(published=8080, target=80)])),
 ]  # fmt: skip
-SERVICES[1].hints.append(_DEAF)
+SERVICES[1].hints.append(_NO_LISTENER)
 
 
 _TASK_PORTS = types.EndpointSpec(
@@ -199,17 +199,17 @@ def _health() -> control.GetHealthResponse:
 
 
 def _reach() -> control.TestConnectivityResponse:
-    way = health.Reach(
+    path = health.Reach(
         network="backend", peer_hostname="w2", source="10.0.0.3", destination="10.0.0.4", mtu=1450
     )
     narrow, open_ = health.Reach(), health.Reach()
-    narrow.CopyFrom(way)
+    narrow.CopyFrom(path)
     narrow.network, narrow.answered = "narrow", True
     narrow.round_trip.CopyFrom(duration(0.0002))
     open_.CopyFrom(narrow)
     open_.network, open_.whole = "open", True
     return control.TestConnectivityResponse(
-        nodes=[health.NodeReach(node_id=W1, hostname="w1", reaches=[way, narrow, open_])]
+        nodes=[health.NodeReach(node_id=W1, hostname="w1", reaches=[path, narrow, open_])]
     )
 
 
@@ -246,7 +246,7 @@ IMAGES = [
 
 
 def _usage(moments_s: Iterator[int], _: Message) -> control.GetTaskUsageResponse:
-    """Each time it is asked a second has passed, of which the first task had a CPU for a quarter."""
+    """Return usage that advances one second per call, with the first task at 25% CPU."""
     now_s = next(moments_s)
     busy = TaskUsage(
         task_id="t1web1t1web1t1web1t1web1t",
@@ -265,7 +265,7 @@ def _usage(moments_s: Iterator[int], _: Message) -> control.GetTaskUsageResponse
 
 
 def _by_ref(kind: str, found: Iterable[tuple[str, str, Message]]) -> Callable[[Any], Message]:
-    """As the managers look one up: by id, name, or the beginning of an id."""
+    """Return a handler that looks up an object by name, ID or ID prefix, as the managers do."""
     known = list(found)
 
     def answer(request: Any) -> Message:
@@ -278,7 +278,7 @@ def _by_ref(kind: str, found: Iterable[tuple[str, str, Message]]) -> Callable[[A
 
 
 def answers() -> Mapping[str, list[Any]]:
-    """For `FakeSwarm.answers`."""
+    """Return the scripted responses for `FakeSwarm.answers`."""
     cluster = types.Cluster(meta=meta(CLUSTER))
     return {
         "GetCluster": [control.GetClusterResponse(cluster=cluster, leader_id=M1, managers=2, nodes=4)],
@@ -288,7 +288,7 @@ def answers() -> Mapping[str, list[Any]]:
         "GetNetwork": [_by_ref("network", [(n.meta.id, n.name, n) for n in NETWORKS])],
         "ListServices": [control.ListServicesResponse(services=SERVICES)],
         "GetService": [_by_ref("service", [(v.service.meta.id, v.service.spec.name, v) for v in SERVICES])],
-        "ListTasks": [control.ListTasksResponse(tasks=TASKS, hints={TASKS[1].meta.id: _DEAF})],
+        "ListTasks": [control.ListTasksResponse(tasks=TASKS, hints={TASKS[1].meta.id: _NO_LISTENER})],
         "GetTask": [
             _by_ref(
                 "task",
@@ -319,7 +319,7 @@ def answers() -> Mapping[str, list[Any]]:
 
 
 def events() -> list[types.Event]:
-    """A rotation begun, and a node lost."""
+    """Return two events: the start of a key rotation, and a node going down."""
     subject = types.EventSubject(id=NET_B, name="my-multi-host-network", epoch=4)
     return [
         types.Event(meta=meta("e1", 60), type=types.EVENT_TYPE_KEY, action="create", subjects=[subject],

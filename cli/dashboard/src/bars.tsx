@@ -1,14 +1,14 @@
 const WIDTH = 3;
 const HEIGHT = 20;
 
-interface Drawn {
-  /** Of each part of a time, how often something happened in it. */
+interface Props {
+  /** The number of events in each time bucket. */
   sums: readonly number[];
   title?: string;
 }
 
-/** A bar for each part in which something happened. */
-export function Bars({ sums, title }: Drawn) {
+/** A sparkline with a bar for each non-empty bucket. */
+export function Bars({ sums, title }: Props) {
   const most = Math.max(...sums);
   const bars = sums.map((sum, i) =>
     sum ? `M${(i + 0.5) * WIDTH} ${HEIGHT}v${-2 - (sum / most) * (HEIGHT - 3)}` : "",

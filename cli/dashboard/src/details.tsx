@@ -1,29 +1,29 @@
 import { useState } from "preact/hooks";
 import { Log } from "./log";
-import { some } from "./rotations";
+import { firstFew } from "./rotations";
 import { nameOf } from "./search";
 import { tunnels } from "./tunnels";
-import { Use } from "./use";
+import { Usage } from "./usage";
 import type { Node, TunnelState, View } from "./view";
 
-const WORDS: Record<TunnelState, string> = {
+const STATE_LABELS: Record<TunnelState, string> = {
   ok: "encrypted",
-  changing: "encrypted, new key under way",
+  changing: "encrypted, key rotating",
   broken: "broken",
-  unknown: "no answer",
+  unknown: "no response",
   clear: "not encrypted",
 };
 
-interface Shown {
+interface Props {
   node: Node;
-  /** Whose log is open from the start. */
+  /** The ID of the task whose log is initially open. */
   task: string;
   view: View;
   close: () => void;
 }
 
-/** One node: why it is as it is, what it has in use, its tasks, and its tunnels, those alike in one line. */
-export function NodeDetails({ node, task, view, close }: Shown) {
+/** The detail pane of a node: its state, resource usage, tasks, and tunnels grouped by state. */
+export function NodeDetails({ node, task, view, close }: Props) {
   const [log, read] = useState(task);
   const open = node.tasks.find(({ id }) => id === log);
   return (
@@ -32,14 +32,14 @@ export function NodeDetails({ node, task, view, close }: Shown) {
         <Close close={close} />
         {node.name}
         <small>
-          {node.leads ? "leads the managers" : node.role}
+          {node.leads ? "leader" : node.role}
           {node.availability !== "active" && `, ${node.availability}`}
         </small>
       </h2>
       <p class={node.state === "ready" ? "muted" : "broken"}>
-        {node.state === "ready" ? node.address : `${node.state}: ${node.why || "not heard of"}`}
+        {node.state === "ready" ? node.address : `${node.state}: ${node.why || "no heartbeat"}`}
       </p>
-      <Use host={view.hosts[node.id]} />
+      <Usage host={view.hosts[node.id]} />
       {node.tasks.length > 0 && (
         <ul class="tasks" aria-label="Tasks">
           {node.tasks.map((each) => (
@@ -90,7 +90,7 @@ function Tunnels({ node, view }: { node: Node; view: View }) {
             <th scope="row">{network}</th>
             <td>{epoch > 0 && <span class="epoch">{epoch}</span>}</td>
             <td>
-              {WORDS[state]} <small title={named(peers).join(", ")}>to {some(named(peers), 3)}</small>
+              {STATE_LABELS[state]} <small title={named(peers).join(", ")}>to {firstFew(named(peers), 3)}</small>
             </td>
           </tr>
         ))}

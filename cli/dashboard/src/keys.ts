@@ -1,10 +1,10 @@
-/** Arrow keys go through the buttons of a list. */
+/** Move the focus between a list's buttons with the arrow keys. */
 export function step(event: KeyboardEvent & { currentTarget: HTMLElement }) {
-  const ways: Record<string, number> = { ArrowDown: 1, ArrowUp: -1 };
-  const way = ways[event.key];
+  const offsets: Record<string, number> = { ArrowDown: 1, ArrowUp: -1 };
+  const offset = offsets[event.key];
   const buttons = [...event.currentTarget.querySelectorAll("button")];
   const at = buttons.indexOf(document.activeElement as HTMLButtonElement);
-  if (way === undefined || at < 0) return;
+  if (offset === undefined || at < 0) return;
   event.preventDefault();
-  buttons[at + way]?.focus();
+  buttons[at + offset]?.focus();
 }

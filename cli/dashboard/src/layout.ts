@@ -1,4 +1,4 @@
-// Where nodes stand: few on an ellipse, with all tunnels between them; many as rows of tiles.
+// Node placement: a ring with all tunnels drawn for a few nodes, or a grid of tiles for many.
 
 export interface Place {
   x: number;
@@ -7,20 +7,20 @@ export interface Place {
 
 export interface Layout {
   ring: boolean;
-  /** Of each node; (x, y) are middles. */
+  /** The centre of each node. `width` and `height` are those of one node. */
   places: Place[];
   width: number;
   height: number;
-  /** Of all. */
+  /** The total height. */
   tall: number;
 }
 
-/** So many stand on an ellipse. */
+/** Maximum number of nodes in the ring layout. */
 export const RING = 12;
 const GAP = 5;
 const TILE = { width: 52, height: 24, widest: 150, highest: 70 };
 
-/** Widths of the cards on an ellipse; the last one is for phones. */
+/** Card widths to try in the ring layout. The last is for phones. */
 const CARDS = [156, 124, 100];
 
 export function layout(count: number, width: number, height: number): Layout {
@@ -29,7 +29,7 @@ export function layout(count: number, width: number, height: number): Layout {
   return rings.find(isClear) ?? grid(count, width, height);
 }
 
-/** Whether no card covers another one. */
+/** Report whether the layout has no overlapping cards. */
 function isClear({ places, width, height }: Layout): boolean {
   return places.every((a, i) =>
     places.slice(i + 1).every((b) => Math.abs(a.x - b.x) > width + GAP || Math.abs(a.y - b.y) > height + GAP),
@@ -45,13 +45,13 @@ function ring(count: number, width: number, height: number, card: { width: numbe
     const angle = (2 * Math.PI * i) / count - Math.PI / 2 + (count === 2 ? Math.PI / 2 : 0);
     return { x: width / 2 + across * Math.cos(angle), y: tall / 2 + down * Math.sin(angle) };
   });
-  // An odd number reaches further up than down.
+  // Centre vertically: a ring with an odd number of nodes extends further up than down.
   const heights = places.map(({ y }) => y);
   const low = tall / 2 - (Math.min(...heights) + Math.max(...heights)) / 2;
   return { ring: true, places: places.map(({ x, y }) => ({ x, y: y + low })), ...card, tall };
 }
 
-/** As large as fits; once tiles are as small as can be read, the page becomes longer. */
+/** Lay out the largest tiles that fit. At the minimum readable size, the page grows instead. */
 function grid(count: number, width: number, height: number): Layout {
   let columns = 1;
   const size = () => {
@@ -68,7 +68,7 @@ function grid(count: number, width: number, height: number): Layout {
   return { ring: false, places, ...tile, tall: size().rows * (tile.height + GAP) - GAP };
 }
 
-/** The nearest place in the direction of an arrow key, or the same one. */
+/** Return the index of the nearest node in the direction of an arrow key, or `from` if there is none. */
 export function neighbour(places: readonly Place[], from: number, key: string): number {
   const direction = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] }[key];
   const start = places[from];
@@ -84,7 +84,7 @@ export function neighbour(places: readonly Place[], from: number, key: string): 
   return found;
 }
 
-/** Names without the words that all begin and end with, where tiles are small: `ip-10-0-3-217.fleet` is `3-217`. */
+/** Strip the common prefix and suffix from names, for small tiles: `ip-10-0-3-217.fleet` becomes `3-217`. */
 export function shortened(names: readonly string[]): string[] {
   const [first = ""] = names;
   if (Math.max(0, ...names.map((name) => name.length)) <= 6) return [...names];

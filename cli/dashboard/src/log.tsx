@@ -1,5 +1,5 @@
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { ask } from "./stream";
+import { fetchJson } from "./stream";
 
 interface Tail {
   lines: string[];
@@ -9,7 +9,7 @@ interface Tail {
 const PAUSE_MS = 3_000;
 const IDLE = 10;
 
-/** What a task wrote last; read again while it is shown, and less often where that takes long. */
+/** A task's last log lines. Polls while visible, and less often if requests are slow. */
 export function Log({ task, name }: { task: string; name: string }) {
   const [tail, show] = useState<Tail>();
   const pane = useRef<HTMLPreElement>(null);
@@ -17,7 +17,7 @@ export function Log({ task, name }: { task: string; name: string }) {
     let [over, timer] = [false, 0];
     const read = async () => {
       const began = Date.now();
-      const found = await ask<Tail>(`log?task=${encodeURIComponent(task)}`).catch(
+      const found = await fetchJson<Tail>(`log?task=${encodeURIComponent(task)}`).catch(
         (error: Error): Tail => ({ lines: [], why: error.message }),
       );
       if (over) return;
@@ -43,7 +43,7 @@ export function Log({ task, name }: { task: string; name: string }) {
           {text}
         </pre>
       )}
-      {!text && <p class="none">{tail ? tail.why || "It wrote nothing." : "Asking its node"}</p>}
+      {!text && <p class="none">{tail ? tail.why || "No output." : "Loading…"}</p>}
       {text && tail?.why && <p class="broken">{tail.why}</p>}
     </div>
   );

@@ -4,24 +4,24 @@ import { has } from "./search";
 import { worst } from "./tunnels";
 import type { Mesh, TunnelState, View } from "./view";
 
-interface Chosen {
+interface Props {
   view: View;
-  sought: string;
+  query: string;
   chosen: string;
   choose: (id: string) => void;
 }
 
-const WORDS = {
+const STATE_LABELS = {
   ok: "",
-  changing: "new key under way",
+  changing: "key rotating",
   broken: "tunnels broken",
-  unknown: "nodes do not answer",
+  unknown: "nodes not responding",
   clear: "not encrypted",
 };
 
-export function Networks({ view, sought, chosen, choose }: Chosen) {
+export function Networks({ view, query, chosen, choose }: Props) {
   const meshes = useMemo(() => new Map(view.meshes.map((mesh) => [mesh.network, mesh])), [view.meshes]);
-  const found = view.networks.filter(({ name }) => has(name, sought));
+  const found = view.networks.filter(({ name }) => has(name, query));
   const shown = found.length ? found : view.networks;
   return (
     <nav aria-label="Networks" onKeyDown={step}>
@@ -44,7 +44,7 @@ export function Networks({ view, sought, chosen, choose }: Chosen) {
                 {mesh && mesh.epoch > 0 && <span class="epoch">{mesh.epoch}</span>}
                 <small>
                   {tasks} {tasks === 1 ? "task" : "tasks"} · {subnets.join(", ")}
-                  {WORDS[state] && <em>{WORDS[state]}</em>}
+                  {STATE_LABELS[state] && <em>{STATE_LABELS[state]}</em>}
                 </small>
               </button>
             </li>

@@ -10,25 +10,25 @@ import { ServiceDetails } from "./service";
 import { Services } from "./services";
 import { type Contact, follow } from "./stream";
 import { Topology } from "./topology";
-import { NOTHING, type View } from "./view";
+import { EMPTY_VIEW, type View } from "./view";
 
-const TOLD: Record<Contact, string> = {
+const CONTACT_LABELS: Record<Contact, string> = {
   connecting: "Connecting",
   live: "Live",
-  lost: "Not live: is `swarmnet dashboard` still running?",
-  "old address": "This address is old: `swarmnet dashboard` prints the new one.",
+  lost: "Disconnected: is `swarmnet dashboard` still running?",
+  "expired": "This URL has expired. Open the one that `swarmnet dashboard` printed.",
 };
 
 function Page() {
-  const [{ view, contact }, show] = useState({ view: NOTHING, contact: "connecting" as Contact });
+  const [{ view, contact }, show] = useState({ view: EMPTY_VIEW, contact: "connecting" as Contact });
   const [chosen, choose] = useState<Match>();
   const [network, chooseNetwork] = useState("");
-  const [sought, seek] = useState("");
+  const [query, setQuery] = useState("");
   const search = useRef<HTMLInputElement>(null);
-  const found = useMemo(() => matches(view, sought), [view.services, view.nodes, view.networks, sought]);
+  const found = useMemo(() => matches(view, query), [view.services, view.nodes, view.networks, query]);
   useEffect(() => void follow(location.hash.slice(1), (view, contact) => show({ view, contact })), []);
   const leave = () => {
-    seek("");
+    setQuery("");
     choose(undefined);
   };
   useEffect(() => {
@@ -46,7 +46,7 @@ function Page() {
     addEventListener("keydown", press);
     return () => removeEventListener("keydown", press);
   }, []);
-  /** The only match is open while it is the only one; Enter opens the first of several. */
+  /** Open a search match. A single match opens automatically; Enter opens the first of several. */
   const open = (match: Match | undefined) => {
     if (match?.kind === "network") chooseNetwork(match.id);
     else if (match) choose(match);
@@ -58,7 +58,7 @@ function Page() {
   const id = (kind: Match["kind"]) => (shown?.kind === kind ? shown.id : "");
   const service = view.services.find((each) => each.id === id("service"));
   return (
-    <div class={`page ${["lost", "old address"].includes(contact) ? "stale" : ""}`}>
+    <div class={`page ${["lost", "expired"].includes(contact) ? "stale" : ""}`}>
       <header>
         <h1>swarmnet</h1>
         <Verdict remarks={view.remarks} known={view.nodes.length > 0} />
@@ -73,30 +73,30 @@ function Page() {
           <input
             ref={search}
             type="search"
-            value={sought}
+            value={query}
             onInput={(event) => {
-              seek(event.currentTarget.value);
+              setQuery(event.currentTarget.value);
               choose(undefined);
             }}
             placeholder="Find by name"
             aria-label="Find a service, node, task or network"
             aria-keyshortcuts="/"
           />
-          <output>{sought && (found.length || "nothing")}</output>
+          <output>{query && (found.length || "no match")}</output>
         </form>
         <p class={`contact ${contact === "live" ? "ok" : contact === "connecting" ? "" : "broken"}`} role="status">
-          {TOLD[contact]}
+          {CONTACT_LABELS[contact]}
         </p>
       </header>
       <Remarks remarks={view.remarks} />
       <main>
         <div class="lists">
-          <Services view={view} sought={sought} chosen={id("service")} choose={chooser("service")} />
-          <Networks view={view} sought={sought} chosen={filter} choose={chooseNetwork} />
+          <Services view={view} query={query} chosen={id("service")} choose={chooser("service")} />
+          <Networks view={view} query={query} chosen={filter} choose={chooseNetwork} />
         </div>
         <Topology
           view={view}
-          sought={sought}
+          query={query}
           network={filter}
           service={service?.name ?? ""}
           chosen={id("node")}

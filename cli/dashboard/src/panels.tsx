@@ -1,5 +1,5 @@
 import { Bars } from "./bars";
-import { some } from "./rotations";
+import { firstFew } from "./rotations";
 import type { View } from "./view";
 
 export function Raft({ raft }: { raft: View["raft"] }) {
@@ -13,7 +13,7 @@ export function Raft({ raft }: { raft: View["raft"] }) {
           {raft.managers.map(({ id, name, status, lag }) => (
             <tr key={id} class={status}>
               <th scope="row">{name}</th>
-              <td>{status === "leader" ? "leads" : status === "reachable" ? "follows" : "not reached"}</td>
+              <td>{status === "leader" ? "leader" : status === "reachable" ? "follower" : "unreachable"}</td>
               <td class="number muted">
                 {status === "leader" ? `entry ${raft.applied}` : lag === null ? "" : lag ? `${lag} behind` : "up to date"}
               </td>
@@ -21,7 +21,7 @@ export function Raft({ raft }: { raft: View["raft"] }) {
           ))}
         </tbody>
       </table>
-      {raft.managers.length > 0 && !raft.leader && <p class="broken">Nobody leads: nothing can be changed.</p>}
+      {raft.managers.length > 0 && !raft.leader && <p class="broken">No leader: no changes are possible.</p>}
     </section>
   );
 }
@@ -36,8 +36,8 @@ export function Gossip({ gossip }: { gossip: View["gossip"] }) {
           {workers === 1
             ? "There is only one worker."
             : alive === workers
-              ? `All ${workers} workers hear of each other.`
-              : `${alive} of ${workers} workers ${alive === 1 ? "is" : "are"} heard of by all.`}
+              ? `All ${workers} workers see each other.`
+              : `${alive} of ${workers} workers ${alive === 1 ? "is" : "are"} seen by all.`}
         </p>
       )}
       <table>
@@ -47,13 +47,13 @@ export function Gossip({ gossip }: { gossip: View["gossip"] }) {
               <th scope="row">{name}</th>
               <td>{state}</td>
               <td class="number muted" title={error}>
-                alive to {seen_by}
+                seen by {seen_by}
               </td>
             </tr>
           ))}
         </tbody>
       </table>
-      {others.length > 6 && <p class="none">also {some(others.slice(6).map(({ name }) => name), 12)}</p>}
+      {others.length > 6 && <p class="none">also {firstFew(others.slice(6).map(({ name }) => name), 12)}</p>}
     </section>
   );
 }
@@ -75,7 +75,7 @@ export function Gauges({ gauges: { at, gauges } }: { gauges: View["gauges"] }) {
               <tr key={name} class={sum ? "some" : ""}>
                 <th scope="row">{name}</th>
                 <td>
-                  <Bars sums={parts(at, grown)} />
+                  <Bars sums={buckets(at, grown)} />
                 </td>
                 <td class="number">{sum.toLocaleString("en")}</td>
               </tr>
@@ -87,8 +87,8 @@ export function Gauges({ gauges: { at, gauges } }: { gauges: View["gauges"] }) {
   );
 }
 
-/** By parts of the time, which did not pass evenly between readings. */
-function parts(at: number[], grown: number[]): number[] {
+/** Sum unevenly spaced samples into equal time buckets. */
+function buckets(at: number[], grown: number[]): number[] {
   const [first = 0, last = 0] = [at[0], at.at(-1)];
   const sums = new Array<number>(BARS).fill(0);
   grown.forEach((value, i) => {

@@ -1,8 +1,8 @@
 import type { Remark } from "./view";
 
-const AT_ONCE = 3;
+const MAX_SHOWN = 3;
 
-/** Whether all is well, in a word. */
+/** The overall health, as a count of problems and warnings. */
 export function Verdict({ remarks, known }: { remarks: Remark[]; known: boolean }) {
   const problems = remarks.filter(({ state }) => state === "problem").length;
   const warnings = remarks.filter(({ state }) => state === "warning").length;
@@ -14,12 +14,12 @@ export function Verdict({ remarks, known }: { remarks: Remark[]; known: boolean 
   ].filter(Boolean);
   return (
     <p class={`verdict ${worst}`} role="status">
-      {counted.join(", ") || "All is well"}
+      {counted.join(", ") || "Healthy"}
     </p>
   );
 }
 
-/** What is not well, the worst first, each with what to do. */
+/** The problems and warnings, worst first, each with its fix. */
 export function Remarks({ remarks }: { remarks: Remark[] }) {
   const wrong = remarks
     .filter(({ state }) => state !== "ok")
@@ -31,19 +31,19 @@ export function Remarks({ remarks }: { remarks: Remark[] }) {
     </li>
   );
   return (
-    <section class="remarks" aria-label="What is not well">
-      <ul>{wrong.slice(0, AT_ONCE).map(line)}</ul>
-      {wrong.length > AT_ONCE && (
+    <section class="remarks" aria-label="Problems and warnings">
+      <ul>{wrong.slice(0, MAX_SHOWN).map(line)}</ul>
+      {wrong.length > MAX_SHOWN && (
         <details>
-          <summary>{wrong.length - AT_ONCE} more</summary>
-          <ul>{wrong.slice(AT_ONCE).map(line)}</ul>
+          <summary>{wrong.length - MAX_SHOWN} more</summary>
+          <ul>{wrong.slice(MAX_SHOWN).map(line)}</ul>
         </details>
       )}
     </section>
   );
 }
 
-/** Commands are between backticks. */
+/** Render text between backticks as code. */
 function marked(text: string) {
   return text.split("`").map((part, i) => (i % 2 ? <code key={i}>{part}</code> : part));
 }

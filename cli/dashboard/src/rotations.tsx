@@ -5,38 +5,38 @@ const STEPS = ["prepare", "switch", "retire"] as const;
 const MEANING = {
   prepare: "Every node installs the new key.",
   switch: "Every node sends with the new key.",
-  retire: "The old key is still received, then dropped.",
+  retire: "The old key is still accepted, then deleted.",
 };
-const AT_ONCE = 6;
+const MAX_SHOWN = 6;
 
-interface Shown {
+interface Props {
   rotations: Rotation[];
-  /** Seconds since 1970, as the dashboard's machine last said. */
+  /** The Unix time that the server last reported. */
   now: number;
   network: string;
 }
 
-export function Rotations({ rotations, now, network }: Shown) {
+export function Rotations({ rotations, now, network }: Props) {
   const clock = useClock(now);
-  const moving = rotations.filter(({ phase }) => phase !== "stable");
-  const resting = rotations.filter(({ phase }) => phase === "stable");
-  resting.sort((a, b) => Number(b.id === network) - Number(a.id === network));
-  const next = resting.find(({ id }) => id === network) ?? resting[0];
+  const rotating = rotations.filter(({ phase }) => phase !== "stable");
+  const stable = rotations.filter(({ phase }) => phase === "stable");
+  stable.sort((a, b) => Number(b.id === network) - Number(a.id === network));
+  const next = stable.find(({ id }) => id === network) ?? stable[0];
   return (
     <section aria-label="Keys">
       <h2>Keys</h2>
-      {moving.slice(0, AT_ONCE).map((each) => (
-        <Moving key={each.id} rotation={each} clock={clock} />
+      {rotating.slice(0, MAX_SHOWN).map((each) => (
+        <ActiveRotation key={each.id} rotation={each} clock={clock} />
       ))}
-      {moving.length > AT_ONCE && <p class="none">and {moving.length - AT_ONCE} more are being replaced</p>}
-      {!moving.length && next && (
+      {rotating.length > MAX_SHOWN && <p class="none">and {rotating.length - MAX_SHOWN} more are rotating</p>}
+      {!rotating.length && next && (
         <p class="countdown">
           <time>{span(next.due_at - clock)}</time> until the next rotation, of {next.name}
         </p>
       )}
       <table>
         <tbody>
-          {resting.slice(0, AT_ONCE).map(({ id, name, epoch, due_at, holders }) => (
+          {stable.slice(0, MAX_SHOWN).map(({ id, name, epoch, due_at, holders }) => (
             <tr key={id} data-scope={name}>
               <th scope="row">{name}</th>
               <td>
@@ -50,12 +50,12 @@ export function Rotations({ rotations, now, network }: Shown) {
           ))}
         </tbody>
       </table>
-      {resting.length > AT_ONCE && <p class="none">and {resting.length - AT_ONCE} more, later</p>}
+      {stable.length > MAX_SHOWN && <p class="none">and {stable.length - MAX_SHOWN} more, later</p>}
     </section>
   );
 }
 
-function Moving({ rotation, clock }: { rotation: Rotation; clock: number }) {
+function ActiveRotation({ rotation, clock }: { rotation: Rotation; clock: number }) {
   const { name, epoch, coming, phase, reason, waiting_for, fenced_at } = rotation;
   const at = STEPS.indexOf(phase as (typeof STEPS)[number]);
   return (
@@ -74,7 +74,7 @@ function Moving({ rotation, clock }: { rotation: Rotation; clock: number }) {
       <p>
         {waiting_for.length ? (
           <>
-            Waiting for <b class="stragglers">{some(waiting_for)}</b>
+            Waiting for <b class="stragglers">{firstFew(waiting_for)}</b>
             {fenced_at > 0 && <>, fenced in {span(fenced_at - clock)}</>}
           </>
         ) : (
@@ -85,12 +85,12 @@ function Moving({ rotation, clock }: { rotation: Rotation; clock: number }) {
   );
 }
 
-export function some(names: readonly string[], most = 8): string {
+export function firstFew(names: readonly string[], most = 8): string {
   const more = names.length - most;
   return more > 0 ? `${names.slice(0, most).join(", ")} and ${more} more` : names.join(", ");
 }
 
-/** `11:42:07`, and days before that. */
+/** Format a countdown: `2 d 3 h`, `11:42:07` or `4:05`. */
 export function span(seconds: number): string {
   const left = Math.max(0, Math.round(seconds));
   const [days, hours] = [Math.floor(left / 86400), Math.floor(left / 3600) % 24];
@@ -99,14 +99,14 @@ export function span(seconds: number): string {
   return hours ? `${hours}:${rest.join(":")}` : `${Number(rest[0])}:${rest[1]}`;
 }
 
-/** `3 s`, `12 min`, `5 h` or `2 d` */
+/** Format a duration in its largest unit: `3 s`, `12 min`, `5 h` or `2 d`. */
 export function rough(seconds: number): string {
   const units: [string, number][] = [["d", 86400], ["h", 3600], ["min", 60]];
   const [unit, size] = units.find(([, size]) => seconds >= size) ?? ["s", 1];
   return `${Math.max(0, Math.floor(seconds / size))} ${unit}`;
 }
 
-/** The dashboard's own time, which need not be this machine's. */
+/** Return the server's current time, which may differ from the browser's. Re-renders every second. */
 function useClock(now: number): number {
   const ahead = useMemo(() => now - Date.now() / 1000, [now]);
   const [, tick] = useState(0);

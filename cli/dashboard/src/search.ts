@@ -1,8 +1,8 @@
-// What a few typed letters mean.
+// Search by name.
 
 import type { Task, View } from "./view";
 
-/** A node's `task` is what was sought there. */
+/** A search result. For a task, `id` is its node and `task` is its ID. */
 export interface Match {
   kind: "service" | "node" | "network";
   id: string;
@@ -13,27 +13,27 @@ export function nameOf({ service, slot }: Pick<Task, "service" | "slot">): strin
   return slot ? `${service}.${slot}` : service;
 }
 
-export function has(name: string, sought: string): boolean {
-  return name.toLowerCase().includes(sought.toLowerCase());
+export function has(name: string, query: string): boolean {
+  return name.toLowerCase().includes(query.toLowerCase());
 }
 
-/** What is called just so comes first. Tasks only count where nothing else is called like that. */
-export function matches(view: View, sought: string): Match[] {
-  if (!sought) return [];
+/** Return the matching objects, exact matches first. Tasks are searched only if nothing else matches. */
+export function matches(view: View, query: string): Match[] {
+  if (!query) return [];
   const named = [
     ...view.services.map(({ id, name }) => ({ kind: "service" as const, id, name })),
     ...view.nodes.map(({ id, name }) => ({ kind: "node" as const, id, name })),
     ...view.networks.map(({ id, name }) => ({ kind: "network" as const, id, name })),
-  ].filter(({ name }) => has(name, sought));
-  const found = named.length ? named : tasks(view, sought);
-  const exact = ({ name }: { name: string }) => Number(name.toLowerCase() === sought.toLowerCase());
+  ].filter(({ name }) => has(name, query));
+  const found = named.length ? named : tasks(view, query);
+  const exact = ({ name }: { name: string }) => Number(name.toLowerCase() === query.toLowerCase());
   return found.sort((a, b) => exact(b) - exact(a));
 }
 
-function tasks(view: View, sought: string) {
+function tasks(view: View, query: string) {
   return view.nodes.flatMap(({ id, tasks }) =>
     tasks
       .map((task) => ({ kind: "node" as const, id, task: task.id, name: nameOf(task) }))
-      .filter(({ name }) => has(name, sought)),
+      .filter(({ name }) => has(name, query)),
   );
 }

@@ -2,17 +2,17 @@ import { useState } from "preact/hooks";
 import { Bars } from "./bars";
 import { Close } from "./details";
 import { Log } from "./log";
-import { rough, some } from "./rotations";
+import { rough, firstFew } from "./rotations";
 import { nameOf } from "./search";
 import { brief, reason, restarted } from "./services";
-import type { Service, Trouble, View } from "./view";
+import type { Service, TaskProblem, View } from "./view";
 
-/** Running tasks that are named at once. */
-const AT_ONCE = 60;
+/** Maximum number of tasks listed. */
+const MAX_SHOWN = 60;
 
-/** One service: what is wrong with it, what it is, and its tasks with what they write. */
+/** The detail pane of a service: its problems, settings, tasks and logs. */
 export function ServiceDetails({ service, view, close }: { service: Service; view: View; close: () => void }) {
-  const { name, mode, replicas, state, update, hints, troubles, restarts } = service;
+  const { name, mode, replicas, state, update, hints, problems, restarts } = service;
   const [log, read] = useState({ task: "", name: "" });
   const why = state === "ok" ? "" : reason(service);
   const tasks = view.nodes.flatMap((node) =>
@@ -40,18 +40,18 @@ export function ServiceDetails({ service, view, close }: { service: Service; vie
           <Bars sums={restarts} /> {restarted(restarts)}
         </p>
       )}
-      {troubles.length > 0 && (
-        <ul class="troubles" aria-label="What went wrong">
-          {troubles.map((trouble, i) => (
-            <li key={trouble.task}>
-              <TroubleLine trouble={trouble} service={name} now={view.now} log={log.task} read={read} />
-              {trouble.message !== (troubles[i - 1]?.message ?? why) && <p>{trouble.message}</p>}
+      {problems.length > 0 && (
+        <ul class="problems" aria-label="Task problems">
+          {problems.map((problem, i) => (
+            <li key={problem.task}>
+              <ProblemLine problem={problem} service={name} now={view.now} log={log.task} read={read} />
+              {problem.message !== (problems[i - 1]?.message ?? why) && <p>{problem.message}</p>}
             </li>
           ))}
         </ul>
       )}
       <ul class="tasks" aria-label="Tasks">
-        {tasks.slice(0, AT_ONCE).map((task) => (
+        {tasks.slice(0, MAX_SHOWN).map((task) => (
           <li key={task.id}>
             <button
               type="button"
@@ -65,7 +65,7 @@ export function ServiceDetails({ service, view, close }: { service: Service; vie
           </li>
         ))}
       </ul>
-      {tasks.length > AT_ONCE && <p class="none">and {tasks.length - AT_ONCE} more tasks</p>}
+      {tasks.length > MAX_SHOWN && <p class="none">and {tasks.length - MAX_SHOWN} more tasks</p>}
       {log.task && <Log {...log} />}
     </section>
   );
@@ -75,8 +75,8 @@ function Facts({ service: { image, ports, networks }, view }: { service: Service
   const names = new Map(view.networks.map(({ id, name }) => [id, name]));
   const facts: [string, string][] = [
     ["Image", brief(image)],
-    ["Ports", some(ports, 12)],
-    ["Networks", some(networks.map((id) => names.get(id) ?? id), 12)],
+    ["Ports", firstFew(ports, 12)],
+    ["Networks", firstFew(networks.map((id) => names.get(id) ?? id), 12)],
   ];
   return (
     <table>
@@ -97,16 +97,16 @@ function Facts({ service: { image, ports, networks }, view }: { service: Service
   );
 }
 
-interface Told {
-  trouble: Trouble;
+interface ItemProps {
+  problem: TaskProblem;
   service: string;
   now: number;
   log: string;
   read: (log: { task: string; name: string }) => void;
 }
 
-function TroubleLine({ trouble, service, now, log, read }: Told) {
-  const { task, slot, node, state, ended, at } = trouble;
+function ProblemLine({ problem, service, now, log, read }: ItemProps) {
+  const { task, slot, node, state, ended, at } = problem;
   const name = nameOf({ service, slot });
   return (
     <>

@@ -1,22 +1,22 @@
 import { Bars } from "./bars";
 import { step } from "./keys";
-import { some } from "./rotations";
+import { firstFew } from "./rotations";
 import { has } from "./search";
 import type { Service, View } from "./view";
 
-interface Shown {
+interface Props {
   view: View;
-  sought: string;
+  query: string;
   chosen: string;
   choose: (id: string) => void;
 }
 
-/** More than these are found by name. */
-const AT_ONCE = 100;
+/** Maximum number of services listed. Search finds the others. */
+const MAX_SHOWN = 100;
 
-/** What people run here. Those that are not well come first, as the view has them. */
-export function Services({ view, sought, chosen, choose }: Shown) {
-  const found = view.services.filter(({ name }) => has(name, sought));
+/** The list of services, in the server's order: unhealthy ones first. */
+export function Services({ view, query, chosen, choose }: Props) {
+  const found = view.services.filter(({ name }) => has(name, query));
   const listed = found.length ? found : view.services;
   return (
     <nav aria-label="Services" onKeyDown={step}>
@@ -24,29 +24,29 @@ export function Services({ view, sought, chosen, choose }: Shown) {
         Services <small>{view.services.length}</small>
       </h2>
       <ul>
-        {listed.slice(0, AT_ONCE).map((service) => (
+        {listed.slice(0, MAX_SHOWN).map((service) => (
           <li key={service.id}>
             <Line service={service} pressed={service.id === chosen} choose={choose} />
           </li>
         ))}
       </ul>
-      {listed.length > AT_ONCE && <p class="none">and {listed.length - AT_ONCE} more, to be found by name</p>}
+      {listed.length > MAX_SHOWN && <p class="none">and {listed.length - MAX_SHOWN} more; search by name</p>}
       {!view.services.length && view.nodes.length > 0 && (
         <p class="none">
-          None yet: <code>swarmnet service create</code> makes one.
+          None yet. Create one with <code>swarmnet service create</code>.
         </p>
       )}
     </nav>
   );
 }
 
-interface Drawn {
+interface ItemProps {
   service: Service;
   pressed: boolean;
   choose: (id: string) => void;
 }
 
-function Line({ service, pressed, choose }: Drawn) {
+function Line({ service, pressed, choose }: ItemProps) {
   const { id, name, replicas, image, ports, state, hints, restarts } = service;
   const why = state === "ok" ? hints[0] : reason(service);
   return (
@@ -60,7 +60,7 @@ function Line({ service, pressed, choose }: Drawn) {
       <b>{name}</b>
       <span class="replicas">{replicas}</span>
       <small title={image}>
-        {ports.length > 0 && `${some(ports, 2)} · `}
+        {ports.length > 0 && `${firstFew(ports, 2)} · `}
         {brief(image)}
       </small>
       {restarts.length > 0 && <Bars sums={restarts} title={restarted(restarts)} />}
@@ -69,14 +69,14 @@ function Line({ service, pressed, choose }: Drawn) {
   );
 }
 
-/** Why it is not well, in its own words. */
-export function reason({ state, update, troubles }: Service): string {
-  const [last] = troubles;
+/** Return the reason why a service is unhealthy or changing. */
+export function reason({ state, update, problems }: Service): string {
+  const [last] = problems;
   if (last && (state === "broken" || state === "warning")) return last.message || last.state.toLowerCase();
   return update || (state === "changing" ? "tasks are starting" : "");
 }
 
-/** Without the digest, which nobody reads. */
+/** Return an image reference without its digest. */
 export function brief(image: string): string {
   return image.replace(/@sha256:.*/, "");
 }

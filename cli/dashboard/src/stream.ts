@@ -1,16 +1,16 @@
-// The one stream from `swarmnet dashboard`: read, taken up again when it breaks, and put together to a view.
+// The event stream from `swarmnet dashboard`: reads it, reconnects, and assembles the view.
 
-import { NOTHING, type View } from "./view";
+import { EMPTY_VIEW, type View } from "./view";
 
-/** "old address": the token in it is of a dashboard that has ended. */
-export type Contact = "connecting" | "live" | "lost" | "old address";
+/** The connection state. "expired" means that the URL's token belongs to an earlier dashboard process. */
+export type Contact = "connecting" | "live" | "lost" | "expired";
 
 const SILENCE_MS = 25_000;
 const PAUSE_MS = 1_000;
 
-/** Calls `show` at most once a frame. */
+/** Follow the stream, and call `show` at most once per animation frame. */
 export async function follow(token: string, show: (view: View, contact: Contact) => void): Promise<void> {
-  let view = NOTHING;
+  let view = EMPTY_VIEW;
   let contact: Contact = "connecting";
   let frame = 0;
   const redraw = () => {
@@ -28,18 +28,18 @@ export async function follow(token: string, show: (view: View, contact: Contact)
       }
       contact = "lost";
     } catch (error) {
-      contact = error instanceof OldAddress ? "old address" : "lost";
+      contact = error instanceof ExpiredToken ? "expired" : "lost";
     }
     redraw();
-    if (contact === "old address") return;
+    if (contact === "expired") return;
     await new Promise((wake) => setTimeout(wake, PAUSE_MS));
   }
 }
 
-class OldAddress extends Error {}
+class ExpiredToken extends Error {}
 
-/** Another answer of the dashboard, as JSON. */
-export async function ask<T>(path: string): Promise<T> {
+/** Fetch a JSON resource from the dashboard server. */
+export async function fetchJson<T>(path: string): Promise<T> {
   const answer = await fetch(path, { headers: { Authorization: `Bearer ${location.hash.slice(1)}` } });
   if (!answer.ok) throw new Error(await answer.text());
   return answer.json();
@@ -53,7 +53,7 @@ async function* events(token: string): AsyncGenerator<[string, unknown]> {
       headers: { Authorization: `Bearer ${token}` },
       signal: silence.signal,
     });
-    if (answer.status === 403) throw new OldAddress();
+    if (answer.status === 403) throw new ExpiredToken();
     if (!answer.ok || !answer.body) throw new Error(answer.statusText);
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = "";

@@ -1,37 +1,37 @@
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { type Layout, layout, neighbour, type Place, RING, shortened } from "./layout";
 import { has, nameOf } from "./search";
-import { count, type Tunnel, trouble, tunnels, worst } from "./tunnels";
+import { count, type Tunnel, brokenTunnels, tunnels, worst } from "./tunnels";
 import type { Mesh, Network, Node, TunnelState, View } from "./view";
 
-/** More lines than these cannot be told apart: then only those of the chosen node are drawn, and broken ones. */
+/** With more tunnels than this, only broken ones and those of the selected node are drawn. */
 const ALL_LINES = 200;
-/** More epochs than these would hide the lines. */
+/** With more tunnels than this, epoch labels are hidden. */
 const ALL_EPOCHS = 40;
 const MOST_BROKEN = 600;
-/** Height of a tile that has a second line, in pixels. */
+/** Minimum height of a tile with a second line of text, in pixels. */
 const ROOMY = 40;
 
-interface Shown {
+interface Props {
   view: View;
-  sought: string;
-  /** The chosen network, service (by name) and node, if any. */
+  query: string;
+  /** The selected network, service (by name) and node, if any. */
   network: string;
   service: string;
   chosen: string;
   choose: (id: string) => void;
 }
 
-export function Topology({ view, sought, network, service, chosen, choose }: Shown) {
+export function Topology({ view, query, network, service, chosen, choose }: Props) {
   const [area, { width, height }] = useSize();
   const meshes = useMemo(
     () => view.meshes.filter((mesh) => !network || mesh.network === network),
     [view.meshes, network],
   );
   const on = network ? new Set(meshes.flatMap(({ nodes }) => nodes)) : undefined;
-  const everybody = view.nodes.filter(({ role }) => role === "worker");
-  // Few nodes stay where they are; of many only those of the network are shown, which may then be few.
-  const workers = on && everybody.length > RING ? everybody.filter(({ id }) => on.has(id)) : everybody;
+  const allWorkers = view.nodes.filter(({ role }) => role === "worker");
+  // A small swarm keeps its layout. In a large one, only the selected network's nodes are shown.
+  const workers = on && allWorkers.length > RING ? allWorkers.filter(({ id }) => on.has(id)) : allWorkers;
   const plan = useMemo(() => layout(workers.length, width, height), [workers.length, width, height]);
   const places = useMemo(
     () => new Map(workers.map(({ id }, i) => [id, plan.places[i]!])),
@@ -41,14 +41,14 @@ export function Topology({ view, sought, network, service, chosen, choose }: Sho
   const lines = useMemo(() => {
     if (all) return [...tunnels(meshes)];
     const own = chosen ? [...tunnels(meshes, chosen)] : [];
-    return [...own, ...[...trouble(meshes)].slice(0, MOST_BROKEN)];
+    return [...own, ...[...brokenTunnels(meshes)].slice(0, MOST_BROKEN)];
   }, [meshes, chosen, all]);
   const peers = chosen && !plan.ring ? peersOf(meshes, chosen) : undefined;
   const first = places.has(chosen) ? chosen : workers[0]?.id;
   const names = plan.ring ? workers.map(({ name }) => name) : shortened(workers.map(({ name }) => name));
   const dim = (node: Node) => {
     if (service) return !node.tasks.some((task) => task.service === service);
-    return sought ? !matches(node, sought) : on !== undefined && !on.has(node.id);
+    return query ? !matches(node, query) : on !== undefined && !on.has(node.id);
   };
   return (
     <section class="topology" aria-label="Nodes">
@@ -66,7 +66,7 @@ export function Topology({ view, sought, network, service, chosen, choose }: Sho
             place={plan.places[i]!}
             tunnel={peers?.get(node.id)}
             pressed={node.id === chosen}
-            reached={node.id === first}
+            tabStop={node.id === first}
             dim={node.id !== chosen && (dim(node) || (peers !== undefined && !peers.has(node.id)))}
             choose={choose}
           />
@@ -95,7 +95,7 @@ function Managers({ nodes, chosen, choose }: { nodes: Node[]; chosen: string; ch
               data-node={name}
               onClick={() => choose(id === chosen ? "" : id)}
             >
-              <b>{name}</b> <small>{state !== "ready" ? state : leads ? "leads" : "manager"}</small>
+              <b>{name}</b> <small>{state !== "ready" ? state : leads ? "leader" : "manager"}</small>
             </button>
           </li>
         ))}
@@ -103,20 +103,20 @@ function Managers({ nodes, chosen, choose }: { nodes: Node[]; chosen: string; ch
   );
 }
 
-interface Drawn {
+interface ItemProps {
   node: Node;
   name: string;
   plan: Layout;
   place: Place;
   tunnel: { epoch: number; state: TunnelState } | undefined;
   pressed: boolean;
-  /** By the Tab key: the arrow keys lead to the others. */
-  reached: boolean;
+  /** True for the one tile that Tab focuses. The arrow keys move to the others. */
+  tabStop: boolean;
   dim: boolean;
   choose: (id: string) => void;
 }
 
-function Worker({ node, name, plan, place, tunnel, pressed, reached, dim, choose }: Drawn) {
+function Worker({ node, name, plan, place, tunnel, pressed, tabStop, dim, choose }: ItemProps) {
   const running = node.tasks.filter(({ state }) => state === "Running").length;
   const tasks = `${running} ${running === 1 ? "task" : "tasks"}`;
   const state = node.state === "ready" ? (node.availability === "active" ? "" : node.availability) : node.state;
@@ -131,7 +131,7 @@ function Worker({ node, name, plan, place, tunnel, pressed, reached, dim, choose
       type="button"
       class={`node ${node.state} ${plan.height < ROOMY ? "low" : ""} ${dim ? "dim" : ""} ${tunnel ? `to-${tunnel.state}` : ""}`}
       style={style}
-      tabIndex={reached ? 0 : -1}
+      tabIndex={tabStop ? 0 : -1}
       aria-pressed={pressed}
       aria-label={`${node.name}, ${state || "ready"}, ${tasks}`}
       title={`${node.name}: ${state || "ready"}, ${tasks}`}
@@ -149,17 +149,17 @@ function Worker({ node, name, plan, place, tunnel, pressed, reached, dim, choose
   );
 }
 
-/** The names of its tasks; their number, if the names do not fit on a card of this width. */
+/** Return the names of a node's tasks, or their count if the names do not fit into `width`. */
 function names({ tasks }: Node, width: number): string {
   const shown = tasks.map(nameOf).join("  ");
   return shown.length > width / 4 ? `${tasks.length} ${tasks.length === 1 ? "task" : "tasks"}` : shown;
 }
 
-function matches(node: Node, sought: string): boolean {
-  return has(node.name, sought) || node.tasks.some((task) => has(nameOf(task), sought));
+function matches(node: Node, query: string): boolean {
+  return has(node.name, query) || node.tasks.some((task) => has(nameOf(task), query));
 }
 
-/** Of each peer of a node, the worst of the tunnels to it. */
+/** Return the worst tunnel from the selected node to each of its peers. */
 function peersOf(meshes: Mesh[], chosen: string): Map<string, { epoch: number; state: TunnelState }> {
   const found = new Map<string, { epoch: number; state: TunnelState }>();
   for (const { a, b, epoch, state } of tunnels(meshes, chosen)) {
@@ -170,7 +170,7 @@ function peersOf(meshes: Mesh[], chosen: string): Map<string, { epoch: number; s
   return found;
 }
 
-interface Drawing {
+interface LinesProps {
   lines: Tunnel[];
   places: ReadonlyMap<string, Place>;
   ring: boolean;
@@ -178,8 +178,8 @@ interface Drawing {
   networks: Network[];
 }
 
-/** A curve each; those of several networks between the same two nodes side by side. */
-function Lines({ lines, places, ring, chosen, networks }: Drawing) {
+/** One curve per tunnel. Tunnels between the same two nodes are drawn side by side. */
+function Lines({ lines, places, ring, chosen, networks }: LinesProps) {
   const titles = new Map(networks.map(({ id, name }) => [id, name]));
   const beside = new Map<string, number>();
   const each = lines.flatMap((tunnel) => {
@@ -219,13 +219,13 @@ function Lines({ lines, places, ring, chosen, networks }: Drawing) {
 
 const MEANING: Record<TunnelState, string> = {
   ok: "encrypted",
-  changing: "new key under way",
+  changing: "key rotating",
   broken: "broken",
-  unknown: "a node does not answer",
+  unknown: "node not responding",
   clear: "not encrypted",
 };
 
-/** Of what is drawn. */
+/** The legend for the tunnel states that are visible. */
 function Legend({ states, hint }: { states: ReadonlySet<TunnelState>; hint: boolean }) {
   return (
     <p class="legend">
@@ -240,9 +240,9 @@ function Legend({ states, hint }: { states: ReadonlySet<TunnelState>; hint: bool
             </span>
           ),
       )}
-      {hint && <span>Choose a node to see its tunnels.</span>}
+      {hint && <span>Select a node to see its tunnels.</span>}
       <span class="keys">
-        <kbd>/</kbd> find <kbd>←↑↓→</kbd> go <kbd>Enter</kbd> choose <kbd>Esc</kbd> back
+        <kbd>/</kbd> find <kbd>←↑↓→</kbd> move <kbd>Enter</kbd> select <kbd>Esc</kbd> back
       </span>
     </p>
   );

@@ -1,4 +1,4 @@
-// From meshes, which say what is true of most tunnels of a network, to single tunnels.
+// Expansion of meshes (a common state plus exceptions) into individual tunnels.
 
 import type { Mesh, TunnelState } from "./view";
 
@@ -10,7 +10,7 @@ export interface Tunnel {
   state: TunnelState;
 }
 
-/** The last one is as somebody wished. */
+/** States from worst to best. "clear" is last because an unencrypted network is intentional. */
 const WORST: readonly TunnelState[] = ["broken", "unknown", "changing", "ok", "clear"];
 
 export function worst(states: Iterable<TunnelState>): TunnelState {
@@ -23,7 +23,7 @@ export function count(meshes: readonly Mesh[]): number {
   return meshes.reduce((sum, { nodes }) => sum + (nodes.length * (nodes.length - 1)) / 2, 0);
 }
 
-/** Of one node, or all of them. */
+/** Yield the tunnels of the node `of`, or all tunnels. */
 export function* tunnels(meshes: readonly Mesh[], of?: string): Generator<Tunnel> {
   for (const mesh of meshes) {
     const only = of === undefined ? -1 : mesh.nodes.indexOf(of);
@@ -39,8 +39,8 @@ export function* tunnels(meshes: readonly Mesh[], of?: string): Generator<Tunnel
   }
 }
 
-/** Those that are not as they should be. */
-export function* trouble(meshes: readonly Mesh[]): Generator<Tunnel> {
+/** Yield the broken tunnels. */
+export function* brokenTunnels(meshes: readonly Mesh[]): Generator<Tunnel> {
   for (const mesh of meshes) {
     if (mesh.state === "broken") yield* tunnels([mesh]);
     else

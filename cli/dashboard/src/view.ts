@@ -1,4 +1,4 @@
-// What the stream tells, part by part: swarmnet/cli/dashboard/view.py says what each field means.
+// The data sent on the event stream. The fields are documented in swarmnet/cli/dashboard/view.py.
 
 export type TunnelState = "ok" | "changing" | "broken" | "unknown" | "clear";
 
@@ -16,7 +16,7 @@ export interface Task {
   state: string;
 }
 
-export interface Trouble {
+export interface TaskProblem {
   task: string;
   slot: number;
   node: string;
@@ -37,7 +37,7 @@ export interface Service {
   state: "ok" | "changing" | "warning" | "broken";
   update: string;
   hints: string[];
-  troubles: Trouble[];
+  problems: TaskProblem[];
   restarts: number[];
 }
 
@@ -111,7 +111,7 @@ export interface View {
   remarks: Remark[];
   services: Service[];
   nodes: Node[];
-  /** By node, of those that told. */
+  /** Resource usage by node ID, for the nodes that reported it. */
   hosts: Partial<Record<string, Host>>;
   networks: Network[];
   meshes: Mesh[];
@@ -121,7 +121,7 @@ export interface View {
   gauges: { at: number[]; gauges: { name: string; grown: number[] }[] };
 }
 
-export const NOTHING: View = {
+export const EMPTY_VIEW: View = {
   now: 0,
   remarks: [],
   services: [],

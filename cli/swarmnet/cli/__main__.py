@@ -1,7 +1,7 @@
-"""The process `swarmnet`, also as `python -m swarmnet.cli`.
+"""Entry point of `swarmnet` and `python -m swarmnet.cli`.
 
-Most live for a tenth of a second, a quarter of which would go to collecting garbage while importing and to
-taking down gRPC's threads; so neither is done.
+Most commands run for a tenth of a second. Garbage collection during imports and the shutdown of gRPC's
+threads would take a quarter of that, so both are skipped.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ def program() -> NoReturn:
         from swarmnet.cli.main import main
 
         status = main()
-    except SystemExit as leaving:
-        status = leaving.code if isinstance(leaving.code, int) else 1
+    except SystemExit as system_exit:
+        status = system_exit.code if isinstance(system_exit.code, int) else 1
     except KeyboardInterrupt:
         status = 130
     try:
@@ -35,14 +35,16 @@ def program() -> NoReturn:
 
 
 def _import_click() -> None:
-    """Imports click without `inspect`, which would trim the help of each option, and `platform`, which would
-    name the system: a tenth of what a command costs."""
-    with hollow("inspect", cleandoc=_trimmed), hollow("platform", system=lambda: os.uname().sysname):
+    """Import click while deferring `inspect` and `platform`, which saves a tenth of a command's run time.
+
+    click needs them only to dedent help texts and to get the system's name.
+    """
+    with hollow("inspect", cleandoc=_cleandoc), hollow("platform", system=lambda: os.uname().sysname):
         import click  # noqa: F401
 
 
-def _trimmed(text: str) -> str:
-    """Trims as inspect.cleandoc does, which is needed for several lines only."""
+def _cleandoc(text: str) -> str:
+    """Dedent text like inspect.cleandoc, importing `inspect` only for multi-line text."""
     if "\n" not in text:
         return text.expandtabs().lstrip()
     from inspect import cleandoc

@@ -1,6 +1,6 @@
-"""The command `swarmnet`: the groups of commands, and the one place where errors become text and exit status.
+"""The `swarmnet` command: the table of subcommands, and the conversion of errors to exit statuses.
 
-A group's module is imported when the group is used, so that `swarmnet --help` answers at once.
+Subcommands are imported on first use, to keep start-up fast.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 INTERRUPTED: Final = 128 + 2
-"""Exit status after Ctrl-C, as shells have it."""
+"""Exit status after Ctrl-C, by shell convention."""
 
 
 class _Lazy(NamedTuple):
@@ -34,84 +34,69 @@ class _Lazy(NamedTuple):
 
 
 _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
-    "The swarm": {
-        "swarm": _Lazy(
-            "swarmnet.cli.commands.swarm.command:swarm", "Make, join, leave, back up and restore a swarm."
-        ),
-        "node": _Lazy("swarmnet.cli.commands.node:node", "Manage the swarm's nodes."),
-        "raft": _Lazy("swarmnet.cli.commands.raft:raft", "See how the managers agree, and who leads them."),
-        "context": _Lazy("swarmnet.cli.commands.context:context", "Name swarms, and choose between them."),
+    "Swarm commands": {
+        "swarm": _Lazy("swarmnet.cli.commands.swarm.command:swarm", "Manage the swarm."),
+        "node": _Lazy("swarmnet.cli.commands.node:node", "Manage swarm nodes."),
+        "raft": _Lazy("swarmnet.cli.commands.raft:raft", "Inspect Raft and transfer leadership."),
+        "context": _Lazy("swarmnet.cli.commands.context:context", "Manage connections to swarms."),
     },
-    "Networks and what runs on them": {
+    "Network and service commands": {
         "network": _Lazy("swarmnet.cli.commands.network.command:network", "Manage networks."),
-        "service": _Lazy("swarmnet.cli.commands.service.command:service", "Manage services and their tasks."),
-        "stack": _Lazy(
-            "swarmnet.cli.commands.stack.command:stack", "Deploy services and networks from files."
-        ),
-        "ps": _Lazy("swarmnet.cli.commands.ps:ps", "List the tasks of all services, node by node."),
-        "logs": _Lazy(
-            "swarmnet.cli.commands.logs:logs", "Show what tasks wrote: of some services, or of all."
-        ),
-        "exec": _Lazy("swarmnet.cli.commands.execute:execute", "Run a command inside of a task."),
-        "stats": _Lazy("swarmnet.cli.commands.stats:stats", "Show what tasks use of their nodes."),
-        "config": _Lazy(
-            "swarmnet.cli.commands.config:config", "Manage configs: small blobs that all managers keep."
-        ),
-        "secret": _Lazy(
-            "swarmnet.cli.commands.secret:secret", "Manage secrets, for the tasks that use them alone."
-        ),
+        "service": _Lazy("swarmnet.cli.commands.service.command:service", "Manage services."),
+        "stack": _Lazy("swarmnet.cli.commands.stack.command:stack", "Manage stacks from Compose files."),
+        "ps": _Lazy("swarmnet.cli.commands.ps:ps", "List the tasks of all services."),
+        "logs": _Lazy("swarmnet.cli.commands.logs:logs", "Fetch the logs of several services."),
+        "exec": _Lazy("swarmnet.cli.commands.execute:execute", "Execute a command in a running task."),
+        "stats": _Lazy("swarmnet.cli.commands.stats:stats", "Display the resource usage of tasks."),
+        "config": _Lazy("swarmnet.cli.commands.config:config", "Manage configs."),
+        "secret": _Lazy("swarmnet.cli.commands.secret:secret", "Manage secrets."),
         "image": _Lazy(
-            "swarmnet.cli.commands.image.command:image", "Manage the images that nodes run without an engine."
+            "swarmnet.cli.commands.image.command:image", "Manage images on nodes without a Docker engine."
         ),
-        "volume": _Lazy("swarmnet.cli.commands.volume:volume", "Manage the named volumes of nodes."),
+        "volume": _Lazy("swarmnet.cli.commands.volume:volume", "Manage volumes."),
         "inspect": _Lazy(
-            "swarmnet.cli.commands.objects:inspect", "Show an object of any kind in full, as JSON."
+            "swarmnet.cli.commands.objects:inspect", "Display detailed information on any object."
         ),
-        "run": _Lazy(
-            "swarmnet.cli.commands.run:run", "Run a command on an attachable network, outside of services."
-        ),
+        "run": _Lazy("swarmnet.cli.commands.run:run", "Run a standalone command on an attachable network."),
         "attach": _Lazy(
             "swarmnet.cli.commands.network.attach:attach",
-            "Connect a process to a network of the cluster store.",
+            "Connect a process to a cluster-store network.",
         ),
     },
-    "Docker's own tools": {
-        "docker-api": _Lazy("swarmnet.cli.docker_api.command:docker_api", "Serve docker's API."),
+    "Docker compatibility commands": {
+        "docker-api": _Lazy("swarmnet.cli.docker_api.command:docker_api", "Serve the Docker Engine API."),
     },
-    "Encryption": {
-        "key": _Lazy("swarmnet.cli.commands.network.key:key", "See and rotate the encryption keys."),
+    "Encryption commands": {
+        "key": _Lazy("swarmnet.cli.commands.network.key:key", "List and rotate encryption keys."),
         "encryption": _Lazy(
-            "swarmnet.cli.commands.network.encryption:encryption", "See and prove what is encrypted."
+            "swarmnet.cli.commands.network.encryption:encryption",
+            "Inspect and verify encryption on the wire.",
         ),
     },
-    "How it goes": {
-        "status": _Lazy("swarmnet.cli.doctor.status:status", "Tell whether the swarm is well."),
-        "dashboard": _Lazy("swarmnet.cli.dashboard.command:dashboard", "Show the swarm in a browser, live."),
+    "Monitoring commands": {
+        "status": _Lazy("swarmnet.cli.doctor.status:status", "Show the health of the swarm."),
+        "dashboard": _Lazy("swarmnet.cli.dashboard.command:dashboard", "Serve a live web dashboard."),
         "members": _Lazy(
-            "swarmnet.cli.commands.members:members", "List who is there, as the nodes see each other."
+            "swarmnet.cli.commands.members:members", "List nodes with their gossip and Raft status."
         ),
         "doctor": _Lazy(
-            "swarmnet.cli.doctor.command:doctor", "Find what is wrong with this host and the swarm."
+            "swarmnet.cli.doctor.command:doctor", "Diagnose problems with this host and the swarm."
         ),
         "connectivity": _Lazy(
-            "swarmnet.cli.commands.network.connectivity:connectivity", "Try whether tasks reach each other."
+            "swarmnet.cli.commands.network.connectivity:connectivity", "Test connectivity between tasks."
         ),
-        "events": _Lazy("swarmnet.cli.commands.events:events", "Tell what happens, to keys above all."),
-        "monitor": _Lazy("swarmnet.cli.commands.monitor:monitor", "Show what this host's daemon logs."),
-        "debug": _Lazy("swarmnet.cli.commands.debug:debug", "Collect what helps to find a fault."),
-        "info": _Lazy(
-            "swarmnet.cli.commands.info:info", "Tell what this host's daemon is, and whether it works."
-        ),
-        "version": _Lazy(
-            "swarmnet.cli.commands.version:version", "Print the versions of command and daemons."
-        ),
+        "events": _Lazy("swarmnet.cli.commands.events:events", "Get real-time events from the swarm."),
+        "monitor": _Lazy("swarmnet.cli.commands.monitor:monitor", "Follow the log of this host's daemon."),
+        "debug": _Lazy("swarmnet.cli.commands.debug:debug", "Collect diagnostics."),
+        "info": _Lazy("swarmnet.cli.commands.info:info", "Display the state of this host's daemon."),
+        "version": _Lazy("swarmnet.cli.commands.version:version", "Show version information."),
     },
-    "On this machine": {
-        "help": _Lazy("swarmnet.cli.commands.help:help_", "Tell how a command is used."),
-        "lab": _Lazy("swarmnet.cli.lab.commands:lab", "Try a whole swarm on this one machine."),
-        "demo": _Lazy("swarmnet.cli.lab.demo.commands:demo", "See the main job done in a lab, step by step."),
+    "Other commands": {
+        "help": _Lazy("swarmnet.cli.commands.help:help_", "Show help for a command."),
+        "lab": _Lazy("swarmnet.cli.lab.commands:lab", "Run a test swarm on this machine."),
+        "demo": _Lazy("swarmnet.cli.lab.demo.commands:demo", "Run a step-by-step demo in a lab."),
         "completion": _Lazy(
-            "swarmnet.cli.commands.completion:completion", "Let a shell complete commands and names."
+            "swarmnet.cli.commands.completion:completion", "Generate a shell completion script."
         ),
     },
 }
@@ -120,11 +105,11 @@ _COMMANDS: Final = {name: lazy for section in _SECTIONS.values() for name, lazy 
 
 _PYTHON_MESSAGES: Final = "google.protobuf.internal.python_message"
 _VERBS: Final = frozenset({"create", "ls", "rm", "update"})
-"""Commands that docker users type without a noun. To find the nouns takes importing them all."""
+"""Subcommands that users may type without their group. Suggesting a group requires importing all."""
 
 
 class LazyGroup(Noun):
-    """A group whose commands are known by name and one line of help until one is used."""
+    """A command group that imports a subcommand only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
@@ -145,7 +130,7 @@ class LazyGroup(Noun):
         return [f"{name} {typed}" for name, group in groups.items() if typed in group.list_commands(ctx)]
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Completes from the table: click's own method would import every command."""
+        """Complete command names from the table, because click's implementation would import them all."""
         from click.shell_completion import CompletionItem
 
         commands = [CompletionItem(name, help=lazy.help) for name, lazy in _COMMANDS.items()]
@@ -160,8 +145,7 @@ class LazyGroup(Noun):
 
 
 def _import(module: str) -> ModuleType:
-    """Imports a module without protobuf's messages in Python, where it has compiled ones: it would import
-    both."""
+    """Import a module while deferring protobuf's pure-Python messages, which its C backend does not need."""
     with hollow(_PYTHON_MESSAGES):
         return import_module(module)
 
@@ -181,24 +165,30 @@ def _contexts(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("-H", "--host", default="", metavar="HOST", help="unix:///PATH or HOST:2377[,HOST:2377...].")
+@click.option(
+    "-H",
+    "--host",
+    default="",
+    metavar="HOST",
+    help="Managers to connect to: unix:///PATH or HOST:2377[,HOST:2377...].",
+)
 @click.option("-c", "--context", default="", metavar="NAME", shell_complete=_contexts,
-              help="The swarm of this name: `swarmnet context`.")  # fmt: skip
+              help="Context to use (see `swarmnet context`).")  # fmt: skip
 @click.option("--version", is_flag=True, expose_value=False, is_eager=True, callback=_print_version,
-              help="Print the version and leave.")  # fmt: skip
+              help="Print the version and exit.")  # fmt: skip
 @click.pass_context
 def cli(ctx: click.Context, host: str, context: str) -> None:
     """An encrypted overlay network for a fleet of Linux hosts.
 
     \b
-    A first session, on a manager:
+    To get started, on a manager:
       swarmnet swarm init
       swarmnet network create --driver overlay --opt encrypted my-network
       swarmnet service create --name web --replicas 3 --network my-network my-image
       swarmnet service ps web
 
-    SWARMNET_HOST names the managers to ask, over TCP with the files SWARMNET_CACERT, SWARMNET_CERT and
-    SWARMNET_KEY; SWARMNET_CONTEXT a context that has them all. Without them this host's manager is asked.
+    Commands go to this host's manager by default. To use remote managers, set SWARMNET_HOST, SWARMNET_CACERT,
+    SWARMNET_CERT and SWARMNET_KEY, or select a context with SWARMNET_CONTEXT.
     """
     ctx.color = False if _is_plain(os.environ) else None
     ctx.obj = Session(os.environ, host, context)
@@ -206,12 +196,12 @@ def cli(ctx: click.Context, host: str, context: str) -> None:
 
 
 def _is_plain(environment: Mapping[str, str]) -> bool:
-    """Whether no colours and no moving cursor are wanted (https://no-color.org), or none are possible."""
+    """Report whether colours are unwanted (https://no-color.org) or the terminal is dumb."""
     return bool(environment.get("NO_COLOR")) or environment.get("TERM") == "dumb"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command. 0 or 1, 130 after Ctrl-C; errors go to stderr, with what to do next."""
+    """Run one command and return its exit status (130 after Ctrl-C). Print errors and hints to stderr."""
     try:
         status: Any = cli.main(arguments, prog_name="swarmnet", standalone_mode=False)
         sys.stdout.flush()
@@ -227,11 +217,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print_error(SwarmnetError(error.format_message(), hint=_see_help(error)))
     except SwarmnetError as error:
         print_error(error)
-    except UnicodeEncodeError:  # the text is not told: it may be a secret
+    except UnicodeEncodeError:  # do not quote the text, which may be a secret
         print_error(
             InvalidArgument(
-                "an argument, or the value of a variable, is no text in UTF-8",
-                hint="Have the terminal or script that it comes from use UTF-8.",
+                "an argument or environment variable is not valid UTF-8",
+                hint="Configure the terminal or script to use UTF-8.",
             )
         )
     except Exception as error:
@@ -240,14 +230,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print_error(
             Internal(
                 f"unexpected {type(error).__name__}: {error}",
-                hint="This is a defect in swarmnet. SWARMNET_DEBUG=1 shows where it happened.",
+                hint="This is a bug in swarmnet. Set SWARMNET_DEBUG=1 to see a traceback.",
             )
         )
     return 1
 
 
 def _silence_stdout() -> None:
-    """Sends what Python still flushes at its end nowhere, without another error: the reader has left."""
+    """Redirect stdout to /dev/null after a broken pipe, so that the final flush does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

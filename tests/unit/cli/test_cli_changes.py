@@ -1,4 +1,4 @@
-"""Commands that change something: what they ask for, what they print, and how they fail."""
+"""Tests of mutating commands: their requests, output and errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def host(
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-def test_network_create_asks_for_what_was_said_and_prints_the_id(host: Host) -> None:
+def test_network_create_sends_its_options_and_prints_the_id(host: Host) -> None:
     fake = host.manager()
     fake.answers["CreateNetwork"] = [control.CreateNetworkResponse(id=NETWORK_ID)]
     line = "network create -d overlay --opt encrypted --subnet 10.9.0.0/24 --label a=b --internal my-net"
@@ -61,7 +61,7 @@ def test_network_create_takes_several_subnets_in_one_option(host: Host) -> None:
     assert [each.gateway for each in request.details] == ["10.9.0.9", "fd00:1::9"]
 
 
-def test_a_subnet_with_hosts_in_it_is_taken_with_a_warning(host: Host) -> None:
+def test_network_create_warns_if_the_subnet_contains_node_addresses(host: Host) -> None:
     fake = host.manager()
     fake.answers["CreateNetwork"] = [control.CreateNetworkResponse(id=NETWORK_ID)]
     nodes = [
@@ -72,12 +72,12 @@ def test_a_subnet_with_hosts_in_it_is_taken_with_a_warning(host: Host) -> None:
     fake.answers["ListNodes"] = [control.ListNodesResponse(nodes=[control.NodeView(node=n) for n in nodes])]
     result = host.swarmnet("network", "create", "--subnet", "10.9.0.0/24", "--subnet", "10.7.0.0/24", "net")
     assert (result.status, result.out) == (0, f"{NETWORK_ID}\n")
-    warning = "10.9.0.0/24 has the addresses of m1, w1: tasks of this network do not reach them."
+    warning = "10.9.0.0/24 contains the addresses of m1, w1; tasks on this network cannot reach them."
     assert result.err == f"Warning: {warning}\n"
 
 
 @pytest.mark.parametrize("lost", [Unavailable("gone"), OutcomeUnknown("lost"), grpc.StatusCode.UNAVAILABLE])
-def test_a_create_whose_answer_was_lost_is_asked_again_under_the_same_id(host: Host, lost: object) -> None:
+def test_create_is_retried_with_the_same_request_id_after_a_lost_response(host: Host, lost: object) -> None:
     fake = host.manager()
     fake.answers["CreateNetwork"] = [lost, control.CreateNetworkResponse(id=NETWORK_ID)]
     assert host.swarmnet("network", "create", "my-net").out == f"{NETWORK_ID}\n"
@@ -86,7 +86,7 @@ def test_a_create_whose_answer_was_lost_is_asked_again_under_the_same_id(host: H
     assert first.request_id
 
 
-def test_it_is_asked_again_once(host: Host) -> None:
+def test_create_is_retried_only_once(host: Host) -> None:
     fake = host.manager()
     fake.answers["CreateNetwork"] = [Unavailable("gone", hint="Try again.")]
     result = host.swarmnet("network", "create", "my-net")
@@ -94,7 +94,7 @@ def test_it_is_asked_again_once(host: Host) -> None:
     assert len(fake.requests["CreateNetwork"]) == 2
 
 
-def test_without_a_majority_the_manager_has_waited_and_we_do_not(host: Host) -> None:
+def test_no_leader_error_is_not_retried(host: Host) -> None:
     fake = host.manager()
     fake.answers["CreateNetwork"] = [NoLeader()]
     result = host.swarmnet("network", "create", "my-net")
@@ -103,14 +103,14 @@ def test_without_a_majority_the_manager_has_waited_and_we_do_not(host: Host) -> 
     assert len(fake.requests["CreateNetwork"]) == 1
 
 
-def test_a_removal_whose_answer_was_lost_is_not_asked_again(host: Host) -> None:
+def test_removal_is_not_retried_after_a_lost_response(host: Host) -> None:
     fake = host.manager()
     fake.answers["RemoveNetwork"] = [Unavailable("gone")]
     assert host.swarmnet("network", "rm", "my-net").status == 1
     assert len(fake.requests["RemoveNetwork"]) == 1
 
 
-def test_a_refusal_is_told_with_the_way_out(host: Host) -> None:
+def test_error_is_printed_with_its_hint(host: Host) -> None:
     error = AlreadyExists("network with name my-net already exists", hint="Use another name.")
     host.manager().answers["CreateNetwork"] = [error]
     result = host.swarmnet("network", "create", "my-net")
@@ -118,7 +118,7 @@ def test_a_refusal_is_told_with_the_way_out(host: Host) -> None:
     assert result.err == "Error: network with name my-net already exists\nUse another name.\n"
 
 
-def test_rm_goes_on_after_a_failure_and_tells_it(host: Host) -> None:
+def test_rm_continues_after_a_failure_and_reports_it(host: Host) -> None:
     in_use = InUse("network a is in use by service web", hint="Remove the service first.")
     host.manager().answers["RemoveNetwork"] = [in_use, control.RemoveResponse(id=NETWORK_ID)]
     result = host.swarmnet("network", "rm", "a", "b")
@@ -126,15 +126,15 @@ def test_rm_goes_on_after_a_failure_and_tells_it(host: Host) -> None:
     assert result.err == "Error: network a is in use by service web\nRemove the service first.\n"
 
 
-def test_the_removal_of_a_network_has_time_for_its_last_tasks_to_end(host: Host) -> None:
+def test_network_rm_waits_long_enough_for_tasks_to_stop(host: Host) -> None:
     fake = host.manager()
     for command in ("inspect", "rm"):
         host.swarmnet("network", command, "a")
-    assert fake.patience_s["GetNetwork"] < NETWORK_REMOVAL_S - TIMEOUT_S < fake.patience_s["RemoveNetwork"]
+    assert fake.deadlines_s["GetNetwork"] < NETWORK_REMOVAL_S - TIMEOUT_S < fake.deadlines_s["RemoveNetwork"]
 
 
 @pytest.mark.parametrize("noun", ["network", "volume"])
-def test_rm_by_force_does_not_miss_what_is_not_there(host: Host, noun: str) -> None:
+def test_rm_force_ignores_missing_objects(host: Host, noun: str) -> None:
     fake = host.manager()
     answers = [NotFound("no such thing: a"), control.RemoveResponse(), InUse("b is in use")]
     fake.answers[f"Remove{noun.capitalize()}"] = answers
@@ -144,7 +144,7 @@ def test_rm_by_force_does_not_miss_what_is_not_there(host: Host, noun: str) -> N
 
 
 @pytest.mark.parametrize("noun", ["service", "node", "config", "secret"])
-def test_inspect_prints_for_people_or_in_a_format(host: Host, noun: str) -> None:
+def test_inspect_rejects_pretty_combined_with_format(host: Host, noun: str) -> None:
     host.manager()
     result = host.swarmnet(noun, "inspect", "--pretty", "--format", "{{.ID}}", "a")
     assert (result.status, result.out) == (1, "")
@@ -184,17 +184,17 @@ def test_inspect_prints_for_people_or_in_a_format(host: Host, noun: str) -> None
         ),
     ],
 )
-def test_what_is_asked_for(host: Host, line: str, rpc: str, request_: object) -> None:
+def test_command_sends_the_expected_request(host: Host, line: str, rpc: str, request_: object) -> None:
     fake = host.manager()
     fake.answers["RemoveService"] = [control.RemoveResponse(id=SERVICE_ID)]
     fake.answers["RemoveNode"] = [control.RemoveNodeResponse(id="w" * 25)]
     fake.answers["UpdateNode"] = [control.NodeView()]
     result = host.swarmnet(*line.split())
     assert (result.status, result.out) == (0, f"{line.rsplit(maxsplit=1)[-1]}\n")
-    (asked,) = fake.requests[rpc]
+    (sent,) = fake.requests[rpc]
     if rpc == "UpdateNode":
-        asked.ClearField("request_id")  # any
-    assert asked == request_
+        sent.ClearField("request_id")  # any
+    assert sent == request_
 
 
 def _created(host: Host, line: str) -> types.ServiceSpec:
@@ -208,7 +208,7 @@ def _created(host: Host, line: str) -> types.ServiceSpec:
     return request.spec
 
 
-def test_service_create_with_everything(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_service_create_with_many_options(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FROM_HERE", "yes")
     monkeypatch.delenv("NOT_HERE", raising=False)
     spec = _created(
@@ -236,7 +236,7 @@ def test_service_create_with_everything(host: Host, monkeypatch: pytest.MonkeyPa
     assert spec == wanted
 
 
-def test_service_create_with_nothing_leaves_the_defaults_to_the_manager(host: Host) -> None:
+def test_service_create_without_options_leaves_defaults_to_the_manager(host: Host) -> None:
     spec = _created(host, "registry/my-image:1.0")
     assert spec.name.startswith("my-image-")
     assert spec.replicas == 1
@@ -248,7 +248,7 @@ def test_a_global_service_has_no_replicas(host: Host) -> None:
     assert _created(host, "--mode global --name logs my-image").mode == types.SERVICE_MODE_GLOBAL
 
 
-def test_a_job_has_as_many_as_are_to_complete(host: Host) -> None:
+def test_replicated_job_sets_completions_and_concurrency(host: Host) -> None:
     spec = _created(host, "--mode replicated-job --replicas 5 --max-concurrent 2 --name job my-image")
     assert (spec.mode, spec.replicas, spec.max_concurrent) == (types.SERVICE_MODE_REPLICATED_JOB, 5, 2)
 
@@ -266,7 +266,7 @@ def test_a_job_has_as_many_as_are_to_complete(host: Host) -> None:
         ("service create --restart-delay 5 img", "invalid duration '5' for --restart-delay"),
         ("service create --restart-condition never img", "'never'"),
         ("service create --env =x img", "'=x'"),
-        ("service create --network alias=x img", "'alias=x': no name"),
+        ("service create --network alias=x img", "'alias=x': name is required"),
         ("service create --network name=a,nick=x img", "'name=a,nick=x'"),
         ("service create --label =x img", "'=x'"),
         ("service create --colour red img", "--colour"),
@@ -285,7 +285,7 @@ def test_a_job_has_as_many_as_are_to_complete(host: Host) -> None:
         ("nonsense", "nonsense"),
     ],
 )
-def test_bad_input_is_named_and_changes_nothing(host: Host, line: str, names: str) -> None:
+def test_invalid_input_is_reported_and_sends_no_request(host: Host, line: str, names: str) -> None:
     fake = host.manager()
     result = host.swarmnet(*line.split())
     assert (result.status, result.out) == (1, "")
@@ -296,7 +296,7 @@ def test_bad_input_is_named_and_changes_nothing(host: Host, line: str, names: st
     assert fake.requests == {}
 
 
-def test_scale_tells_each_service_and_the_failures(host: Host) -> None:
+def test_scale_reports_each_service_and_each_failure(host: Host) -> None:
     fake = host.manager()
     fake.answers["ScaleService"] = [control.ServiceView(), NotFound("no such service: db", hint="List them.")]
     result = host.swarmnet("service", "scale", "--detach", "web=5", "db=2")
@@ -323,7 +323,7 @@ def test_encryption_by_default_is_switched_on_and_off(host: Host, flag: str, val
     assert request == control.UpdateClusterRequest(encrypt_by_default=value)
 
 
-def test_a_defect_is_told_without_a_traceback(host: Host) -> None:
+def test_server_exception_is_reported_without_a_traceback(host: Host) -> None:
     host.manager().answers["ListNetworks"] = [lambda _: 1 / 0]
     result = host.swarmnet("network", "ls")
     assert result.status == 1
@@ -331,25 +331,25 @@ def test_a_defect_is_told_without_a_traceback(host: Host) -> None:
     assert result.err.startswith("Error: ")
 
 
-def test_a_defect_of_our_own_is_told_without_a_traceback(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cli_exception_is_reported_without_a_traceback(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise ZeroDivisionError("division by zero")
 
     monkeypatch.setattr("swarmnet.cli.commands.network.command.Filter", broken)
     result = host.swarmnet("network", "ls")
     assert (result.status, result.out) == (1, "")
-    assert result.err.startswith("Error: unexpected ZeroDivisionError: division by zero\nThis is a defect")
+    assert result.err.startswith("Error: unexpected ZeroDivisionError: division by zero\nThis is a bug")
 
 
 @pytest.mark.parametrize(
-    ("verb", "role", "said"),
+    ("verb", "role", "message"),
     [
         ("promote", types.ROLE_MANAGER, "Node {} promoted to a manager in the swarm.\n"),
         ("demote", types.ROLE_WORKER, "Manager {} demoted in the swarm.\n"),
     ],
 )
-def test_a_change_of_roles_is_asked_for_by_id_and_told_in_dockers_words(
-    host: Host, verb: str, role: types.Role.ValueType, said: str
+def test_role_change_is_requested_by_id_and_prints_dockers_message(
+    host: Host, verb: str, role: types.Role.ValueType, message: str
 ) -> None:
     fake = host.manager()
     was = types.ROLE_WORKER if role == types.ROLE_MANAGER else types.ROLE_MANAGER
@@ -357,13 +357,13 @@ def test_a_change_of_roles_is_asked_for_by_id_and_told_in_dockers_words(
         control.NodeView(node=types.Node(meta=types.Meta(id=id_), role=was)) for id_ in ("a" * 25, "b" * 25)
     ]
     fake.answers["UpdateNode"] = [control.NodeView()]
-    assert host.swarmnet("node", verb, "x1", "x2").out == said.format("x1") + said.format("x2")
-    asked = [(each.ref, each.role) for each in fake.requests["UpdateNode"]]
-    assert asked == [("a" * 25, role), ("b" * 25, role)]
+    assert host.swarmnet("node", verb, "x1", "x2").out == message.format("x1") + message.format("x2")
+    sent = [(each.ref, each.role) for each in fake.requests["UpdateNode"]]
+    assert sent == [("a" * 25, role), ("b" * 25, role)]
 
 
 @pytest.mark.parametrize(
-    ("verb", "role", "wish", "word"),
+    ("verb", "role", "desired_role", "word"),
     [
         ("promote", types.ROLE_MANAGER, types.ROLE_UNSPECIFIED, "manager"),
         ("promote", types.ROLE_WORKER, types.ROLE_MANAGER, "manager"),
@@ -371,18 +371,18 @@ def test_a_change_of_roles_is_asked_for_by_id_and_told_in_dockers_words(
         ("demote", types.ROLE_MANAGER, types.ROLE_WORKER, "worker"),
     ],
 )
-def test_what_is_so_already_is_not_asked_for_again(
-    host: Host, verb: str, role: types.Role.ValueType, wish: types.Role.ValueType, word: str
+def test_role_change_is_skipped_if_already_requested(
+    host: Host, verb: str, role: types.Role.ValueType, desired_role: types.Role.ValueType, word: str
 ) -> None:
     fake = host.manager()
-    node = types.Node(meta=types.Meta(id="w" * 25), role=role, desired_role=wish)
+    node = types.Node(meta=types.Meta(id="w" * 25), role=role, desired_role=desired_role)
     fake.answers["GetNode"] = [control.NodeView(node=node)]
     result = host.swarmnet("node", verb, "w1")
     assert (result.status, result.out) == (0, f"Node {'w' * 25} is already a {word}.\n")
     assert fake.requests["UpdateNode"] == []
 
 
-def test_a_refused_change_of_roles_does_not_keep_the_others_from_theirs(host: Host) -> None:
+def test_refused_role_change_does_not_stop_the_others(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetNode"] = [control.NodeView(node=types.Node(role=types.ROLE_MANAGER))]
     refusal = FailedPrecondition(

@@ -1,4 +1,4 @@
-"""What a shell gets to complete, and the scripts that ask for it."""
+"""Tests of shell completion and the generated scripts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def host(
 
 
 def completed(host: Host, monkeypatch: pytest.MonkeyPatch, line: str) -> list[str]:
-    """What bash would offer with the cursor at the end of the line."""
+    """Return the completions that bash would offer with the cursor at the end of the line."""
     words = line.split(" ")
     with monkeypatch.context() as patched:
         patched.setenv(VARIABLE, "bash_complete")
@@ -56,12 +56,14 @@ def completed(host: Host, monkeypatch: pytest.MonkeyPatch, line: str) -> list[st
         ("swarmnet -H unix:///nobody network rm ", []),
     ],
 )
-def test_live_names(host: Host, monkeypatch: pytest.MonkeyPatch, line: str, offered: list[str]) -> None:
+def test_completes_commands_options_and_object_names(
+    host: Host, monkeypatch: pytest.MonkeyPatch, line: str, offered: list[str]
+) -> None:
     assert completed(host, monkeypatch, line) == offered
 
 
 def parameters(group: click.Group = cli, path: str = "swarmnet") -> Iterator[tuple[str, str]]:
-    """Of all commands: the line whose end is its place, and its metavar."""
+    """Yield, for every parameter of every command, the command line that leads up to it and its metavar."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -73,7 +75,7 @@ def parameters(group: click.Group = cli, path: str = "swarmnet") -> Iterator[tup
                 yield f"{path} {name} {option}", (parameter.metavar or "").strip("[")
 
 
-def test_whatever_names_an_object_is_completed(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_object_parameter_has_completions(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     objects = ("NODE", "NETWORK", "SERVICE", "CONFIG", "SECRET", "CONTEXT")
     lines = [line for line, metavar in parameters() if metavar.startswith(objects)]
     assert len(lines) > 30
@@ -81,7 +83,7 @@ def test_whatever_names_an_object_is_completed(host: Host, monkeypatch: pytest.M
     assert [line for line in lines if not completed(host, monkeypatch, line)] == []
 
 
-def test_whatever_names_a_file_is_left_to_the_shell(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_parameters_are_completed_by_the_shell(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = [line for line, metavar in parameters() if metavar.startswith(("FILE", "DIR"))]
     assert len(lines) > 10
     skipped = {"swarmnet config create ", "swarmnet secret create "}  # the name comes first
@@ -96,7 +98,7 @@ def _is_file(host: Host, monkeypatch: pytest.MonkeyPatch, line: str) -> bool:
     return completed(host, monkeypatch, line) == ["/etc/ho"]
 
 
-def test_the_script_completes_in_a_real_bash(host: Host) -> None:
+def test_script_completes_in_bash(host: Host) -> None:
     script = host.swarmnet("completion", "bash").out
     line = "COMP_WORDS=(swarmnet network in); COMP_CWORD=2"
     typed = f'{script}\n{line}; _swarmnet_completion swarmnet; echo "${{COMPREPLY[@]}}"'
@@ -105,7 +107,7 @@ def test_the_script_completes_in_a_real_bash(host: Host) -> None:
     assert (ran.stdout, ran.stderr) == ("inspect\n", "")
 
 
-def test_it_completes_in_a_real_fish(host: Host, tmp_path: Path) -> None:
+def test_script_completes_in_fish(host: Host, tmp_path: Path) -> None:
     script = tmp_path / "swarmnet.fish"
     script.write_text(host.swarmnet("completion", "fish").out)
     typed = f"source {script}; complete -C 'swarmnet network rm b'"
@@ -123,8 +125,8 @@ zpty -r -m shell seen '*rm backend*' && echo completed
 
 
 @pytest.mark.slow
-def test_it_completes_in_a_real_zsh(host: Host, tmp_path: Path) -> None:
-    """Which completes nowhere but at a terminal."""
+def test_script_completes_in_zsh(host: Host, tmp_path: Path) -> None:
+    """zsh completes only on a terminal, so the test runs it in a pty."""
     (tmp_path / "_swarmnet").write_text(host.swarmnet("completion", "zsh").out)
     ran = in_shell(host, "zsh", "-f", "-c", ZSH.format(folder=tmp_path))
     assert (ran.stdout, ran.stderr) == ("completed\n", "")

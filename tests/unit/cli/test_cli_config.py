@@ -1,4 +1,4 @@
-"""`swarmnet config`: what it asks for and what it prints."""
+"""Tests of `swarmnet config`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def host(
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-def made(name: str, id_: str = CONFIG_ID, **fields: object) -> types.Config:
+def make_config(name: str, id_: str = CONFIG_ID, **fields: object) -> types.Config:
     meta = types.Meta(id=id_, version=7)
     meta.created_at.FromSeconds(int(time.time() - 3 * 86400))
     meta.updated_at.FromSeconds(int(time.time() - 300))
@@ -35,7 +35,7 @@ def made(name: str, id_: str = CONFIG_ID, **fields: object) -> types.Config:
 
 def listed() -> control.ListConfigsResponse:
     return control.ListConfigsResponse(
-        configs=[made("site.conf", labels={"tier": "web"}), made("motd", "motd0" + "c" * 20)]
+        configs=[make_config("site.conf", labels={"tier": "web"}), make_config("motd", "motd0" + "c" * 20)]
     )
 
 
@@ -62,13 +62,13 @@ def test_create_reads_standard_input(host: Host, monkeypatch: pytest.MonkeyPatch
     assert fake.requests["CreateConfig"][0].data == b"piped"
 
 
-def test_a_file_that_cannot_be_read_is_named(host: Host, tmp_path: Path) -> None:
+def test_create_reports_an_unreadable_file(host: Host, tmp_path: Path) -> None:
     fake = host.manager()
     result = host.swarmnet("config", "create", "motd", f"{tmp_path}/nope")
     assert (result.status, result.out) == (1, "")
     assert result.err == (
         f"Error: error reading content from '{tmp_path}/nope': No such file or directory\n"
-        "Name a file that can be read, or - for standard input.\n"
+        "Give a readable file, or - for standard input.\n"
     )
     assert fake.requests == {}
 
@@ -92,20 +92,22 @@ def test_list(host: Host) -> None:
         ("--format {{.Name}}:{{.Labels}}", "motd:\nsite.conf:tier=web\n"),
     ],
 )
-def test_options_of_the_list(host: Host, options: str, out: str) -> None:
+def test_list_options(host: Host, options: str, out: str) -> None:
     host.manager().answers["ListConfigs"] = [listed()]
     assert host.swarmnet("config", "ls", *options.split()).out == out
 
 
 def test_inspect_has_dockers_shape(host: Host) -> None:
-    host.manager().answers["GetConfig"] = [made("site.conf", labels={"b": "2", "a": "1"}, data=b"\x00\xff")]
+    host.manager().answers["GetConfig"] = [
+        make_config("site.conf", labels={"b": "2", "a": "1"}, data=b"\x00\xff")
+    ]
     (shown,) = json.loads(host.swarmnet("config", "inspect", "site.conf").out)
     assert (shown["ID"], shown["Version"]) == (CONFIG_ID, {"Index": 7})
     assert shown["Spec"] == {"Name": "site.conf", "Labels": {"a": "1", "b": "2"}, "Data": "AP8="}
     assert shown["CreatedAt"] < shown["UpdatedAt"]
 
 
-def test_rm_goes_on_after_a_failure(host: Host) -> None:
+def test_rm_continues_after_a_failure(host: Host) -> None:
     absent = NotFound("no such config: nope", hint="`swarmnet config ls` lists what there is.")
     host.manager().answers["RemoveConfig"] = [absent, control.RemoveResponse(id=CONFIG_ID)]
     result = host.swarmnet("config", "rm", "nope", "motd")

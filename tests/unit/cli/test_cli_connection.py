@@ -1,4 +1,4 @@
-"""How the command line reaches a manager, changes to another, and tells why it could not."""
+"""Tests of connecting to managers: addresses, failover, TLS, certificate renewal and error messages."""
 
 from __future__ import annotations
 
@@ -50,19 +50,19 @@ def host(
         ("[fd00::1]:99", [Endpoint(host="fd00::1", port=99)]),
     ],
 )
-def test_hosts(text: str, endpoints: list[Endpoint]) -> None:
+def test_parse_valid_hosts(text: str, endpoints: list[Endpoint]) -> None:
     assert list(parse_endpoints(text)) == endpoints
 
 
 @pytest.mark.parametrize(
     "text", ["unix://run/m.sock", "m1:", ":99", "m1:0", "m1:70000", "http://m1", "m1,", "unix:///a,unix:///b"]
 )
-def test_hosts_that_are_none(text: str) -> None:
+def test_parse_rejects_invalid_hosts(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid host"):
         parse_endpoints(text)
 
 
-def test_nobody_there(host: Host) -> None:
+def test_error_when_no_manager_is_running(host: Host) -> None:
     result = host.swarmnet("network", "ls")
     where = f"unix://{host.run_dir}/manager.sock"
     assert (result.status, result.out) == (1, "")
@@ -72,7 +72,7 @@ def test_nobody_there(host: Host) -> None:
     ]
 
 
-def test_a_host_option_comes_before_the_environment(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_option_overrides_the_environment(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SWARMNET_HOST", "unix:///nowhere/from-environment.sock")
     assert "from-environment.sock. Is" in host.swarmnet("network", "ls").err
     assert (
@@ -80,35 +80,35 @@ def test_a_host_option_comes_before_the_environment(host: Host, monkeypatch: pyt
     )
 
 
-def test_cluster_commands_on_a_worker(host: Host) -> None:
+def test_cluster_commands_fail_on_a_worker(host: Host) -> None:
     host.worker()
     for line in ("network ls", "service create img", "node rm w1", "key rotate", "swarm join-token worker"):
         result = host.swarmnet(*line.split())
         assert (result.status, result.out, result.err) == (1, "", f"Error: {NOT_A_MANAGER}\n")
 
 
-def test_a_worker_named_as_the_host(host: Host) -> None:
+def test_worker_socket_as_host_is_refused(host: Host) -> None:
     host.worker()
     result = host.swarmnet("-H", f"unix://{host.run_dir}/worker.sock", "network", "ls")
     assert (result.status, result.err) == (1, f"Error: {NOT_A_MANAGER}\n")
 
 
-def test_a_manager_outside_of_any_swarm(host: Host) -> None:
+def test_error_when_the_manager_is_not_in_a_swarm(host: Host) -> None:
     host.serve(FakeSwarm("Local"), f"unix://{host.run_dir}/manager.sock")
     result = host.swarmnet("network", "ls")
     assert result.status == 1
     assert "Use `swarmnet swarm init` or `swarmnet swarm join`" in result.err
 
 
-def test_an_answer_that_does_not_come(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_warns_that_the_request_may_take_effect(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.manager().answers["RemoveNetwork"] = [grpc.StatusCode.DEADLINE_EXCEEDED]
     result = host.swarmnet("network", "rm", "my-net")
     assert result.status == 1
-    assert "did not answer in time\nIt may still do what it was asked to" in result.err
+    assert "did not answer in time\nThe request may still take effect" in result.err
 
 
 class Authority:
-    """A cluster's certificate authority, for a server and a client."""
+    """A test CA that issues server and client certificates."""
 
     def __init__(self) -> None:
         self.key = ec.generate_private_key(ec.SECP256R1())
@@ -170,7 +170,7 @@ def _closed_port() -> str:
         return f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_over_mutual_tls_to_the_first_manager_that_is_there(
+def test_connects_over_mutual_tls_to_the_first_reachable_manager(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = Authority()
@@ -184,7 +184,7 @@ def test_over_mutual_tls_to_the_first_manager_that_is_there(
     assert len(fake.requests["ListNetworks"]) == 2
 
 
-def test_a_read_goes_on_at_the_next_manager(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_fails_over_to_the_next_manager(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     authority = Authority()
     (first, first_at), (second, second_at) = _serve_tls(host, authority), _serve_tls(host, authority)
     first.answers["ListNetworks"] = [Unavailable("the manager is leaving")]
@@ -196,8 +196,7 @@ def test_a_read_goes_on_at_the_next_manager(host: Host, monkeypatch: pytest.Monk
 
 
 class Relay:
-    """To a manager that hangs, or whose host dies: it says nothing any more, and closes nothing. It is at
-    host:port, or at the path of a unix socket; the relay is at such another one."""
+    """A TCP or unix socket proxy that simulates a hung manager: once `dead` is set, it silently stops."""
 
     def __init__(self, to: str) -> None:
         self.dead = threading.Event()
@@ -213,9 +212,9 @@ class Relay:
 
     def _connect(self) -> socket.socket:
         if self._to.startswith("/"):
-            made = socket.socket(socket.AF_UNIX)
-            made.connect(self._to)
-            return made
+            sock = socket.socket(socket.AF_UNIX)
+            sock.connect(self._to)
+            return sock
         host, _, port = self._to.partition(":")
         return socket.create_connection((host, int(port)))
 
@@ -225,9 +224,9 @@ class Relay:
                 ends = self._server.accept()[0], self._connect()
                 self._open += ends
                 for pair in (ends, ends[::-1]):
-                    threading.Thread(target=self._pass_on, args=pair, daemon=True).start()
+                    threading.Thread(target=self._forward, args=pair, daemon=True).start()
 
-    def _pass_on(self, source: socket.socket, target: socket.socket) -> None:
+    def _forward(self, source: socket.socket, target: socket.socket) -> None:
         with suppress(OSError):
             while (data := source.recv(1 << 16)) and not self.dead.is_set():
                 target.sendall(data)
@@ -238,7 +237,7 @@ class Relay:
 
 
 @pytest.mark.parametrize("local", [True, False])
-def test_a_manager_that_hangs_ends_what_was_followed_there(
+def test_keepalive_ends_a_stream_from_a_hung_manager(
     host: Host, monkeypatch: pytest.MonkeyPatch, *, local: bool
 ) -> None:
     quickly = tuple((name, ms // 20) for name, ms in channels._KEEPALIVE)
@@ -267,26 +266,24 @@ def test_a_manager_that_hangs_ends_what_was_followed_there(
 
 
 @pytest.mark.parametrize("case", ["expired", "another cluster", "wrong role", "wrong root"])
-def test_what_is_wrong_with_a_certificate_is_said(
-    host: Host, monkeypatch: pytest.MonkeyPatch, case: str
-) -> None:
+def test_certificate_problem_is_diagnosed(host: Host, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
     authority, other = Authority(), Authority()
     _, where = _serve_tls(host, authority)
-    root, pair, says = {
+    root, pair, expected = {
         "expired": (authority, authority.issue("swarmnet-client", -DAY), "cert.pem expired on 20"),
         "another cluster": (authority, other.issue("swarmnet-client"), "was not issued by the cluster of"),
-        "wrong role": (other, other.issue("swarmnet-worker"), "is not a certificate of the role"),
-        "wrong root": (other, other.issue("swarmnet-client"), "it is no manager of the cluster of"),
+        "wrong role": (other, other.issue("swarmnet-worker"), "does not have the role"),
+        "wrong root": (other, other.issue("swarmnet-client"), "it is not a manager of the swarm in"),
     }[case]
     _use(host, monkeypatch, root.root_pem(), pair, where)
     result = host.swarmnet("network", "ls")
     assert (result.status, result.out) == (1, "")
     assert result.err.startswith(f"Error: The connection to the swarmnet manager at {where} failed: ")
-    assert says in result.err
+    assert expected in result.err
     assert "`swarmnet swarm credentials DIR` on a manager" in result.err
 
 
-def _told_to_renew(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwarm, dict[str, Path]]:
+def _client_due_for_renewal(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwarm, dict[str, Path]]:
     authority = Authority()
     fake, where = _serve_tls(host, authority)
     fake.tells_to_renew = True
@@ -298,24 +295,20 @@ def _told_to_renew(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwa
     return fake, {"ca": Path(files.root), "cert": Path(files.certificate), "key": Path(files.key)}
 
 
-def test_a_client_that_is_told_to_renew_does_it_in_its_files_and_keeps_the_key(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fake, files = _told_to_renew(host, monkeypatch)
+def test_renewal_updates_the_files_and_keeps_the_key(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake, files = _client_due_for_renewal(host, monkeypatch)
     key = files["key"].read_bytes()
     result = host.swarmnet("network", "ls")
     assert (result.status, result.err) == (0, "")
     assert (files["cert"].read_text(), files["ca"].read_text()) == ("CERT", "ROOTS")
     assert files["key"].read_bytes() == key
     (request,) = fake.requests["IssueClientCertificate"]
-    asked = x509.load_pem_x509_csr(request.csr_pem.encode())
-    assert asked.public_key() == serialization.load_pem_private_key(key, None).public_key()
+    csr = x509.load_pem_x509_csr(request.csr_pem.encode())
+    assert csr.public_key() == serialization.load_pem_private_key(key, None).public_key()
 
 
-def test_a_client_that_trusts_an_old_root_as_well_renews_until_it_does_not(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fake, files = _told_to_renew(host, monkeypatch)
+def test_client_that_still_trusts_an_old_root_renews(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake, files = _client_due_for_renewal(host, monkeypatch)
     fake.tells_to_renew = False
     one = files["ca"].read_bytes()
     files["ca"].write_bytes(one + Authority().root_pem())
@@ -325,23 +318,21 @@ def test_a_client_that_trusts_an_old_root_as_well_renews_until_it_does_not(
     assert (files["ca"].read_bytes(), files["cert"].read_text()) == (one, "CERT")
 
 
-def test_one_that_cannot_renew_says_so_and_has_done_its_work(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fake, files = _told_to_renew(host, monkeypatch)
+def test_failed_renewal_warns_but_the_command_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake, files = _client_due_for_renewal(host, monkeypatch)
     fake.answers["IssueClientCertificate"] = [Unavailable("the manager is leaving")]
     before = {name: path.read_bytes() for name, path in files.items()}
     result = host.swarmnet("network", "ls")
     assert result.status == 0
     assert result.err == (
-        f"Warning: {files['cert']} should be renewed, and was not: the manager is leaving\n"
-        "`swarmnet swarm credentials DIR` on a manager makes new files.\n"
+        f"Warning: cannot renew {files['cert']}: the manager is leaving\n"
+        "Run `swarmnet swarm credentials DIR` on a manager to create new credentials.\n"
     )
     assert {name: path.read_bytes() for name, path in files.items()} == before
 
 
-def test_while_another_process_renews_it_is_left_alone(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake, files = _told_to_renew(host, monkeypatch)
+def test_renewal_is_skipped_while_another_process_renews(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    fake, files = _client_due_for_renewal(host, monkeypatch)
     descriptor = os.open(files["cert"].parent, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     assert host.swarmnet("network", "ls").err == ""
@@ -351,7 +342,7 @@ def test_while_another_process_renews_it_is_left_alone(host: Host, monkeypatch: 
     assert len(fake.requests["IssueClientCertificate"]) == 1
 
 
-def test_over_tcp_without_a_certificate(host: Host) -> None:
+def test_tcp_without_a_certificate_fails(host: Host) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         where = f"127.0.0.1:{server.getsockname()[1]}"
         result = host.swarmnet("-H", where, "network", "ls")
@@ -359,13 +350,13 @@ def test_over_tcp_without_a_certificate(host: Host) -> None:
     assert result.err.startswith(f"Error: no client certificate for {where}\nSet SWARMNET_CACERT, ")
 
 
-def test_half_of_the_certificate_files(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_certificate_variables_fail(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SWARMNET_CERT", "/nowhere/cert.pem")
     result = host.swarmnet("-H", _closed_port(), "network", "ls")
     assert result.err.startswith("Error: SWARMNET_CACERT, SWARMNET_KEY not set\n")
 
 
-def test_a_certificate_file_that_is_not_there(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_certificate_file_fails(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("CACERT", "CERT", "KEY"):
         monkeypatch.setenv(f"SWARMNET_{name}", f"/nowhere/{name}")
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -1,4 +1,4 @@
-"""Contexts: which swarm a command asks, and what is kept of each."""
+"""Tests of contexts: selection, storage and errors."""
 
 from __future__ import annotations
 
@@ -20,42 +20,42 @@ def host(
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-def asked(host: Host, *options: str) -> str:
-    """Where a command looks for a manager: nobody is there."""
+def target(host: Host, *options: str) -> str:
+    """Return the address that a command tries to connect to, taken from its error message."""
     message = host.swarmnet(*options, "network", "ls").err
     return message.partition(" manager at ")[2].partition(". Is ")[0]
 
 
-def test_who_is_asked_option_before_variable_before_choice(
+def test_options_override_variables_which_override_the_current_context(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = f"unix://{host.run_dir}/manager.sock"
     for name in ("one", "two"):
         assert host.swarmnet("context", "create", "--host", f"unix:///{name}", name).out == f"{name}\n"
-    assert asked(host) == own
+    assert target(host) == own
     assert host.swarmnet("context", "use", "one").err == ""
-    assert asked(host) == "unix:///one"
-    assert asked(host, "--context", "two") == "unix:///two"
-    assert asked(host, "-c", "default") == own
+    assert target(host) == "unix:///one"
+    assert target(host, "--context", "two") == "unix:///two"
+    assert target(host, "-c", "default") == own
     monkeypatch.setenv("SWARMNET_CONTEXT", "two")
-    assert asked(host) == "unix:///two"
+    assert target(host) == "unix:///two"
     monkeypatch.setenv("SWARMNET_HOST", "unix:///three")
-    assert asked(host) == "unix:///three"
-    assert asked(host, "-c", "one") == "unix:///one"
-    assert asked(host, "-H", "unix:///four") == "unix:///four"
+    assert target(host) == "unix:///three"
+    assert target(host, "-c", "one") == "unix:///one"
+    assert target(host, "-H", "unix:///four") == "unix:///four"
     assert "SWARMNET_HOST overrides the active context" in host.swarmnet("context", "use", "two").err
     with pytest.raises(InvalidArgument, match="conflicting options"):
         Session({}, "unix:///four", "one")
 
 
-def test_one_without_a_certificate_says_how_to_get_one(host: Host) -> None:
+def test_create_without_credentials_warns(host: Host) -> None:
     created = host.swarmnet("context", "create", "--host", "m1", "prod")
     assert (created.status, created.out) == (0, "prod\n")
-    assert "no client certificate yet: `swarmnet swarm credentials DIR`" in created.err
+    assert "no client certificate. Run `swarmnet swarm credentials DIR`" in created.err
     assert host.swarmnet("context", "create", "--host", "unix:///m.sock", "own").err == ""
 
 
-def test_credentials_are_copied_for_their_owner_alone(host: Host, tmp_path: Path) -> None:
+def test_credentials_are_copied_with_private_modes(host: Host, tmp_path: Path) -> None:
     given = credentials_in(str(tmp_path / "given"))
     Path(given.key).parent.mkdir()
     create = ("context", "create", "--host", "m1", "--credentials", str(tmp_path / "given"), "prod")
@@ -92,7 +92,7 @@ def test_credentials_are_copied_for_their_owner_alone(host: Host, tmp_path: Path
         ("update --host m2 nope", "does not exist"),
     ],
 )
-def test_refusals_change_nothing(host: Host, line: str, why: str) -> None:
+def test_invalid_commands_change_nothing(host: Host, line: str, why: str) -> None:
     host.swarmnet("context", "create", "--host", "m1", "prod")
     host.swarmnet("context", "use", "prod")
     before = host.swarmnet("context", "ls").out
@@ -102,7 +102,7 @@ def test_refusals_change_nothing(host: Host, line: str, why: str) -> None:
     assert host.swarmnet("context", "ls").out == before
 
 
-def test_one_in_use_is_removed_by_force_and_the_own_manager_is_asked_again(host: Host) -> None:
+def test_force_removing_the_current_context_selects_default(host: Host) -> None:
     host.swarmnet("context", "create", "--host", "m1", "prod")
     host.swarmnet("context", "use", "prod")
     assert host.swarmnet("context", "show").out == "prod\n"
@@ -110,17 +110,17 @@ def test_one_in_use_is_removed_by_force_and_the_own_manager_is_asked_again(host:
     assert host.swarmnet("context", "show").out == "default\n"
 
 
-def test_a_damaged_one_is_told_and_can_be_removed(host: Host, tmp_path: Path) -> None:
+def test_corrupt_context_is_reported_and_can_be_removed(host: Host, tmp_path: Path) -> None:
     host.swarmnet("context", "create", "--host", "m1", "prod")
     (tmp_path / ".config/swarmnet/contexts/prod/context.json").write_text("{")
     assert "cannot read the context 'prod'" in host.swarmnet("context", "ls").out
     assert host.swarmnet("context", "rm", "prod").status == 0
 
 
-def test_a_choice_that_cannot_be_read_is_told_with_the_way_around_it(host: Host) -> None:
+def test_unreadable_current_context_is_reported_with_a_workaround(host: Host) -> None:
     (host.run_dir / ".config/swarmnet/current-context").mkdir(parents=True)
     refused = host.swarmnet("node", "ls")
-    assert (refused.status, "current-context: Is a directory\n-H or SWARMNET_HOST" in refused.err) == (
+    assert (refused.status, "current-context: Is a directory\nUse -H or SWARMNET_HOST" in refused.err) == (
         1,
         True,
     )

@@ -1,4 +1,4 @@
-"""What tasks, workers, images and operators wrote stays text on a terminal; programs get it as it is."""
+"""Tests that untrusted text cannot send control sequences to a terminal, and reaches pipes unchanged."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ HOSTILE: Final = "\x1b]0;title\x07\x1b[2J\r\x9b1A\u202eend"
 CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")
 OWN_COLOURS: Final = re.compile("\x1b\\[(0|3[0-9])m")
 PARSED: Final = frozenset({"subnets", "address", "id", "node_id", "task_id", "service_id", "networks"})
-"""Fields that commands compute with, or find objects by."""
+"""Fields left unmodified, because commands parse them or use them as keys."""
 
 
 def hostile(message: Any) -> Any:
-    """The same, with HOSTILE at the end of every text."""
+    """Append HOSTILE to every string in the message, and return the message."""
     for field, value in message.ListFields():
         if field.name in PARSED and field.type == field.TYPE_STRING:
             continue
@@ -51,9 +51,9 @@ def hostile(message: Any) -> Any:
     return message
 
 
-def _spoilt(said: Message | Callable[[Any], Message], request: Any) -> Message:
+def _hostile_response(scripted: Message | Callable[[Any], Message], request: Any) -> Message:
     try:
-        answer = said(request) if callable(said) else said
+        answer = scripted(request) if callable(scripted) else scripted
     except SwarmnetError as refusal:
         raise NotFound(refusal.message + HOSTILE, hint=refusal.hint) from None
     copy = type(answer)()
@@ -63,47 +63,50 @@ def _spoilt(said: Message | Callable[[Any], Message], request: Any) -> Message:
 
 @pytest.mark.parametrize("terminal", [True, False])
 @pytest.mark.parametrize("path", COMMANDS)
-def test_no_text_of_others_commands_a_terminal(
+def test_no_command_prints_control_characters_from_untrusted_text(
     host: Host,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
     path: str,
     terminal: bool,
 ) -> None:
     (fake,) = host.fakes
-    monkeypatch.setitem(OBJECTS, "stack", f"shop{HOSTILE}")  # found by a label, whose value is spoilt, too
+    # the stack is found by a label, whose value is modified too
+    monkeypatch.setitem(OBJECTS, "stack", f"shop{HOSTILE}")
     host.swarmnet("context", "create", "--host", "192.0.2.1", "--description", f"three{HOSTILE}", "prod")
-    fake.answers = {rpc: [partial(_spoilt, each) for each in said] for rpc, said in fake.answers.items()}
+    fake.answers = {
+        rpc: [partial(_hostile_response, each) for each in scripted] for rpc, scripted in fake.answers.items()
+    }
     monkeypatch.setattr("sys.stdout.isatty", lambda: terminal)
     printed = ""
     for form in forms(path, COMMANDS[path]):
         for event in (*map(hostile, sample_swarm.events()), END) if path == "events" else ():
             fake.events.put(event)
         result = host.swarmnet(*path.split(), *form)
-        assert "defect in swarmnet" not in result.err
+        assert "bug in swarmnet" not in result.err
         if "--quiet" in form and not terminal:
-            continue  # names, for a program
+            continue  # piped names are printed verbatim
         assert not CONTROL.search(OWN_COLOURS.sub("", result.out + result.err)), form
         printed += result.out + result.err
     assert r"\x1b]0;title\x07" in printed or r"\u001b]0;title\u0007" in printed
 
 
-def test_a_program_gets_what_was_written(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_piped_format_output_is_unchanged(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     (fake,) = host.fakes
     (task, *_) = sample_swarm.TASKS
-    spoilt = type(task)()
-    spoilt.CopyFrom(task)
-    spoilt.message = HOSTILE
-    fake.answers["ListTasks"] = [control.ListTasksResponse(tasks=[spoilt])]
+    modified = type(task)()
+    modified.CopyFrom(task)
+    modified.message = HOSTILE
+    fake.answers["ListTasks"] = [control.ListTasksResponse(tasks=[modified])]
     ps = ("service", "ps", "web", "--no-trunc", "--format")
     assert json.loads(host.swarmnet(*ps, "json").out)["Error"] == f'"{HOSTILE}"'
     assert host.swarmnet(*ps, "{{.Error}}").out == f'"{HOSTILE}"\n'
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert json.loads(host.swarmnet(*ps, "json").out)["Error"] == f'"{HOSTILE}"'
     typed = host.swarmnet(*ps, "\x1b[1m{{.Error}}\x1b[0m").out
-    assert typed == f'\x1b[1m"{plain(HOSTILE)}"\x1b[0m\n'  # the operator's own colours
+    assert typed == f'\x1b[1m"{plain(HOSTILE)}"\x1b[0m\n'  # colours from the user's own template are kept
 
 
-def test_what_a_command_in_a_task_wrote_may_have_colours(
+def test_exec_output_keeps_only_colours_on_a_terminal(
     host: Host,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -116,7 +119,7 @@ def test_what_a_command_in_a_task_wrote_may_have_colours(
     assert shown == "\x1b[31mred\x1b[0m^[]0;title^G\x1b[0m\nnext\n"
 
 
-def test_progress_keeps_its_lines() -> None:
+def test_progress_lines_escape_control_characters() -> None:
     class Progress:
         def lines(self, *, bars: bool) -> list[str]:
             return [f"1/1: failed: {HOSTILE}\n2/2: running"]
@@ -126,8 +129,8 @@ def test_progress_keeps_its_lines() -> None:
     assert out.getvalue() == f"1/1: failed: {plain(HOSTILE)}\\n2/2: running\n"
 
 
-def test_all_is_printed_in_one_place() -> None:
-    """Who prints by `say` or a listing need not think of it. These do."""
+def test_only_known_modules_print_directly() -> None:
+    """`say` and `Listing` escape text. Modules that bypass them must do so themselves."""
     aware = {"output", "formatting", "completion", "findings", "logs"}
     folder = Path(output.__file__).parents[1]
     modules = set()

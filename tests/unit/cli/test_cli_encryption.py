@@ -1,4 +1,4 @@
-"""`swarmnet encryption`: what it prints, and what it takes for proved."""
+"""Tests of `swarmnet encryption status` and `verify`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def answer() -> control.GetEncryptionResponse:
     return control.GetEncryptionResponse(nodes=[node, silent])
 
 
-def test_a_terminal_gets_a_line_for_each_node_of_very_many_tunnels(
+def test_status_summarizes_per_node_on_a_terminal_with_many_tunnels(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake = host.manager()
@@ -64,15 +64,17 @@ def test_a_terminal_gets_a_line_for_each_node_of_very_many_tunnels(
     fake.answers["GetEncryption"] = [control.GetEncryptionResponse(nodes=[node])]
     assert host.swarmnet("encryption", "status").out.count("\n") == 10_003
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
-    told = host.swarmnet("encryption", "status")
-    assert told.out.splitlines()[1].split()[0] == "w1"
-    assert told.out.count("\n") == 2
-    assert told.err.startswith("There are 10001 tunnels")
+    result = host.swarmnet("encryption", "status")
+    assert result.out.splitlines()[1].split()[0] == "w1"
+    assert result.out.count("\n") == 2
+    assert result.err.startswith("There are 10001 tunnels")
     assert [each.summed for each in fake.requests["GetEncryption"]] == [False, True]
     assert host.swarmnet("encryption", "status", "--format", "table").out.count("\n") == 10_002
 
 
-def test_a_terminal_gets_the_tunnels_when_they_are_few(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_lists_tunnels_on_a_terminal_with_few_tunnels(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fake = host.manager()
     fake.answers["GetEncryption"] = [answer()]
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
@@ -91,7 +93,7 @@ def test_status_has_a_line_for_each_tunnel(host: Host) -> None:
     assert current[-2:] == ["3", "4"]
     assert following[:6] == ["net", "w1", "w2", "4", "next", "-/-"]
     assert dropped == ["Plaintext", "dropped:", "w1", "23"]
-    assert result.err == "w2 did not answer: no answer within 8 s\n"
+    assert result.err == "w2 did not respond: no answer within 8 s\n"
     (request,) = fake.requests["GetEncryption"]
     assert request.networks == ["net"]
 
@@ -106,7 +108,7 @@ def test_status_per_node_sums_up(host: Host) -> None:
 
 
 def probes(other: str, **counts: int) -> encryption.PeerProbes:
-    """Of a peer with which all is well, but for what is said."""
+    """Return the probe counts of a healthy peer, overridden by `counts`."""
     fields = {"sent": 10, "encrypted": 10, "decrypted": 10, "seen_out": 10, "seen_in": 10}
     return encryption.PeerProbes(peer_node_id=IDS[other], peer_hostname=other, **(fields | counts))
 
@@ -120,7 +122,7 @@ def verified(
     return control.VerifyEncryptionResponse(nodes=[one, two])
 
 
-def test_verify_proves_both_directions(host: Host) -> None:
+def test_verify_passes_for_both_directions(host: Host) -> None:
     host.manager().answers["VerifyEncryption"] = [verified(probes("w2"), probes("w1"))]
     result = host.swarmnet("encryption", "verify", "net")
     assert [line.split() for line in result.out.splitlines()[1:]] == [
@@ -145,7 +147,7 @@ def test_verify_proves_both_directions(host: Host) -> None:
         ({}, {"decrypted": 12, "plaintext_in": 1}, ["IN CLEAR", "encrypted"]),
     ],
 )
-def test_verify_says_what_is_not_proved(
+def test_verify_reports_the_failure_of_each_direction(
     host: Host, first: dict[str, int], second: dict[str, int], verdicts: list[str]
 ) -> None:
     answered = verified(probes("w2", **first), probes("w1", **second))
@@ -162,8 +164,8 @@ def test_packets_decrypted_before_the_capture_are_not_plaintext(host: Host) -> N
     assert result.err.startswith("w2 decrypts before the capture")
 
 
-def test_a_node_that_says_nothing_proves_nothing(host: Host) -> None:
+def test_verify_fails_if_a_node_does_not_respond(host: Host) -> None:
     host.manager().answers["VerifyEncryption"] = [verified(probes("w2"), None)]
     result = host.swarmnet("encryption", "verify", "--format", "{{.Verdict}}", "net")
     assert (result.out, result.status) == ("unknown\n", 1)
-    assert result.err == "w2 did not answer: it has no session\n"
+    assert result.err == "w2 did not respond: it has no session\n"

@@ -1,4 +1,4 @@
-"""`swarmnet events`: docker's lines, filters, times, and going on with another manager."""
+"""Tests of `swarmnet events`: docker's formats, filters, times and failover."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ NET, W1, W2 = "netfr" + "0" * 20, "w1" + "0" * 23, "w2" + "0" * 23
 def event(
     action: str, number: int = 1, type_: types.EventType.ValueType = types.EVENT_TYPE_KEY, **fields: object
 ) -> types.Event:
-    made = types.Event(meta=types.Meta(id=f"{number:020x}"), type=type_, action=action, **fields)  # type: ignore[arg-type]
-    made.meta.created_at.FromNanoseconds(1_764_090_000_000_000_123)
-    return made
+    result = types.Event(meta=types.Meta(id=f"{number:020x}"), type=type_, action=action, **fields)  # type: ignore[arg-type]
+    result.meta.created_at.FromNanoseconds(1_764_090_000_000_000_123)
+    return result
 
 
 def about(id_: str = NET, name: str = "front", epoch: int = 3) -> types.EventSubject:
@@ -49,15 +49,15 @@ def host(
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-def told(host: Host, *events: object) -> FakeSwarm:
+def with_events(host: Host, *events: object) -> FakeSwarm:
     fake = host.manager()
     for event in events:
         fake.events.put(event)
     return fake
 
 
-def test_lines_are_dockers(host: Host) -> None:
-    told(host, SWITCH, ISSUE, REFUSE, DOWN, END)
+def test_lines_have_dockers_format(host: Host) -> None:
+    with_events(host, SWITCH, ISSUE, REFUSE, DOWN, END)
     at = "2025-11-25T17:00:00.000000123Z"
     assert host.swarmnet("events", "--since", "24h", "--until", "0s").out.splitlines() == [
         f"{at} key switch gossip (epoch=7, name=gossip, reason=scheduled)",
@@ -68,8 +68,8 @@ def test_lines_are_dockers(host: Host) -> None:
     ]
 
 
-def test_json_is_dockers(host: Host) -> None:
-    told(host, ISSUE, END)
+def test_json_has_dockers_format(host: Host) -> None:
+    with_events(host, ISSUE, END)
     assert json.loads(host.swarmnet("events", "--format", "json").out) == {
         "Type": "key",
         "Action": "issue",
@@ -83,8 +83,8 @@ def test_json_is_dockers(host: Host) -> None:
     }
 
 
-def test_a_template_names_fields(host: Host) -> None:
-    told(host, SWITCH, END)
+def test_template_selects_fields(host: Host) -> None:
+    with_events(host, SWITCH, END)
     assert (
         host.swarmnet("events", "--format", "{{.Action}} {{.Actor.Attributes.epoch}}").out
         == "switch 7\nswitch 3\n"
@@ -105,23 +105,23 @@ def test_a_template_names_fields(host: Host) -> None:
     ],
 )
 def test_filters(host: Host, filters: list[str], actions: list[str]) -> None:
-    fake = told(host, SWITCH, ISSUE, REFUSE, DOWN, END)
+    fake = with_events(host, SWITCH, ISSUE, REFUSE, DOWN, END)
     node = types.Node(meta=types.Meta(id=W1), hostname="w1")
     fake.answers["ListNodes"] = [control.ListNodesResponse(nodes=[control.NodeView(node=node)])]
     options = [word for text in filters for word in ("--filter", text)]
     assert host.swarmnet("events", *options, "--format", "{{.Action}}").out.split() == actions
 
 
-def test_the_managers_are_asked_for_the_types_wanted(host: Host) -> None:
-    fake = told(host, SWITCH, END)
+def test_type_filter_is_sent_to_the_manager(host: Host) -> None:
+    fake = with_events(host, SWITCH, END)
     assert host.swarmnet("events", "-f", "type=key").out.count("\n") == 2
     assert list(fake.requests["Events"][0].types) == [types.EVENT_TYPE_KEY]
     wrong = host.swarmnet("events", "-f", "type=container")
-    assert wrong.err.startswith("Error: invalid filter 'type=container'\nThere are: key, node, network,")
+    assert wrong.err.startswith("Error: invalid filter 'type=container'\nValid types: key, node, network,")
 
 
-def test_without_since_only_what_is_to_come_and_with_a_past_until_no_waiting(host: Host) -> None:
-    fake = told(host, END, END)
+def test_since_and_until_determine_start_and_following(host: Host) -> None:
+    fake = with_events(host, END, END)
     host.swarmnet("events")
     host.swarmnet("events", "--since", "2025-11-25T17:00:00+01:00", "--until", "1s")
     following, past = fake.requests["Events"]
@@ -131,24 +131,24 @@ def test_without_since_only_what_is_to_come_and_with_a_past_until_no_waiting(hos
     assert past.since.seconds == 1_764_086_400
 
 
-def test_those_that_are_kept_come_many_at_a_time_and_the_stream_goes_on(host: Host) -> None:
-    fake = told(host, REFUSE, END)
+def test_stored_events_are_paged_before_streaming(host: Host) -> None:
+    fake = with_events(host, REFUSE, END)
     first = control.ListEventsResponse(events=[SWITCH], more=True)
     fake.answers["ListEvents"] = [first, control.ListEventsResponse(events=[ISSUE])]
-    told_of = host.swarmnet("events", "--since", "1h", "--format", "{{.Action}}").out.split()
-    assert told_of == ["switch", "switch", "issue", "refuse"]
+    actions = host.swarmnet("events", "--since", "1h", "--format", "{{.Action}}").out.split()
+    assert actions == ["switch", "switch", "issue", "refuse"]
     assert [each.after for each in fake.requests["ListEvents"]] == ["", SWITCH.meta.id]
     assert [each.after for each in fake.requests["Events"]] == [ISSUE.meta.id]
 
 
-def test_a_manager_that_dies_is_replaced_and_nothing_is_told_twice(host: Host) -> None:
-    fake = told(host, SWITCH, BREAK, ISSUE, END)
+def test_failover_resumes_without_duplicates(host: Host) -> None:
+    fake = with_events(host, SWITCH, BREAK, ISSUE, END)
     assert host.swarmnet("events", "--format", "{{.Action}}").out.split() == ["switch", "switch", "issue"]
     assert [each.after for each in fake.requests["Events"]] == ["", SWITCH.meta.id]
 
 
-def test_when_no_manager_answers_any_more_it_says_so(host: Host) -> None:
-    told(host, *[BREAK] * 5)
+def test_fails_when_no_manager_responds(host: Host) -> None:
+    with_events(host, *[BREAK] * 5)
     result = host.swarmnet("events")
     assert (result.status, result.err) == (1, "Error: the manager is leaving\n")
 
@@ -165,11 +165,11 @@ def test_when_no_manager_answers_any_more_it_says_so(host: Host) -> None:
         ("2023-11-14", 1_699_920_000 * 10**9),
     ],
 )
-def test_times(text: str, ns: int) -> None:
+def test_parse_valid_times(text: str, ns: int) -> None:
     assert parse_time(text, 1000).ToNanoseconds() == ns
 
 
 @pytest.mark.parametrize("text", ["", "yesterday", "-5m", "10 m", "2023-13-01", "1e9"])
-def test_other_times(text: str) -> None:
+def test_parse_rejects_invalid_times(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid time"):
         parse_time(text, 1000)

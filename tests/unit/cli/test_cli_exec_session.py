@@ -1,4 +1,4 @@
-"""What of a command in a task comes to a terminal, to a pipe, and from one."""
+"""Tests of the output of `swarmnet exec` on terminals and pipes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.fake_swarm import END, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
-from swarmnet.cli.commands.exec_session import _shown_on
+from swarmnet.cli.commands.exec_session import _output_writer
 
 
 @pytest.fixture
@@ -35,21 +35,23 @@ def host(
         ((b"name: ", b"\xc3"), "name: \ufffd"),
     ],
 )
-def test_a_terminal_gets_whole_characters_and_no_commands(pieces: tuple[bytes, ...], shown: str) -> None:
+def test_terminal_output_has_complete_characters_and_no_control_sequences(
+    pieces: tuple[bytes, ...], shown: str
+) -> None:
     written = io.BytesIO()
-    show = _shown_on(Terminal(written, encoding="utf-8"), raw=False)
+    show = _output_writer(Terminal(written, encoding="utf-8"), raw=False)
     for piece in (*pieces, b""):
         show(piece)
     assert written.getvalue().decode() == shown
 
 
-def test_a_reader_that_goes_takes_the_command_along(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    heard = []
+def test_closed_pipe_sends_sigpipe_to_the_command(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    received = []
 
     def talk(requests: Iterator[ExecInput], context: object) -> Iterator[ExecOutput]:
         next(requests)
         yield ExecOutput(out=b"y\n")
-        heard.append(next(requests))
+        received.append(next(requests))
         yield ExecOutput(exit_code=128 + signal.SIGPIPE)
 
     host.manager().dialogue = talk
@@ -59,11 +61,11 @@ def test_a_reader_that_goes_takes_the_command_along(host: Host, monkeypatch: pyt
         patched.setattr("sys.stdout", gone)
         patched.setattr("swarmnet.cli.main._silence_stdout", lambda: None)
         assert host.swarmnet("exec", "web.1", "yes").status == 1
-        os.dup2(os.open(os.devnull, os.O_WRONLY), writing)  # for what Python still flushes
-    assert heard == [ExecInput(signal=signal.SIGPIPE)]
+        os.dup2(os.open(os.devnull, os.O_WRONLY), writing)  # absorb Python's final flush
+    assert received == [ExecInput(signal=signal.SIGPIPE)]
 
 
-def test_lines_of_several_services_stand_below_each_other(host: Host) -> None:
+def test_logs_of_several_services_have_aligned_prefixes(host: Host) -> None:
     fake = host.manager()
     tasks = [types.Task(meta=types.Meta(id=id_), slot=1) for id_ in ("t1", "t2", "t3")]
     for task, name in zip(tasks, ("web", "database", "another-service"), strict=True):

@@ -1,4 +1,4 @@
-"""Progress: tasks that converge and keys that rotate, followed by events."""
+"""Tests of progress output for service convergence and key rotation."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def _with_service(host: Host, replicas: int, *tasks: types.Task) -> FakeSwarm:
     return fake
 
 
-def test_create_shows_each_step_in_a_line_until_all_run(host: Host) -> None:
+def test_create_prints_progress_until_all_tasks_run(host: Host) -> None:
     fake = _with_service(host, 2, _task("t1", 1, types.TASK_STATE_RUNNING))
     fake.events.put(_event(_task("t2", 2, types.TASK_STATE_PENDING, "no node has the image img")))
     fake.events.put(_event(types.Task(service_id="another", state=types.TASK_STATE_FAILED)))
@@ -83,7 +83,7 @@ def test_create_shows_each_step_in_a_line_until_all_run(host: Host) -> None:
     assert set(watch.kinds) == {control.OBJECT_KIND_SERVICE, control.OBJECT_KIND_TASK}
 
 
-def test_what_the_watch_tells_late_changes_nothing_back(host: Host) -> None:
+def test_stale_watch_event_is_ignored(host: Host) -> None:
     known, late = _task("t1", 1, types.TASK_STATE_PREPARING), _task("t1", 1, types.TASK_STATE_PENDING)
     known.meta.version, late.meta.version = 9, 8
     fake = _with_service(host, 1, known)
@@ -94,7 +94,7 @@ def test_what_the_watch_tells_late_changes_nothing_back(host: Host) -> None:
     assert "pending" not in host.swarmnet("service", "create", "--name", "web", "img").out
 
 
-def test_quiet_waits_without_a_word(host: Host) -> None:
+def test_quiet_waits_without_output(host: Host) -> None:
     fake = _with_service(host, 1)
     fake.events.put(_event(_task("t1", 1, types.TASK_STATE_RUNNING)))
     result = host.swarmnet("service", "create", "-q", "--name", "web", "img")
@@ -102,7 +102,7 @@ def test_quiet_waits_without_a_word(host: Host) -> None:
     assert fake.events.empty()
 
 
-def test_a_manager_that_dies_meanwhile_is_replaced(host: Host) -> None:
+def test_progress_fails_over_to_another_manager(host: Host) -> None:
     fake = _with_service(host, 1)
     fake.answers["ListTasks"].append(
         control.ListTasksResponse(tasks=[_task("t1", 1, types.TASK_STATE_RUNNING)])
@@ -114,34 +114,32 @@ def test_a_manager_that_dies_meanwhile_is_replaced(host: Host) -> None:
     assert len(fake.requests["Watch"]) == 2
 
 
-def test_managers_that_stay_away_are_told(host: Host) -> None:
+def test_progress_fails_when_no_manager_responds(host: Host) -> None:
     fake = _with_service(host, 1)
     fake.answers["GetService"] = [Unavailable("gone", hint="Try again.")]
     result = host.swarmnet("service", "create", "--name", "web", "img")
     assert (result.status, result.err) == (1, "Warning: slow\nError: gone\nTry again.\n")
 
 
-def test_a_service_removed_meanwhile(host: Host) -> None:
+def test_progress_fails_if_the_service_is_removed(host: Host) -> None:
     fake = _with_service(host, 1)
     fake.events.put(control.WatchEvent(action=REMOVED, service=_view(1).service, index=1))
     result = host.swarmnet("service", "create", "--name", "web", "img")
-    assert (result.status, result.err) == (1, "Warning: slow\nError: service web was removed meanwhile\n")
+    assert (result.status, result.err) == (1, "Warning: slow\nError: service web was removed\n")
 
 
-def test_a_task_that_is_not_started_again_ends_the_wait(host: Host) -> None:
-    """But not one that the managers will make up for."""
+def test_progress_fails_if_a_task_will_not_be_restarted(host: Host) -> None:
+    """The first failure is restarted and must not end the wait. The second exhausts the restart policy."""
     fake = _with_service(host, 1, _task("t1", 1, types.TASK_STATE_FAILED, "exit status 1"))
     fake.answers["GetService"][0].service.spec.restart.max_attempts = 1
     fake.events.put(_event(_task("t1", 1, types.TASK_STATE_FAILED, "exit status 1", live=False)))
     fake.events.put(_event(_task("t2", 1, types.TASK_STATE_FAILED, "exit status 2")))
     result = host.swarmnet("service", "create", "-q", "--name", "web", "img")
     assert result.status == 1
-    assert "task web.1 is not started again: exit status 2" in result.err
+    assert "task web.1 will not be restarted: exit status 2" in result.err
 
 
-def test_after_an_interrupt_it_says_that_the_swarm_goes_on(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupt_says_that_the_operation_continues(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -152,7 +150,7 @@ def test_after_an_interrupt_it_says_that_the_swarm_goes_on(
     assert f"Use `swarmnet service ps {SERVICE_ID}` to check progress." in result.err
 
 
-def test_scaling_down_waits_until_the_others_are_told_to_stop(host: Host) -> None:
+def test_scaling_down_waits_until_extra_tasks_are_shut_down(host: Host) -> None:
     fake = _with_service(
         host, 1, _task("t1", 1, types.TASK_STATE_RUNNING), _task("t2", 2, types.TASK_STATE_RUNNING)
     )
@@ -194,11 +192,11 @@ RUNNING, FAILED = types.TASK_STATE_RUNNING, types.TASK_STATE_FAILED
         (1, [_task("t1", 1, types.TASK_STATE_RUNNING), _task("t2", 2, types.TASK_STATE_NEW)], False),
     ],
 )  # fmt: skip
-def test_when_it_has_converged(replicas: int, tasks: list[types.Task], done: bool) -> None:
+def test_convergence_condition(replicas: int, tasks: list[types.Task], done: bool) -> None:
     assert _Loaded(_view(replicas), tasks).done() is done
 
 
-def test_a_task_that_fails_again_and_again_says_why() -> None:
+def test_crash_looping_task_shows_the_previous_error() -> None:
     tasks = [
         _task("t1", 1, types.TASK_STATE_FAILED, "exit status 3", live=False),
         _task("t2", 1, types.TASK_STATE_ASSIGNED),
@@ -208,7 +206,7 @@ def test_a_task_that_fails_again_and_again_says_why() -> None:
     assert loaded.lines(bars=True)[1] == "1/1: assigned  failed: exit status 3"
 
 
-def test_a_failure_before_one_that_ran_is_told_no_more() -> None:
+def test_old_failure_is_hidden_after_a_successful_task() -> None:
     ended = [
         _task("t1", 1, types.TASK_STATE_FAILED, "exit status 3", live=False),
         _task("t2", 1, types.TASK_STATE_SHUTDOWN, live=False),
@@ -223,7 +221,7 @@ WHY = "cannot start: nosuchcommand: No such file or directory"
 
 
 def _crash_loop(times: int, *, runs: bool) -> Iterator[types.Task]:
-    """A service of one task that fails, as events tell of it."""
+    """Yield the successive states of a one-replica service's tasks as they fail `times` times."""
     for number in range(1, times + 1):
         task = _task(f"t{number}", 1, types.TASK_STATE_NEW)
         steps = [
@@ -239,8 +237,8 @@ def _crash_loop(times: int, *, runs: bool) -> Iterator[types.Task]:
         yield task
 
 
-def _told(times: int, *, runs: bool) -> Iterator[control.WatchEvent]:
-    """The change that stops a failed task makes its successor, too: only then all of it is told."""
+def _crash_events(times: int, *, runs: bool) -> Iterator[control.WatchEvent]:
+    """Yield a crash loop's watch events. Stopping a task and creating the next is one transaction."""
     for task in _crash_loop(times, runs=runs):
         event = control.WatchEvent(action=UPDATED, index=int(task.desired_state == RUNNING))
         event.task.CopyFrom(task)
@@ -248,13 +246,13 @@ def _told(times: int, *, runs: bool) -> Iterator[control.WatchEvent]:
 
 
 @pytest.mark.parametrize("runs", [False, True])
-def test_a_log_has_one_line_for_each_failure(runs: bool) -> None:
-    out, following = io.StringIO(), _Loaded(_view(1), [])
+def test_plain_output_has_one_line_per_failure(runs: bool) -> None:
+    out, convergence = io.StringIO(), _Loaded(_view(1), [])
     screen = Screen(out)
-    screen.show(following)
-    for event in _told(3, runs=runs):
-        following.absorb(event)
-        screen.show(following)
+    screen.show(convergence)
+    for event in _crash_events(3, runs=runs):
+        convergence.absorb(event)
+        screen.show(convergence)
     ran = ["overall progress: 1 out of 1 tasks", "1/1: running"] if runs else []
     assert out.getvalue().splitlines() == [
         "overall progress: 0 out of 1 tasks",
@@ -266,44 +264,50 @@ def test_a_log_has_one_line_for_each_failure(runs: bool) -> None:
     ]
 
 
-def test_on_a_terminal_the_reason_stays_while_the_next_task_waits() -> None:
-    following = _Loaded(_view(1), [])
+def test_terminal_keeps_the_error_during_the_restart_delay() -> None:
+    convergence = _Loaded(_view(1), [])
     seen = []
-    for event in _told(2, runs=False):
-        following.absorb(event)
+    for event in _crash_events(2, runs=False):
+        convergence.absorb(event)
         if event.task.meta.version >= 14:  # the first one has failed
-            seen.append(following.lines(bars=True)[1])
+            seen.append(convergence.lines(bars=True)[1])
     assert all(WHY in line for line in seen), seen
     assert max(map(len, seen)) < 80
 
 
-def test_the_last_failure_of_many_tasks_is_told() -> None:
-    following = _Loaded(_view(500), [])
+def test_large_service_shows_its_last_failure() -> None:
+    convergence = _Loaded(_view(500), [])
     for id_ in ("t1", "t2"):
         failed = _task(id_, 7, types.TASK_STATE_FAILED, WHY)
         failed.spec.name = "web"
-        following.absorb(_event(failed))
-    assert following.lines(bars=True)[1:] == [f"web.7: failed 2 times: {WHY}"]
+        convergence.absorb(_event(failed))
+    assert convergence.lines(bars=True)[1:] == [f"web.7: failed 2 times: {WHY}"]
 
 
-def test_a_global_service_is_updated_without_the_nodes_that_are_paused() -> None:
+def test_global_update_ignores_paused_nodes() -> None:
     view = _view(2, types.SERVICE_MODE_GLOBAL)
     view.service.spec_version, view.service.update_status.state = 2, types.UPDATE_STATE_UPDATING
     tasks = [_task(f"t{number}", 0, types.TASK_STATE_RUNNING) for number in (1, 2)]
     for number, task in enumerate(tasks, 1):
         task.node_id, task.spec_version = f"w{number}", number
-    following = _Loaded(view, tasks, update=True)
-    assert (following.done(), following.lines(bars=False)[0]) == (False, "overall progress: 1 out of 2 tasks")
+    convergence = _Loaded(view, tasks, update=True)
+    assert (convergence.done(), convergence.lines(bars=False)[0]) == (
+        False,
+        "overall progress: 1 out of 2 tasks",
+    )
     view.service.update_status.state = types.UPDATE_STATE_COMPLETED
-    assert (following.done(), following.lines(bars=False)[0]) == (True, "overall progress: 1 out of 1 tasks")
+    assert (convergence.done(), convergence.lines(bars=False)[0]) == (
+        True,
+        "overall progress: 1 out of 1 tasks",
+    )
 
 
 def test_a_global_service_counts_nodes() -> None:
     task = _task("t1", 0, types.TASK_STATE_RUNNING)
     task.node_id = "w" * 25
-    following = _Loaded(_view(1, types.SERVICE_MODE_GLOBAL), [task])
-    assert following.done()
-    assert following.lines(bars=False) == ["overall progress: 1 out of 1 tasks", f"{'w' * 12}: running"]
+    convergence = _Loaded(_view(1, types.SERVICE_MODE_GLOBAL), [task])
+    assert convergence.done()
+    assert convergence.lines(bars=False) == ["overall progress: 1 out of 1 tasks", f"{'w' * 12}: running"]
 
 
 def test_a_job_is_followed_until_its_last_run_is_complete() -> None:
@@ -346,7 +350,7 @@ def test_a_terminal_gets_bars_redrawn_in_place(monkeypatch: pytest.MonkeyPatch) 
     )
 
 
-def test_a_narrow_terminal_gets_no_broken_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_are_truncated_on_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "30")
     out = _Terminal()
     Screen(out).show(_Loaded(_view(1), [_task("t1", 1, types.TASK_STATE_RUNNING)]))
@@ -357,7 +361,7 @@ LONG: Final = "no node fits: " + ", ".join(f"w{number} has no image registry/tea
 
 
 @pytest.mark.parametrize("columns", [40, 80])
-def test_a_long_reason_is_read_in_whole(columns: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_error_is_wrapped_completely(columns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setenv("LINES", "24")
     out, tasks = _Terminal(), [_task("t1", 1, types.TASK_STATE_PENDING, LONG)]
@@ -370,7 +374,7 @@ def test_a_long_reason_is_read_in_whole(columns: int, monkeypatch: pytest.Monkey
     assert f"\x1b[{len(first)}A\x1b[Joverall progress: 1" in out.getvalue()
 
 
-def test_reasons_leave_the_terminal_its_height(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrapped_errors_fit_the_terminal_height(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     monkeypatch.setenv("LINES", "10")
     out, tasks = _Terminal(), [_task(f"t{n}", n, types.TASK_STATE_PENDING, LONG) for n in (1, 2, 3)]
@@ -380,18 +384,18 @@ def test_reasons_leave_the_terminal_its_height(monkeypatch: pytest.MonkeyPatch) 
     assert [row[:3] for row in rows if row[1:2] == "/"] == ["1/3", "2/3", "3/3"]
 
 
-def test_on_a_terminal_a_task_that_runs_again_keeps_the_reason() -> None:
-    following = _Loaded(_view(1), [])
-    for event in _told(2, runs=True):
-        following.absorb(event)
+def test_terminal_keeps_the_error_after_the_task_restarts() -> None:
+    convergence = _Loaded(_view(1), [])
+    for event in _crash_events(2, runs=True):
+        convergence.absorb(event)
         if event.task.meta.version == 23:
-            assert following.lines(bars=True)[1] == f"1/1: running   after it failed: {WHY}"
+            assert convergence.lines(bars=True)[1] == f"1/1: running   after it failed: {WHY}"
 
 
 def _scope(
     id_: str, phase: types.RotationPhase.ValueType, *epochs: int, again: bool = False
 ) -> types.KeyScope:
-    """Epochs as a rotation has them: the last but one current while prepared, the last one afterwards."""
+    """Return a key scope. The current epoch is the second last during prepare, and otherwise the last."""
     scope = types.KeyScope(meta=types.Meta(id=id_), phase=phase, again=again)
     prepared = phase == types.ROTATION_PHASE_PREPARE
     current = epochs[-2] if prepared else epochs[-1]
@@ -439,7 +443,7 @@ def test_rotate_shows_the_three_steps(host: Host) -> None:
     assert fake.requests["RotateKeys"] == [control.RotateKeysRequest(ref="net")]
 
 
-def test_a_rotation_in_progress_is_not_the_one_asked_for(host: Host) -> None:
+def test_rotate_waits_for_its_own_rotation_after_one_in_progress(host: Host) -> None:
     fake = _with_keys(host, _scope("net", SWITCH, 3, 4))
     fake.answers["ListKeys"][0].keys[0].scope.CopyFrom(_scope("net", PREPARE, 3, 4))
     _change(fake, _scope("net", STABLE, 4, again=True))
@@ -449,7 +453,7 @@ def test_a_rotation_in_progress_is_not_the_one_asked_for(host: Host) -> None:
     assert fake.events.empty()
 
 
-def test_a_scope_whose_network_goes_is_done(host: Host) -> None:
+def test_rotate_completes_if_the_network_is_removed(host: Host) -> None:
     fake = _with_keys(host, _scope("gossip", STABLE, 1), _scope("net", STABLE, 3))
     _change(fake, _scope("gossip", STABLE, 2))
     fake.events.put(control.WatchEvent(action=REMOVED, key_scope=_scope("net", STABLE, 3)))

@@ -1,7 +1,7 @@
-"""Every command that prints what there is, in each of its forms, to the letter: tests/golden/COMMAND.txt.
+"""Golden tests of every command that takes --format, in each output form: tests/golden/COMMAND.txt.
 
-The commands are found, not listed: a new one gets its file by `make golden`, which writes them all anew. Read
-the difference before you commit it.
+The commands are discovered automatically. `make golden` rewrites all files; review the diff before
+committing.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ SPAN: Final = ("--since", "24h", "--until", "0s")
 
 
 def printing_commands(group: click.Group = cli, path: str = "") -> Iterator[tuple[str, click.Command]]:
-    """All that take --format."""
+    """Yield the path and command of every command that takes --format."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -59,23 +59,23 @@ COMMANDS: Final = dict(printing_commands())
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    """Its sockets are where the process is, so that each path is as long as any other."""
+    """Yield a host with a fixed clock and a fixed socket path, so that output is reproducible."""
     monkeypatch.setattr(
         "swarmnet.cli.output.durations.time", SimpleNamespace(time=lambda: sample_swarm.NOW_S)
     )
     monkeypatch.setattr("swarmnet.cli.commands.stats.PERIOD_S", 0)
     monkeypatch.setattr("importlib.metadata.version", lambda _: "1.2.3")
-    this_host = [Finding("clock", "nobody keeps it right", "warning", "Run a time service.")]
+    this_host = [Finding("clock", "not synchronized", "warning", "Run a time service.")]
     monkeypatch.setattr("swarmnet.cli.doctor.host_checks.host_findings", lambda *_: this_host)
-    for made in make_host(tmp_path, capsys, monkeypatch):
+    for host in make_host(tmp_path, capsys, monkeypatch):
         monkeypatch.chdir(tmp_path)
         monkeypatch.setenv("SWARMNET_RUN_DIR", "/proc/self/cwd")
-        made.manager().answers.update(sample_swarm.answers())
-        yield made
+        host.manager().answers.update(sample_swarm.answers())
+        yield host
 
 
 def forms(path: str, command: click.Command) -> Iterator[tuple[str, ...]]:
-    """The command lines that show what its options do."""
+    """Yield the argument lists that exercise the command's output options."""
     options = {option for each in command.params for option in each.opts}
     operands = [each for each in command.params if isinstance(each, click.Argument)]
     known = (OBJECTS[path.split(maxsplit=1)[0]],) if operands else SPAN if path == "events" else ()
@@ -94,34 +94,34 @@ def forms(path: str, command: click.Command) -> Iterator[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("path", COMMANDS)
-def test_what_commands_print(host: Host, path: str) -> None:
+def test_output_matches_the_golden_file(host: Host, path: str) -> None:
     (fake,) = host.fakes
     host.swarmnet("context", "create", "--host", "192.0.2.1", "--description", "three managers", "prod")
-    told = "\n".join(_typed(host, fake, path, form) for form in forms(path, COMMANDS[path]))
+    transcript = "\n".join(_transcript(host, fake, path, form) for form in forms(path, COMMANDS[path]))
     file = GOLDEN / f"{path.replace(' ', '-')}.txt"
     if os.environ.get("GOLDEN") == "write":
-        file.write_text(told)
-    assert told == file.read_text(), "`make golden` writes it anew, if this is as it should be"
+        file.write_text(transcript)
+    assert transcript == file.read_text(), "if the change is intended, run `make golden`"
 
 
 @pytest.mark.parametrize("path", COMMANDS)
-def test_the_help_of_a_filter_names_its_keys(path: str) -> None:
+def test_filter_help_lists_the_valid_keys(path: str) -> None:
     helps = [
         option.help
         for option in COMMANDS[path].params
         if isinstance(option, click.Option) and option.name == "filters"
     ]
-    told = (GOLDEN / f"{path.replace(' ', '-')}.txt").read_text()
-    keys = re.findall(r"where KEY is one of: (.*)\.$", told, re.MULTILINE)
-    assert helps == [f"Show only what fits; KEY: {each}." for each in keys]
+    transcript = (GOLDEN / f"{path.replace(' ', '-')}.txt").read_text()
+    keys = re.findall(r"where KEY is one of: (.*)\.$", transcript, re.MULTILINE)
+    assert helps == [f"Filter output. Keys: {each}." for each in keys]
 
 
 def test_no_golden_file_is_left_over() -> None:
     assert {each.stem for each in GOLDEN.iterdir()} == {path.replace(" ", "-") for path in COMMANDS}
 
 
-def _typed(host: Host, fake: FakeSwarm, path: str, form: tuple[str, ...]) -> str:
-    """As on a terminal; what went to stderr is marked."""
+def _transcript(host: Host, fake: FakeSwarm, path: str, form: tuple[str, ...]) -> str:
+    """Run a command and return its transcript, with stderr lines marked."""
     for event in (*sample_swarm.events(), END) if path == "events" else ():
         fake.events.put(event)
     result = host.swarmnet(*path.split(), *form)

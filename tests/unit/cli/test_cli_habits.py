@@ -1,4 +1,4 @@
-"""What docker's users type first leads on, to something that there is."""
+"""Tests of the hints for docker commands and options that swarmnet lacks."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ TYPED = {
     "swarm init --advertise-addr 192.0.2.1": "`swarmnet-manager --advertise-addr ADDRESS`",
     "swarm init --advertise-addr=192.0.2.1": "`swarmnet-manager --advertise-addr ADDRESS`",
     "swarm join --advertise-addr 192.0.2.2 --token T 192.0.2.1": "`swarmnet-worker --advertise-addr ADDRESS`",
-    "exec --privileged web.1 sh": "no more rights than its task",
-    "exec --detach-keys ctrl-x web.1 sh": "start it with -d",
+    "exec --privileged web.1 sh": "cannot have more privileges than its task",
+    "exec --detach-keys ctrl-x web.1 sh": "start the command with -d",
     "images": "`swarmnet image ls`",
     "load -i web.tar": "`swarmnet image load`",
     "image pull nginx": "`docker save IMAGE | swarmnet image load --all`",
@@ -40,7 +40,7 @@ TYPED = {
 
 
 @pytest.mark.parametrize("typed", TYPED)
-def test_a_habit_leads_on(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_docker_usage_gets_a_hint(typed: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(typed.split()) == 1
     first, hint = capsys.readouterr().err.splitlines()
     assert first.startswith("Error: No such ")
@@ -48,7 +48,7 @@ def test_a_habit_leads_on(typed: str, capsys: pytest.CaptureFixture[str]) -> Non
     assert "Did you mean" not in first
 
 
-def _found(words: list[str]) -> click.Command:
+def _find_command(words: list[str]) -> click.Command:
     command: click.Command = cli
     while words and isinstance(command, click.Group):
         subcommand = command.get_command(click.Context(command), words.pop(0))
@@ -57,22 +57,25 @@ def _found(words: list[str]) -> click.Command:
     return command
 
 
-def test_every_hint_names_commands_and_options_that_there_are() -> None:
+def test_hints_mention_only_existing_commands_and_options() -> None:
     hints = {*COMMANDS.values(), *(hint for each in OPTIONS.values() for hint in each.values())}
     named = {each for hint in hints for each in re.findall(r"`swarmnet ([^`]+)`", hint)}
     assert len(named) > 10
     for line in named:
         words = shlex.split(line)
-        command = _found(words)
+        command = _find_command(words)
         known = {option for each in command.params for option in each.opts}
         assert {word for word in words if word.startswith("--")} <= known, line
 
 
-def test_no_habit_hides_what_there_is() -> None:
+def test_no_hint_shadows_an_existing_command_or_option() -> None:
     for path in COMMANDS:
         *group, name = path.split()
-        noun = _found(group)
+        noun = _find_command(group)
         assert isinstance(noun, click.Group)
         assert name not in noun.list_commands(click.Context(noun))
     for path, options in OPTIONS.items():
-        assert not {option for each in _found(path.split()).params for option in each.opts} & options.keys()
+        assert (
+            not {option for each in _find_command(path.split()).params for option in each.opts}
+            & options.keys()
+        )

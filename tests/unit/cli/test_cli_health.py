@@ -1,4 +1,4 @@
-"""`status` and `doctor`: what they find, and that they tell how to mend it."""
+"""Tests of the findings and fixes of `status` and `doctor`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.connectivity import verdict
 from swarmnet.cli.doctor import host_checks
 from swarmnet.cli.doctor.findings import Finding
-from swarmnet.cli.doctor.swarm_health import Swarm, findings, host_findings, versions, way_out
+from swarmnet.cli.doctor.swarm_health import Swarm, egress, findings, host_findings, versions
 from swarmnet.core.errors import Unavailable
 
 NOW_S = sample_swarm.NOW_S
@@ -29,12 +29,12 @@ NOW_S = sample_swarm.NOW_S
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.doctor.status._AGAIN_S", 0)
+    monkeypatch.setattr("swarmnet.cli.doctor.status._POLL_INTERVAL_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
-def made(**changed: object) -> Swarm:
-    """A swarm of one manager and one worker that is well, but for what is changed."""
+def make_swarm(**changed: object) -> Swarm:
+    """Return a healthy swarm with one manager and one worker, with the `changed` fields replaced."""
     member = control.RaftMemberStatus(node_id="m", hostname="m1", reachable=True)
     raft = control.RaftStatus(leader_id="m", members=[member])
     able = types.NodeCapabilities(esp=True)
@@ -45,45 +45,47 @@ def made(**changed: object) -> Swarm:
     return Swarm(**fields)  # type: ignore[arg-type]
 
 
-def wrong(swarm: Swarm) -> dict[str, str]:
+def problems_of(swarm: Swarm) -> dict[str, str]:
     return {each.subject: each.message for each in findings(swarm, NOW_S) if each.state != "ok"}
 
 
-def test_a_swarm_that_is_well() -> None:
-    assert wrong(made()) == {}
+def test_healthy_swarm_has_no_problems() -> None:
+    assert problems_of(make_swarm()) == {}
 
 
-def test_without_a_leader_only_the_managers_are_known() -> None:
+def test_only_managers_are_reported_without_a_leader() -> None:
     members = [
         control.RaftMemberStatus(hostname="m1", reachable=True),
         control.RaftMemberStatus(hostname="m2", absence=control.RAFT_ABSENCE_STOPPED),
     ]
-    problems = list(findings(made(raft=control.RaftStatus(members=members)), NOW_S))
+    problems = list(findings(make_swarm(raft=control.RaftStatus(members=members)), NOW_S))
     assert [(each.subject, each.state) for each in problems] == [("managers", "problem")]
     assert problems[0].fix.startswith("On m2: `systemctl start")
 
 
-def test_nobody_is_told_to_give_up_workers_that_wait_for_a_word() -> None:
+def test_removal_is_not_suggested_for_unconfirmed_or_stranded_workers() -> None:
     cluster = types.Cluster()
 
-    def told(*workers: types.Node) -> tuple[str, str]:
+    def workers_finding(*workers: types.Node) -> tuple[str, str]:
         for worker in workers:
             worker.role, worker.state = types.ROLE_WORKER, types.NODE_STATE_UNKNOWN
-        swarm = made(cluster=cluster, nodes=[control.NodeView(node=each) for each in workers])
+        swarm = make_swarm(cluster=cluster, nodes=[control.NodeView(node=each) for each in workers])
         (finding,) = (each for each in findings(swarm, NOW_S) if each.subject == "workers")
         return finding.message, finding.fix
 
     stranded = types.Node(hostname="w1", stranded=True, message="never told where managers are")
     restored = types.Node(hostname="w2", stranded=True, unconfirmed=True, message="a long story")
-    message, fix = told(restored, stranded)
-    assert message.endswith("w2 (waits for your word since the restore), w1 (never told where managers are)")
-    assert fix.startswith("`swarmnet node update --availability active w2`, and so for each")
-    fix = told(stranded)[1]
-    assert fix.startswith("On w1: `swarmnet swarm reconnect ADDRESS`, with that of any manager.")
-    assert "run on for 60 min; `swarmnet swarm update --reconnect-limit TIME`" in fix
+    message, fix = workers_finding(restored, stranded)
+    assert message.endswith("w2 (awaiting confirmation after a restore), w1 (never told where managers are)")
+    assert fix.startswith("Run `swarmnet node update --availability active w2`, and likewise for each")
+    fix = workers_finding(stranded)[1]
+    assert fix.startswith("On w1, run `swarmnet swarm reconnect ADDRESS` with any manager's address.")
+    assert "keep running for 60 min; `swarmnet swarm update --reconnect-limit TIME`" in fix
     cluster.reconnect_limit.FromSeconds(2 * 3600)
-    assert "run on for 120 min" in told(stranded)[1]
-    assert "swarmnet node rm" in told(types.Node(hostname="w3", message="no heartbeat for 15 s"))[1]
+    assert "keep running for 120 min" in workers_finding(stranded)[1]
+    assert (
+        "swarmnet node rm" in workers_finding(types.Node(hostname="w3", message="no heartbeat for 15 s"))[1]
+    )
 
 
 @pytest.mark.parametrize(
@@ -101,35 +103,36 @@ def test_doctor_names_the_nodes_that_need_an_upgrade(
     worker = types.Node(hostname="w1", state=types.NODE_STATE_DOWN, data_path_address="::1", pair_key=b"key")
     worker.capabilities.cluster_version = others
     nodes = [control.NodeView(node=each) for each in (manager, worker)]
-    finding = versions(made(cluster=types.Cluster(cluster_version=version), nodes=nodes))
+    finding = versions(make_swarm(cluster=types.Cluster(cluster_version=version), nodes=nodes))
     assert (finding.state, finding.message) == (state, message)
 
 
-def test_that_a_worker_cannot_encrypt_matters_with_encrypted_networks() -> None:
+def test_missing_esp_is_a_warning_only_with_encrypted_networks() -> None:
     cannot = types.NodeCapabilities(esp_reason="no ESP\nLoad the kernel module: esp4")
     node = types.Node(
         hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY, capabilities=cannot
     )
     nodes = [control.NodeView(node=node)]
-    assert wrong(made(nodes=nodes)) == {}
-    encrypted = made(nodes=nodes, networks=[types.Network(encrypted=True)])
+    assert problems_of(make_swarm(nodes=nodes)) == {}
+    encrypted = make_swarm(nodes=nodes, networks=[types.Network(encrypted=True)])
     (finding,) = (each for each in findings(encrypted, NOW_S) if each.state != "ok")
     assert (finding.subject, finding.fix) == ("encryption", "Load the kernel module: esp4")
-    assert finding.message.endswith("not w1: no ESP")
+    assert finding.message.endswith("no ESP on w1: no ESP")
 
 
-def test_a_certificate_that_was_not_renewed_in_time() -> None:
+def test_overdue_certificate_renewal_is_a_problem() -> None:
     node = types.Node(hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_READY)
     node.certificate_expires_at.FromSeconds(NOW_S + 86400 * 20)
-    assert wrong(made(nodes=[control.NodeView(node=node)])) == {}
+    assert problems_of(make_swarm(nodes=[control.NodeView(node=node)])) == {}
     node.certificate_expires_at.FromSeconds(NOW_S + 86400 * 3)
     assert (
-        "w1; the first expires in 3 days" in wrong(made(nodes=[control.NodeView(node=node)]))["certificates"]
+        "w1; the first expires in 3 days"
+        in problems_of(make_swarm(nodes=[control.NodeView(node=node)]))["certificates"]
     )
 
 
-def _well(fake: control.RaftStatus) -> dict[str, Any]:
-    nodes = control.ListNodesResponse(nodes=made().nodes)
+def _healthy_answers(fake: control.RaftStatus) -> dict[str, Any]:
+    nodes = control.ListNodesResponse(nodes=make_swarm().nodes)
     own: dict[str, Any] = {
         "GetRaftStatus": [fake],
         "ListNodes": [nodes],
@@ -139,9 +142,9 @@ def _well(fake: control.RaftStatus) -> dict[str, Any]:
     return {**sample_swarm.answers(), **own}
 
 
-def test_waiting_ends_when_all_is_well_whatever_was_before(host: Host) -> None:
-    raft = made().raft
-    answers = _well(raft)
+def test_status_wait_ends_when_the_swarm_becomes_healthy(host: Host) -> None:
+    raft = make_swarm().raft
+    answers = _healthy_answers(raft)
     answers["GetRaftStatus"] = [Unavailable("no"), Unavailable("no"), control.RaftStatus(), raft]
     host.manager().answers.update(answers)
     result = host.swarmnet("status", "--wait", "--wait-duration", "10s")
@@ -149,26 +152,26 @@ def test_waiting_ends_when_all_is_well_whatever_was_before(host: Host) -> None:
     assert result.out.startswith("ok       managers")
 
 
-def test_waiting_ends_in_time_and_tells_what_is_wrong(host: Host) -> None:
-    host.manager().answers.update({**_well(control.RaftStatus())})
+def test_status_wait_times_out_and_reports_the_problem(host: Host) -> None:
+    host.manager().answers.update({**_healthy_answers(control.RaftStatus())})
     result = host.swarmnet("status", "--wait", "--wait-duration", "50ms")
-    assert (result.status, "none leads" in result.out) == (2, True)
+    assert (result.status, "there is no leader" in result.out) == (2, True)
 
 
-def test_a_kernel_without_tunnels_is_told_with_the_modules_to_load(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_kernel_features_list_the_modules_to_load(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_checks, "has_esp", lambda: False)
     kernel, esp = host_checks._kernel(lambda argv: "vxlan" not in argv)
     assert (kernel.state, kernel.fix) == ("problem", "modprobe -a vxlan")
     assert (esp.state, "esp4" in esp.fix) == ("problem", True)
 
 
-def test_a_kernel_that_forgets_silent_udp_is_no_problem_but_told() -> None:
-    assert list(host_checks._silence(host_checks._works)) == []
-    (finding,) = host_checks._silence(lambda _: False)
-    assert (finding.word, finding.state) == ("hint", "ok")
+def test_missing_conntrack_timeouts_are_a_hint() -> None:
+    assert list(host_checks._udp_timeouts(host_checks._works)) == []
+    (finding,) = host_checks._udp_timeouts(lambda _: False)
+    assert (finding.label, finding.state) == ("hint", "ok")
 
 
-def test_a_kernel_that_is_too_old_for_tasks_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_kernel_without_mount_setattr_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     assert list(host_checks._old_kernel([])) == []
 
     def lacking(result: int, what: str) -> int:
@@ -181,34 +184,34 @@ def test_a_kernel_that_is_too_old_for_tasks_is_told(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(host_checks, "_ENGINES", ("/run/docker.sock",))
     monkeypatch.setattr(host_checks, "refusal", lambda _: "")
     (finding,) = host_checks._old_kernel(["worker"])
-    assert finding.state == "warning", "the way out was taken"
+    assert finding.state == "warning", "a Docker engine can run the tasks"
     assert list(host_checks._old_kernel(["manager"])) == []
 
 
-def test_a_firewall_that_somebody_else_just_changes_is_waited_for() -> None:
-    asked = [each for each in host_checks._FIREWALLS.values() if each.startswith("iptables")]
-    assert len(asked) == 2
-    assert all(" -w " in each for each in asked)
+def test_iptables_probes_wait_for_the_xtables_lock() -> None:
+    probes = [each for each in host_checks._FIREWALLS.values() if each.startswith("iptables")]
+    assert len(probes) == 2
+    assert all(" -w " in each for each in probes)
 
 
-def test_a_port_that_somebody_else_has_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_port_in_use_by_another_program_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = host_checks._Port("worker", taken.getsockname()[1], socket.SOCK_STREAM)
         monkeypatch.setattr(host_checks, "_PORTS", (port,))
-        assert host_checks._ports([]).message == f"taken: {port.number}/tcp (swarmnet-worker)"
+        assert host_checks._ports([]).message == f"in use: {port.number}/tcp (swarmnet-worker)"
         assert host_checks._ports(["worker"]).state == "ok"
 
 
 @pytest.mark.parametrize(
     ("underlay", "state"), [(("eth0", 1500), "ok"), (("eth0", 1400), "warning"), (("eth0", 600), "problem")]
 )
-def test_the_mtu_of_the_underlay(underlay: tuple[str, int], state: str) -> None:
+def test_underlay_mtu_finding(underlay: tuple[str, int], state: str) -> None:
     assert host_checks._mtu(underlay, []).state == state
 
 
-def test_this_host_is_looked_at_without_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_checks_run_on_this_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_checks, "_ENGINES", (str(tmp_path / "docker.sock"),))
     problems = list(host_checks.host_findings(str(tmp_path), str(tmp_path)))
     assert {each.subject for each in problems} >= {
@@ -222,18 +225,18 @@ def test_this_host_is_looked_at_without_an_error(tmp_path: Path, monkeypatch: py
     }
 
 
-def test_nothing_is_found_wrong_without_a_remedy() -> None:
+def test_problem_finding_requires_a_fix() -> None:
     with pytest.raises(AssertionError, match="no fix"):
         Finding("disk", "slow", "warning")
 
 
-def test_what_a_way_between_tasks_is_worth() -> None:
+def test_connectivity_verdicts() -> None:
     assert verdict(health.Reach(answered=True, whole=True)) == "ok"
     assert verdict(health.Reach(answered=True, mtu=1400)).startswith("packets of 1400 bytes are lost")
     assert verdict(health.Reach()).startswith("no answer")
 
 
-def test_a_dump_names_what_could_not_be_read_and_overwrites_nothing(host: Host, tmp_path: Path) -> None:
+def test_dump_lists_failed_items_and_never_overwrites(host: Host, tmp_path: Path) -> None:
     file = tmp_path / "dump.tar.gz"
     result = host.swarmnet("debug", "dump", str(file))
     assert (result.status, result.out) == (0, f"{file}\n")
@@ -243,25 +246,26 @@ def test_a_dump_names_what_could_not_be_read_and_overwrites_nothing(host: Host, 
         assert errors is not None
         assert b"swarm/nodes.json: Cannot connect" in errors.read()
     again = host.swarmnet("debug", "dump", str(file))
-    assert (again.status, "is there already" in again.err) == (1, True)
+    assert (again.status, "already exists" in again.err) == (1, True)
 
 
-def test_an_upgrade_that_is_not_finished_is_told() -> None:
+def test_mixed_worker_versions_are_a_warning() -> None:
     nodes = [
         health.NodeHealth(node_id=name, version=version) for name, version in (("a", "1.0"), ("b", "1.1"))
     ]
     by_subject = {each.subject: each for each in host_findings(control.GetHealthResponse(nodes=nodes))}
     assert (by_subject["releases"].state, by_subject["releases"].message) == (
         "warning",
-        "workers run several: 1.0, 1.1",
+        "workers run different versions: 1.0, 1.1",
     )
     same = {each.subject: each for each in host_findings(control.GetHealthResponse(nodes=nodes[:1]))}
     assert same["releases"].message == "all workers run 1.0"
 
 
-def test_networks_whose_tasks_reach_everything_are_named() -> None:
+def test_egress_finding_lists_networks_with_open_egress() -> None:
     plain, opened = types.Network(name="web"), types.Network(name="metadata", options={"open-egress": ""})
     raft = control.RaftStatus()
-    assert "but for" not in way_out(Swarm(raft, networks=[plain])).message
-    finding = way_out(Swarm(raft, networks=[plain, opened]))
-    assert "but for those on metadata" in finding.message
+    assert "except on" not in egress(Swarm(raft, networks=[plain])).message
+    finding = egress(Swarm(raft, networks=[plain, opened]))
+    assert "except on metadata" in finding.message
+    assert finding.name == "egress"

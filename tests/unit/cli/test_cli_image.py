@@ -1,4 +1,4 @@
-"""`swarmnet image`: where archives go, and what is said of them."""
+"""Tests of `swarmnet image`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def host(
 
 
 class Store:
-    """Takes 300 kB of a portion at a time, and knows what it was sent."""
+    """A fake image store that accepts 300 kB per request and records what it received."""
 
     def __init__(self) -> None:
         self.received = bytearray()
@@ -37,12 +37,12 @@ class Store:
             return NodeImages()
         if not question.HasField("portion"):
             return NodeImages(images=[Image(name="web", size_bytes=5)])
-        asked = question.portion
-        assert asked.offset <= len(self.received)
-        self.origin = asked.origin
-        self.received += asked.data[len(self.received) - asked.offset :][:300_000]
-        load = ImageLoad(received=len(self.received), done=asked.last)
-        load.names.extend(["web:2"] * asked.last)
+        chunk = question.portion
+        assert chunk.offset <= len(self.received)
+        self.origin = chunk.origin
+        self.received += chunk.data[len(self.received) - chunk.offset :][:300_000]
+        load = ImageLoad(received=len(self.received), done=chunk.last)
+        load.names.extend(["web:2"] * chunk.last)
         return NodeImages(load=load)
 
 
@@ -53,7 +53,7 @@ def worker(host: Host) -> Store:
     return store
 
 
-def test_a_file_goes_to_this_hosts_worker_whole(host: Host, tmp_path: Path) -> None:
+def test_load_sends_a_file_to_the_local_worker(host: Host, tmp_path: Path) -> None:
     store, archive = worker(host), tmp_path / "my-app.tar.gz"
     archive.write_bytes(bytes(range(256)) * 9000)
     done = host.swarmnet("image", "load", "-i", str(archive))
@@ -61,7 +61,7 @@ def test_a_file_goes_to_this_hosts_worker_whole(host: Host, tmp_path: Path) -> N
     assert (bytes(store.received), store.origin) == (archive.read_bytes(), "my-app")
 
 
-def test_a_folder_goes_as_a_tar_of_its_files(host: Host, tmp_path: Path) -> None:
+def test_load_sends_a_directory_as_a_tar_archive(host: Host, tmp_path: Path) -> None:
     store, layout = worker(host), tmp_path / "nginx"
     (layout / "blobs").mkdir(parents=True)
     (layout / "oci-layout").write_text("{}")
@@ -72,30 +72,30 @@ def test_a_folder_goes_as_a_tar_of_its_files(host: Host, tmp_path: Path) -> None
     assert files == {"oci-layout": b"{}", "blobs/large": b"0123456" * 200_000}
 
 
-def test_a_host_with_a_worker_alone_manages_its_own(host: Host) -> None:
+def test_worker_only_host_manages_its_own_images(host: Host) -> None:
     worker(host)
     assert "web         " in host.swarmnet("image", "ls").out
     assert host.swarmnet("image", "rm", "web").out == "web\n"
 
 
-def test_all_nodes_have_a_portion_before_the_next_one_and_a_failure_stops_no_other(
+def test_load_to_all_nodes_retries_and_survives_failing_nodes(
     host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """w1 loses its manager once, w2 has no room after the first portion, w3 is down, w4 never answers."""
+    """w1 loses its manager once, w2's disk is full after the first chunk, w3 is down, w4 never responds."""
     stores, silent = defaultdict(Store), ["w1"]
     monkeypatch.setattr(loading, "TIMEOUT_S", 0.2)
 
     def load(request: control.LoadImageRequest) -> control.LoadImageResponse:
         answer = control.LoadImageResponse()
         for node in request.nodes:
-            told = answer.nodes.add(node_id=node, hostname=node)
+            entry = answer.nodes.add(node_id=node, hostname=node)
             if node == "w4" or (request.portion.offset and node in silent):
-                told.unheard = "no session"
+                entry.unheard = "no session"
                 silent.clear()
             elif node == "w2" and request.portion.offset:
-                told.load.error = "no room"
+                entry.load.error = "no room"
             else:
-                told.load.CopyFrom(stores[node].take(ImagesQuestion(portion=request.portion)).load)
+                entry.load.CopyFrom(stores[node].take(ImagesQuestion(portion=request.portion)).load)
         return answer
 
     nodes = control.ListNodesResponse()
@@ -111,22 +111,22 @@ def test_all_nodes_have_a_portion_before_the_next_one_and_a_failure_stops_no_oth
     done = host.swarmnet("image", "load", "--all", str(archive))
     assert done.status == 1
     assert done.out == "Loaded image: web:2 on w1\n"
-    assert "Warning: not up, and without the image: w3" in done.err
+    assert "Warning: skipping workers that are down: w3" in done.err
     assert "not loaded on w2: no room" in done.err
     assert "not loaded on w4: no session" in done.err
     assert bytes(stores["w1"].received) == archive.read_bytes()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (("/nowhere/web.tar",), "cannot read /nowhere/web.tar"),
-        (("/proc/self/fd",), "is no OCI image layout"),
+        (("/proc/self/fd",), "is not an OCI image layout"),
         (("--all", "--node", "w1", "/dev/null"), "conflicting options"),
     ],
 )
-def test_what_cannot_be_loaded_is_said_before_anything_is_sent(
-    host: Host, arguments: tuple[str, ...], said: str
+def test_load_rejects_invalid_input_before_sending(
+    host: Host, arguments: tuple[str, ...], expected: str
 ) -> None:
     done = host.swarmnet("image", "load", *arguments)
-    assert (done.status, said in done.err) == (1, True)
+    assert (done.status, expected in done.err) == (1, True)

@@ -1,4 +1,4 @@
-"""Ctrl-C, terminals that cannot do much, and no colours."""
+"""Tests of Ctrl-C, dumb terminals and NO_COLOR."""
 
 from __future__ import annotations
 
@@ -18,25 +18,28 @@ from swarmnet.cli.output.follow import Screen
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    for made in make_host(tmp_path, capsys, monkeypatch):
-        made.manager().answers.update(answers())
-        yield made
+    for host in make_host(tmp_path, capsys, monkeypatch):
+        host.manager().answers.update(answers())
+        yield host
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "expected"),
     [
         (
             "network rm backend",
-            "\nInterrupted: it may still be done. Look at the result before asking again.\n",
+            "\nInterrupted: the request may still take effect. Check the result before retrying.\n",
         ),
-        ("swarm leave", "\nInterrupted: swarmnet-manager may still do it; `swarmnet info` tells.\n"),
+        (
+            "swarm leave",
+            "\nInterrupted: swarmnet-manager may still complete the request. Check `swarmnet info`.\n",
+        ),
         ("network ls", "\n"),
         ("network inspect backend", "\n"),
     ],
 )
-def test_whoever_interrupts_a_change_learns_what_it_may_have_done(
-    host: Host, monkeypatch: pytest.MonkeyPatch, line: str, told: str
+def test_interrupting_a_change_warns_that_it_may_take_effect(
+    host: Host, monkeypatch: pytest.MonkeyPatch, line: str, expected: str
 ) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
@@ -44,7 +47,7 @@ def test_whoever_interrupts_a_change_learns_what_it_may_have_done(
     monkeypatch.setattr("swarmnet.client.blocking.BlockingClient._ask", interrupted)
     monkeypatch.setattr("swarmnet.cli.connection.daemons.invoke", interrupted)
     result = host.swarmnet(*line.split())
-    assert (result.status, result.out, result.err) == (INTERRUPTED, "", told)
+    assert (result.status, result.out, result.err) == (INTERRUPTED, "", expected)
 
 
 class Terminal(io.StringIO):
@@ -85,5 +88,5 @@ def test_a_dumb_terminal_gets_lines_and_no_control_characters(
     ("environment", "plain"),
     [({}, False), ({"NO_COLOR": "1"}, True), ({"NO_COLOR": ""}, False), ({"TERM": "dumb"}, True)],
 )
-def test_colours_are_left_out_where_nobody_wants_them(environment: dict[str, str], plain: bool) -> None:
+def test_colours_are_disabled_by_the_environment(environment: dict[str, str], plain: bool) -> None:
     assert _is_plain(environment) is plain

@@ -1,4 +1,4 @@
-"""Options of the list and inspect commands; what they print to the letter is in tests/golden."""
+"""Tests of the options of list and inspect commands. Exact output is in tests/golden."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.unit.sample_swarm import M2, NET_A, NET_B, answers
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    for made in make_host(tmp_path, capsys, monkeypatch):
-        made.manager().answers.update(answers())
-        yield made
+    for host in make_host(tmp_path, capsys, monkeypatch):
+        host.manager().answers.update(answers())
+        yield host
 
 
 @pytest.mark.parametrize(
@@ -39,17 +39,17 @@ def host(
         ("--filter name", None),
     ],
 )
-def test_options_of_lists(host: Host, options: str, out: str | None) -> None:
+def test_list_options(host: Host, options: str, out: str | None) -> None:
     result = host.swarmnet("network", "ls", *options.split())
     if out is None:
         assert (result.status, result.out) == (1, "")
         assert result.err.startswith("Error: invalid")
-        assert len(result.err.splitlines()) == 2  # what is wrong, and what to write instead
+        assert len(result.err.splitlines()) == 2  # the error and a hint
     else:
         assert (result.status, result.out, result.err) == (0, out, "")
 
 
-def test_a_table_of_chosen_fields(host: Host) -> None:
+def test_table_template_selects_columns(host: Host) -> None:
     assert host.swarmnet("network", "ls", "--format", r"table {{.Name}}\t{{.VNI}}\t{{.Subnets}}").out == (
         "NAME                    VNI       SUBNETS\n"
         "backend                 4096\n"
@@ -72,7 +72,7 @@ def test_json_is_one_object_a_line(host: Host) -> None:
         ([f"id={M2[:4]}"], ["m2"]),
     ],
 )
-def test_filters_of_nodes(host: Host, filters: list[str], names: list[str]) -> None:
+def test_node_filters(host: Host, filters: list[str], names: list[str]) -> None:
     options = [part for text in filters for part in ("--filter", text)]
     assert host.swarmnet("node", "ls", "--format", "{{.Hostname}}", *options).out.split() == names
 
@@ -87,7 +87,7 @@ def test_filters_of_nodes(host: Host, filters: list[str], names: list[str]) -> N
         ("driver=nfs", ""),
     ],
 )
-def test_filters_of_volumes(host: Host, text: str, names: str) -> None:
+def test_volume_filters(host: Host, text: str, names: str) -> None:
     assert host.swarmnet("volume", "ls", "-q", "--filter", text).out.split() == names.split()
 
 
@@ -100,7 +100,7 @@ def test_filters_of_volumes(host: Host, text: str, names: str) -> None:
         ("id=t2", ["t2new"]),
     ],
 )
-def test_filters_of_tasks(host: Host, text: str, ids: list[str]) -> None:
+def test_task_filters(host: Host, text: str, ids: list[str]) -> None:
     out = host.swarmnet("service", "ps", "web", "-q", "--filter", text).out
     assert [line[:5] for line in out.splitlines()] == ids
 
@@ -109,33 +109,33 @@ def test_filters_of_tasks(host: Host, text: str, ids: list[str]) -> None:
     ("text", "name"),
     [("mode=global", "logs"), ("label=tier", "web"), ("name=we", "web"), ("id=logs", "logs")],
 )
-def test_filters_of_services(host: Host, text: str, name: str) -> None:
+def test_service_filters(host: Host, text: str, name: str) -> None:
     assert host.swarmnet("service", "ls", "--format", "{{.Name}}", "--filter", text).out == f"{name}\n"
 
 
-def test_inspect_by_a_template(host: Host) -> None:
+def test_inspect_with_a_template(host: Host) -> None:
     wanted = "{{upper .Name}} {{range .IPAM.Config}}{{.Subnet}}{{end}} {{json .Labels}}"
     result = host.swarmnet("network", "inspect", "--format", wanted, "my-multi-host-network")
     assert result.out == 'MY-MULTI-HOST-NETWORK 10.0.1.0/24 {"team": "blue", "tier": "web"}\n'
 
 
-def test_inspect_tells_what_it_did_not_find_and_shows_the_rest(host: Host) -> None:
+def test_inspect_shows_found_objects_and_reports_missing_ones(host: Host) -> None:
     result = host.swarmnet("network", "inspect", "nope", "backend")
     assert [each["Name"] for each in json.loads(result.out)] == ["backend"]
     assert result.err == "Error: network nope not found\n`swarmnet network ls` lists what there is.\n"
     assert result.status == 1
 
 
-def test_inspect_of_self_is_the_manager_that_was_asked(host: Host) -> None:
+def test_inspect_self_is_the_current_manager(host: Host) -> None:
     (own,) = json.loads(host.swarmnet("node", "inspect", "self").out)
     assert own["ManagerStatus"]["Leader"] is True
 
 
-def test_dockers_other_names_for_commands(host: Host) -> None:
+def test_command_aliases_and_suggestions(host: Host) -> None:
     assert host.swarmnet("network", "list").out == host.swarmnet("network", "ls").out
     assert "Did you mean 'inspect'?" in host.swarmnet("network", "inspct").err
     assert "Did you mean 'network'?" in host.swarmnet("netowrk", "ls").err
 
 
-def test_a_verb_without_its_noun_is_told_where_it_belongs(host: Host) -> None:
+def test_subcommand_without_its_group_suggests_groups(host: Host) -> None:
     assert " or 'service rm' or " in host.swarmnet("rm").err

@@ -1,4 +1,4 @@
-"""`swarmnet swarm unlock` and `unlock-key`, and --autolock: what they print, send and refuse."""
+"""Tests of `swarmnet swarm unlock`, `unlock-key` and --autolock."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ def test_the_unlock_key_comes_from_stdin(host: Host, monkeypatch: pytest.MonkeyP
     assert fake.requests["Unlock"] == [local_pb2.UnlockRequest(unlock_key=KEY)]
 
 
-def test_on_a_terminal_it_is_asked_for_without_echo(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unlock_prompts_without_echo_on_a_terminal(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = host.manager()
     fake.answers["Unlock"] = [BadUnlockKey("swarm could not be unlocked: invalid key provided", hint="Try.")]
-    asked = []
+    prompts = []
 
     def prompt(text: str, *, hide_input: bool, err: bool) -> str:
-        asked.append((text, hide_input, err))
+        prompts.append((text, hide_input, err))
         return f" {KEY}"
 
     monkeypatch.setattr("sys.stdin.isatty", lambda: True, raising=False)
     monkeypatch.setattr("click.prompt", prompt)
     result = host.swarmnet("swarm", "unlock")
-    assert asked == [("Please enter unlock key", True, True)]
+    assert prompts == [("Please enter unlock key", True, True)]
     assert (result.status, result.err) == (
         1,
         "Error: swarm could not be unlocked: invalid key provided\nTry.\n",
@@ -51,13 +51,13 @@ def test_on_a_terminal_it_is_asked_for_without_echo(host: Host, monkeypatch: pyt
     assert fake.requests["Unlock"] == [local_pb2.UnlockRequest(unlock_key=KEY)]
 
 
-def test_a_key_is_never_an_argument(host: Host) -> None:
+def test_unlock_key_is_rejected_as_an_argument(host: Host) -> None:
     fake = host.manager()
     assert host.swarmnet("swarm", "unlock", KEY).status == 1
     assert fake.requests == {}
 
 
-def test_the_key_is_printed_with_what_to_do_with_it(host: Host) -> None:
+def test_unlock_key_is_printed_with_instructions(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetUnlockKey"] = [control.GetUnlockKeyResponse(unlock_key=KEY, behind=["m3", "m2"])]
     assert host.swarmnet("swarm", "unlock-key", "-q").out == f"{KEY}\n"
@@ -71,8 +71,8 @@ def test_the_key_is_printed_with_what_to_do_with_it(host: Host) -> None:
         "Remember to store this key in a password manager, since without it you",
         "will not be able to restart the manager.",
         "",
-        "Not there yet: m2, m3. They need what they needed before until",
-        "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` says that they are current.",
+        "Not updated yet: m2, m3. They keep their previous lock setting until",
+        "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` shows them as current.",
     ]
     fake.answers["UpdateCluster"] = [control.GetClusterResponse()]
     rotated = host.swarmnet("swarm", "unlock-key", "--rotate").out
@@ -89,7 +89,7 @@ def test_no_unlock_key_is_set(host: Host) -> None:
 @pytest.mark.parametrize(
     ("option", "sent"), [("--autolock", True), ("--autolock=true", True), ("--autolock=false", False)]
 )
-def test_the_setting_is_given_as_docker_has_it(host: Host, option: str, sent: bool) -> None:
+def test_autolock_option_has_dockers_syntax(host: Host, option: str, sent: bool) -> None:
     fake = host.manager()
     fake.answers["UpdateCluster"] = [control.GetClusterResponse()]
     fake.answers["GetUnlockKey"] = [control.GetUnlockKeyResponse(unlock_key=KEY)]
@@ -108,7 +108,7 @@ def test_a_new_swarm_can_be_autolocked(host: Host) -> None:
     assert [each.autolock for each in fake.requests["Init"]] == [True, False]
 
 
-def test_info_and_doctor_name_what_unlocks_a_manager(host: Host) -> None:
+def test_info_and_doctor_explain_how_to_unlock(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetInfo"] = [local_pb2.LocalInfo(role=types_pb2.ROLE_MANAGER, state="locked")]
     fake.answers["GetRaftStatus"] = [SwarmLocked()]
@@ -118,7 +118,7 @@ def test_info_and_doctor_name_what_unlocks_a_manager(host: Host) -> None:
     assert "-> `swarmnet swarm unlock`" in doctor
 
 
-def test_a_locked_manager_says_how_it_is_unlocked(host: Host) -> None:
+def test_locked_manager_error_explains_how_to_unlock(host: Host) -> None:
     host.manager().answers["ListNetworks"] = [SwarmLocked()]
     result = host.swarmnet("network", "ls")
     assert result.status == 1

@@ -1,4 +1,4 @@
-"""`network migrate`: what of a cluster store's network a swarm is asked for, and what it cannot take over."""
+"""Tests of `network migrate`."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ def fake(host: Host) -> FakeSwarm:
     return manager
 
 
-def test_the_swarm_gets_the_whole_network_and_the_operator_a_command_for_each_on_it(
+def test_migrate_creates_the_network_and_prints_a_command_per_container(
     host: Host, fake: FakeSwarm, tmp_path: Path
 ) -> None:
-    said = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
-    assert said.out.splitlines() == [
+    result = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
+    assert result.out.splitlines() == [
         "network blue is in the swarm",
         "swarmnet service create --name job --network blue host sh -c 'echo a b'",
         "swarmnet service create --name web --network blue IMAGE COMMAND...",
@@ -68,40 +68,36 @@ def test_the_swarm_gets_the_whole_network_and_the_operator_a_command_for_each_on
     )
 
 
-def test_names_that_services_have_already_are_refused_before_anything_is_made(
-    host: Host, fake: FakeSwarm, tmp_path: Path
-) -> None:
+def test_migrate_fails_early_if_a_service_name_is_taken(host: Host, fake: FakeSwarm, tmp_path: Path) -> None:
     services = control.ListServicesResponse()
     services.services.add().service.spec.name = "web"
     fake.answers["ListServices"] = [services]
-    said = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
-    assert (said.status, said.out) == (1, "")
-    assert "the swarm has services of these names already: web\n" in said.err
+    result = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
+    assert (result.status, result.out) == (1, "")
+    assert "services with these names already exist: web\n" in result.err
     assert not fake.requests["CreateNetwork"]
 
 
-def test_what_the_swarm_cannot_have_is_refused_with_its_reason(
-    host: Host, fake: FakeSwarm, tmp_path: Path
-) -> None:
+def test_migrate_reports_the_managers_refusal(host: Host, fake: FakeSwarm, tmp_path: Path) -> None:
     fake.answers["CreateNetwork"] = [AlreadyExists("subnet 10.9.0.0/24 is network red's")]
-    said = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
-    assert (said.status, said.out) == (1, "")
-    assert "subnet 10.9.0.0/24 is network red's" in said.err
+    result = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
+    assert (result.status, result.out) == (1, "")
+    assert "subnet 10.9.0.0/24 is network red's" in result.err
 
 
 @pytest.mark.parametrize(
     ("written", "why"),
     [
-        ("no json", "is not what `swarmnet network inspect` writes"),
-        ([{**_STORED, "Scope": "swarm"}], "has no network blue of a cluster store"),
-        ([], "has no network blue of a cluster store"),
+        ("no json", "is not the output of `swarmnet network inspect`"),
+        ([{**_STORED, "Scope": "swarm"}], "contains no cluster-store network named blue"),
+        ([], "contains no cluster-store network named blue"),
     ],
 )
-def test_only_what_inspect_wrote_of_a_stores_network_is_taken(
+def test_migrate_accepts_only_inspect_output_of_a_cluster_store_network(
     host: Host, fake: FakeSwarm, tmp_path: Path, written: object, why: str
 ) -> None:
     (tmp_path / "file").write_text(written if isinstance(written, str) else json.dumps(written))
-    said = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
-    assert (said.status, said.out) == (1, "")
-    assert why in said.err
+    result = host.swarmnet("network", "migrate", "--from", f"{tmp_path}/file", "blue")
+    assert (result.status, result.out) == (1, "")
+    assert why in result.err
     assert not fake.requests

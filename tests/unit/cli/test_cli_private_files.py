@@ -1,4 +1,4 @@
-"""Files that may hold secrets are their owner's alone from the first byte, not when they are finished."""
+"""Tests that files with secrets have mode 0600 from their creation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from swarmnet.cli.connection import contexts
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    """Whose umask takes nothing away."""
+    """Yield a host whose umask is 0."""
     before = os.umask(0)
     yield from make_host(tmp_path, capsys, monkeypatch)
     os.umask(before)
@@ -35,16 +35,14 @@ def test_a_dump_is_private_while_it_is_written(host: Host, tmp_path: Path) -> No
     fake = host.manager()
     fake.answers.update(sample_swarm.answers())
     fake.answers["ListNodes"] = [answer]
-    fake.events.put(END)  # of events
-    fake.events.put(END)  # of the log
+    fake.events.put(END)  # ends the events
+    fake.events.put(END)  # ends the log
     assert host.swarmnet("debug", "dump", str(file)).status == 0
     assert modes == [0o600]
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_leftover_lends_a_secret_neither_its_mode_nor_its_readers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_leftover_temporary_file_is_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("key.pem.new", f"key.pem.{os.getpid()}.new"):
         (tmp_path / name).touch(mode=0o644)
     with (tmp_path / f"key.pem.{os.getpid()}.new").open() as one, (tmp_path / "key.pem.new").open() as other:
@@ -54,7 +52,7 @@ def test_a_leftover_lends_a_secret_neither_its_mode_nor_its_readers(
     assert (tmp_path / "key.pem").stat().st_mode & 0o777 == 0o600
 
 
-def test_no_file_of_the_command_line_gets_its_mode_late() -> None:
+def test_cli_never_sets_modes_after_creating_files() -> None:
     folder = Path(contexts.__file__).parents[1]
     late = {
         file.name

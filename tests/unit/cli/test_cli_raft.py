@@ -1,4 +1,4 @@
-"""`swarmnet raft`, and `swarm backup` and `restore`: what they print, send and refuse."""
+"""Tests of `swarmnet raft`, `swarm backup`, `swarm restore` and forced recovery."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ def host(
 
 
 def _status(leader: str = M1) -> control.RaftStatus:
-    heard = Duration(nanos=150_000_000)
+    last_contact = Duration(nanos=150_000_000)
     members = [
         control.RaftMemberStatus(node_id=M1, hostname="m1", address="10.0.0.1:2377", reachable=True),
         control.RaftMemberStatus(
-            node_id=M2, hostname="m2", address="10.0.0.2:2377", reachable=True, last_heard=heard
+            node_id=M2, hostname="m2", address="10.0.0.2:2377", reachable=True, last_heard=last_contact
         ),
         control.RaftMemberStatus(node_id=M3, hostname="m3", address="10.0.0.3:2377"),
     ]
@@ -72,11 +72,11 @@ def test_status_without_a_leader_says_so_and_succeeds(host: Host) -> None:
     host.manager().answers["GetRaftStatus"] = [_status(leader="")]
     result = host.swarmnet("raft", "status")
     assert result.status == 0
-    assert "Leader:              none: 2 of 3 managers can be reached, 2 are needed\n" in result.out
+    assert "Leader:              none: 2 of 3 managers are reachable, 2 are needed\n" in result.out
     assert result.out.splitlines()[-1].split() == [M3, "m3", "10.0.0.3:2377", "Unreachable", "-", "-", "-"]
 
 
-def test_status_for_programs(host: Host) -> None:
+def test_status_json_and_template(host: Host) -> None:
     host.manager().answers["GetRaftStatus"] = [_status()]
     shown = json.loads(host.swarmnet("raft", "status", "--format", "json").out)
     assert (shown["Term"], shown["Leader"]["Hostname"], shown["Managers"][2]["Lag"]) == (7, "m1", 30)
@@ -94,22 +94,22 @@ def test_transfer_leader(host: Host) -> None:
     assert [request.ref for request in fake.requests["TransferLeadership"]] == ["m2", ""]
 
 
-def test_a_lost_majority_is_recovered_with_a_word_on_what_is_missing(host: Host) -> None:
+def test_force_new_cluster_reports_what_may_be_lost(host: Host) -> None:
     fake = host.manager()
     recovered = local_pb2.Recovered(committed_index=90, last_index=93, removed=["m2", "m3"])
     fake.answers["Init"] = [local_pb2.InitResponse(node_id=M1, recovered=recovered)]
     out = host.swarmnet("swarm", "init", "--force-new-cluster").out
     assert fake.requests["Init"] == [local_pb2.InitRequest(force_new_cluster=True)]
     assert f"current node ({M1}) is now its only manager" in out
-    assert "went on from entry 93" in out
-    assert "agreed on entry 90" in out
-    assert "count now: 3." in out
-    assert "the last changes may be missing" in out
-    assert "Managers taken out: m2, m3." in out
+    assert "continued from Raft log entry 93" in out
+    assert "known to be committed was 90" in out
+    assert "now take effect: 3." in out
+    assert "the most recent changes may be missing" in out
+    assert "Managers removed: m2, m3." in out
 
 
 def _sealing(fake: FakeSwarm, state: bytes = b"state") -> None:
-    """Answer Backup as a manager does, under the key of the request."""
+    """Make the fake answer Backup as a manager does, encrypting with the request's key."""
 
     def pieces() -> Iterator[control.BackupPiece]:
         request = fake.requests["Backup"][-1]
@@ -152,21 +152,21 @@ def test_a_backup_under_a_passphrase_prints_no_key(host: Host, tmp_path: Path) -
     assert request.key == backup.derive_key(SecretBytes(PASSPHRASE.encode()), request.salt).reveal()
 
 
-def test_a_backup_that_cannot_be_made_leaves_no_file(host: Host, tmp_path: Path) -> None:
+def test_failed_backup_leaves_no_file(host: Host, tmp_path: Path) -> None:
     fake, path = host.manager(), tmp_path / "b"
     endings: list[tuple[list[control.BackupPiece | SwarmnetError], str]] = [
         ([control.BackupPiece(data=b"begun"), Unavailable("the leader is gone")], "the leader is gone"),
-        ([control.BackupPiece(data=b"begun")], "the backup ended before it was whole"),
+        ([control.BackupPiece(data=b"begun")], "the backup stream ended prematurely"),
         ([NoLeader()], "does not have a leader"),
     ]
-    for pieces, says in endings:
+    for pieces, expected in endings:
         fake.pieces = pieces
         result = host.swarmnet("swarm", "backup", str(path))
-        assert (result.status, says in result.err) == (1, True)
+        assert (result.status, expected in result.err) == (1, True)
         assert "SWMREC" not in result.out
     there = tmp_path / "there"
     there.write_text("precious")
-    assert "exists already" in host.swarmnet("swarm", "backup", str(there)).err
+    assert "already exists" in host.swarmnet("swarm", "backup", str(there)).err
     assert there.read_text() == "precious"
     assert "cannot write" in host.swarmnet("swarm", "backup", str(tmp_path / "no" / "folder")).err
     assert {each.name for each in tmp_path.iterdir()} == {"manager.sock", "there"}
@@ -202,8 +202,8 @@ def test_restore_sends_the_file_and_its_key(
     result = host.swarmnet("swarm", "restore", path, "--passphrase-file", given)
     assert result.status == 0, result.err
     assert f"current node ({M1}) is now its only manager" in result.out
-    assert "Managers taken out: m1, m2." in result.out
-    assert "Workers that wait for your word: w1, w2." in result.out
+    assert "Managers removed: m1, m2." in result.out
+    assert "Workers awaiting confirmation: w1, w2." in result.out
     assert "'swarmnet swarm reconnect 10.0.0.1'" in result.out
     requests = fake.requests["Restore"]
     assert b"".join(each.data for each in requests) == raw
@@ -211,13 +211,13 @@ def test_restore_sends_the_file_and_its_key(
     assert backup.unseal(raw, SecretBytes(requests[0].key)).state == b"state" * 500_000
 
 
-def test_a_restore_that_cannot_be(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_errors(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = host.manager()
     fake.answers["Restore"] = [FailedPrecondition("This node is already part of a swarm.", hint="Leave it.")]
     path, _ = _file(tmp_path)
     (tmp_path / "text").write_text("no backup at all, just some text that is long enough")
     monkeypatch.setattr("sys.stdin", TextIOWrapper(BytesIO(b"")))
-    for arguments, says in (
+    for arguments, expected in (
         ([str(tmp_path / "nowhere")], "cannot read"),
         ([str(tmp_path / "text")], "no backup of a swarm"),
         ([path], "passphrase or recovery key is needed"),
@@ -226,5 +226,5 @@ def test_a_restore_that_cannot_be(host: Host, tmp_path: Path, monkeypatch: pytes
         ([path, "--passphrase-file", str(tmp_path / "passphrase")], "already part of a swarm"),
     ):
         result = host.swarmnet("swarm", "restore", *arguments)
-        assert (result.status, says in result.err, result.out) == (1, True, ""), result.err
+        assert (result.status, expected in result.err, result.out) == (1, True, ""), result.err
         assert PASSPHRASE not in result.err

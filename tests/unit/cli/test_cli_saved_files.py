@@ -1,4 +1,4 @@
-"""Files with settings and stack files, as Windows, spreadsheets and editors save them, in any locale."""
+"""Tests of env files and stack files in the encodings that editors and spreadsheets save, in any locale."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SAVED: Mapping[str, Callable[[str], bytes]] = {
     "joined of files with marks": lambda text: text.replace("\n", "\r\n\ufeff").encode("utf-8-sig"),
     "joined by copy of DOS": lambda text: f"{text}\x1a".encode(),
 }
-NO_TEXT: Mapping[str, tuple[Callable[[str], bytes], str]] = {
+NOT_TEXT: Mapping[str, tuple[Callable[[str], bytes], str]] = {
     "as ANSI by Windows": (lambda text: text.encode("cp1252", "replace"), "line [25] is no text in UTF-8"),
     "without a byte order mark": (lambda text: text.encode("ascii", "ignore").decode().encode("utf-16-le"),
                                   "it has zero bytes"),
@@ -40,7 +40,7 @@ NO_TEXT: Mapping[str, tuple[Callable[[str], bytes], str]] = {
 
 
 def read(file: Path) -> list[dict[str, str | None]]:
-    """The settings in a file, as `--env-file` and a stack have them."""
+    """Return the variables in a file, as read by `--env-file` and by a stack's `env_file`."""
     stack = file.with_name("stack.yml")
     stack.write_text(f"services: {{web: {{image: x, env_file: {file.name}}}}}")
     given = dict(setting.split("=", 1) for setting in read_environment(str(file)))
@@ -53,7 +53,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
-def test_the_values_are_the_same_however_a_file_is_saved(
+def test_values_are_the_same_in_every_encoding(
     save: Callable[[str], bytes], file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file.write_bytes(save(TEXT))
@@ -63,8 +63,10 @@ def test_the_values_are_the_same_however_a_file_is_saved(
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize(("save", "why"), NO_TEXT.values(), ids=NO_TEXT)
-def test_a_file_that_is_no_text_says_why(save: Callable[[str], bytes], why: str, file: Path) -> None:
+@pytest.mark.parametrize(("save", "why"), NOT_TEXT.values(), ids=NOT_TEXT)
+def test_non_text_file_is_rejected_with_the_reason(
+    save: Callable[[str], bytes], why: str, file: Path
+) -> None:
     for text, use in (
         (TEXT, partial(read_environment, str(file))),
         (STACK, partial(load_stack, [str(file)], {})),
@@ -74,7 +76,7 @@ def test_a_file_that_is_no_text_says_why(save: Callable[[str], bytes], why: str,
             use()
 
 
-def test_settings_are_read_as_docker_reads_them(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_env_file_is_parsed_as_in_docker(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file.write_text("  # a comment\n  A=1 \n\t\nB='x # y'\nC=\nD=a#b\nE=2 # two\nF=“x”\nNOWHERE\n")
     known = {"A": "1 ", "B": "'x # y'", "C": "", "D": "a#b", "E": "2 # two", "F": "“x”"}
     assert read(file) == [known, known | {"NOWHERE": None}]
@@ -89,11 +91,11 @@ def test_settings_are_read_as_docker_reads_them(file: Path, capsys: pytest.Captu
     assert warnings[4:] == [each.replace(f"{file.parent}/", "") for each in warnings[:4]]
 
 
-def test_separators_of_a_spreadsheet_are_told(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_spreadsheet_separators_cause_a_warning(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file.write_text("A=1;;\nB=2;;\n")
     assert read(file)[0] == {"A": "1;;", "B": "2;;"}
-    assert "lines 1, 2 of" in (told := capsys.readouterr().err)
-    assert "the separator at the end is a part of the value" in told
+    assert "lines 1, 2 of" in (reported := capsys.readouterr().err)
+    assert "the separator at the end is a part of the value" in reported
 
 
 @pytest.mark.parametrize(
@@ -114,7 +116,7 @@ def test_separators_of_a_spreadsheet_are_told(file: Path, capsys: pytest.Capture
         ("[shop]", "no ="),
     ],
 )
-def test_a_line_that_sets_nothing_is_named(
+def test_invalid_line_is_reported_by_number(
     line: str, fault: str, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file.write_text(f"X=1\n{line}\n")
@@ -123,23 +125,23 @@ def test_a_line_that_sets_nothing_is_named(
         partial(load_stack, [str(file.parent / "stack.yml")], {}),
         partial(read_environment, str(file)),
     ):
-        with pytest.raises(InvalidArgument) as told:
+        with pytest.raises(InvalidArgument) as reported:
             use()
-        assert f"line 2 of {file.name!r} has {fault}" in told.value.message.replace(f"{file.parent}/", "")
-        assert line not in str(told.value), "it may be a part of a secret"
+        assert f"line 2 of {file.name!r} has {fault}" in reported.value.message.replace(f"{file.parent}/", "")
+        assert line not in str(reported.value), "it may be a part of a secret"
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.parametrize("line", ["    image:\u00a0x", "\u00a0   image: x", "  - \u00a0image"])
-def test_no_break_spaces_of_a_page_are_named(line: str, file: Path) -> None:
+def test_no_break_space_in_yaml_syntax_is_reported(line: str, file: Path) -> None:
     file.write_text(f"services:\n  web:\n{line}\n")
-    with pytest.raises(InvalidArgument, match=r"line 3 of .* has a no-break space"):
+    with pytest.raises(InvalidArgument, match=r"line 3 of .* contains a no-break space"):
         load_stack([str(file)], {})
     file.write_text("services: {web: {image: x, environment: {A: 'Prix\u00a0:\u00a05'}}}")
     assert load_stack([str(file)], {}).services["web"]["environment"] == {"A": "Prix\u00a0:\u00a05"}
 
 
-def test_text_is_the_same_in_a_locale_without_it(file: Path) -> None:
+def test_utf8_works_in_an_ascii_locale(file: Path) -> None:
     folder = file.parent / "Käse"
     folder.mkdir()
     (folder / "shop.env").write_text(TEXT)
@@ -154,11 +156,9 @@ def test_text_is_the_same_in_a_locale_without_it(file: Path) -> None:
     assert "HERE: Grüße\n" in printed
 
 
-def test_an_argument_in_another_encoding_is_no_defect(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_non_utf8_argument_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     typed = os.fsdecode("Käse".encode("latin-1"))
     assert (
         main(["-H", f"unix://{tmp_path}/none", "secret", "create", "--label", typed, "key", os.devnull]) == 1
     )
-    assert "is no text in UTF-8" in capsys.readouterr().err
+    assert "is not valid UTF-8" in capsys.readouterr().err

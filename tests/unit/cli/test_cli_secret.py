@@ -1,4 +1,4 @@
-"""`swarmnet secret`: as docker has it, and it never shows what a secret holds."""
+"""Tests of `swarmnet secret`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_create_reads_standard_input(
     )
 
 
-def test_what_lists_and_inspect_show(host: Host) -> None:
+def test_ls_and_inspect_omit_the_data(host: Host) -> None:
     fake = host.manager()
     fake.answers["ListSecrets"] = [control.ListSecretsResponse(secrets=[SECRET])]
     fake.answers["GetSecret"] = [SECRET]
@@ -49,6 +49,6 @@ def test_what_lists_and_inspect_show(host: Host) -> None:
     assert shown["Spec"] == {"Name": "password", "Labels": {"tier": "db"}}
 
 
-def test_rm_prints_what_is_gone(host: Host) -> None:
+def test_rm_prints_the_removed_name(host: Host) -> None:
     host.manager().answers["RemoveSecret"] = [control.RemoveResponse(id="s" * 25)]
     assert host.swarmnet("secret", "rm", "password").out == "password\n"

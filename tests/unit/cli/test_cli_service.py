@@ -1,4 +1,4 @@
-"""`swarmnet service create|update|rollback`: docker's options, and how an update is followed to its end."""
+"""Tests of `swarmnet service create`, `update` and `rollback`."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ def host(
 
 
 def service(state: str = "NONE", message: str = "", **spec: object) -> types.Service:
-    made = types.Service(meta=types.Meta(id=WEB, version=7), spec_version=2)
-    made.spec.MergeFrom(types.ServiceSpec(name="web", image="img", replicas=1, **spec))  # type: ignore[arg-type]
-    made.update_status.state = types.UpdateState.Value(f"UPDATE_STATE_{state}")
-    made.update_status.message = message
-    return made
+    result = types.Service(meta=types.Meta(id=WEB, version=7), spec_version=2)
+    result.spec.MergeFrom(types.ServiceSpec(name="web", image="img", replicas=1, **spec))  # type: ignore[arg-type]
+    result.update_status.state = types.UpdateState.Value(f"UPDATE_STATE_{state}")
+    result.update_status.message = message
+    return result
 
 
 def with_service(host: Host, *states: types.Service) -> FakeSwarm:
-    """`GetService` tells the first, the watch the others."""
+    """Return a fake manager that serves the first state from GetService, and the others from the watch."""
     fake = host.manager()
     fake.answers["GetService"] = [control.ServiceView(service=states[0], desired=1)]
     fake.answers["ListNetworks"] = [control.ListNetworksResponse()]
@@ -52,8 +52,8 @@ def with_service(host: Host, *states: types.Service) -> FakeSwarm:
     return fake
 
 
-def asked(host: Host, was: types.Service, *line: str) -> types.ServiceSpec:
-    """The spec that an update asks for."""
+def updated_spec(host: Host, was: types.Service, *line: str) -> types.ServiceSpec:
+    """Run `service update` on `was`, and return the spec that it sent."""
     fake = with_service(host, was)
     result = host.swarmnet("service", "update", "-d", *line, "web")
     assert (result.status, result.out, result.err) == (0, "web\n", "Warning: slow\n")
@@ -63,9 +63,9 @@ def asked(host: Host, was: types.Service, *line: str) -> types.ServiceSpec:
     return request.spec
 
 
-def test_an_update_changes_what_is_named_and_nothing_else(host: Host) -> None:
+def test_update_changes_only_the_given_fields(host: Host) -> None:
     was = service(env=["A=1", "B=2"], networks=["id-old"], constraints=["node.id==x"], labels={"a": "1"})
-    spec = asked(
+    spec = updated_spec(
         host,
         was,
         *("--image", "img:2", "--args", "sleep '6 0'", "--env-add", "A=3", "--env-rm", "B"),
@@ -77,13 +77,13 @@ def test_an_update_changes_what_is_named_and_nothing_else(host: Host) -> None:
     assert spec == wanted
 
 
-def test_what_replaces_what_by_its_target(host: Host) -> None:
+def test_update_replaces_mounts_and_secrets_by_target(host: Host) -> None:
     was = service(
         mounts=[types.Mount(source="old", target="/data"), types.Mount(source="x", target="/x")],
         secrets=[types.FileReference(id="1", name="password", target="/run/secrets/password")],
         endpoint=types.EndpointSpec(ports=[types.PublishedPort(published=8080, target=80)]),
     )
-    spec = asked(
+    spec = updated_spec(
         host,
         was,
         *("--mount-add", "src=new,dst=/data,ro", "--mount-rm", "/x", "--secret-rm", "password"),
@@ -94,32 +94,34 @@ def test_what_replaces_what_by_its_target(host: Host) -> None:
     assert [each.published for each in spec.endpoint.ports] == [8080, 9090]
 
 
-def test_a_log_driver_replaces_the_options_of_the_one_before(host: Host) -> None:
+def test_log_options_are_merged_with_existing_ones(host: Host) -> None:
     was = service(log_driver=types.LogDriver(name="json-file", options={"max-size": "1m"}))
-    more = asked(host, was, "--log-opt", "max-file=3", "-t", "--oom-score-adj", "-5", "--memory-swap", "-1")
+    more = updated_spec(
+        host, was, "--log-opt", "max-file=3", "-t", "--oom-score-adj", "-5", "--memory-swap", "-1"
+    )
     assert dict(more.log_driver.options) == {"max-size": "1m", "max-file": "3"}
     assert (more.tty, more.oom_score_adj, more.limits.swap_bytes) == (True, -5, -1)
 
 
-def test_another_log_driver_has_options_of_its_own(host: Host) -> None:
+def test_changing_the_log_driver_drops_its_options(host: Host) -> None:
     was = service(log_driver=types.LogDriver(name="json-file", options={"max-size": "1m"}))
-    other = asked(host, was, "--log-driver", "syslog", "--log-opt", "tag=x", "--no-resolve-image")
+    other = updated_spec(host, was, "--log-driver", "syslog", "--log-opt", "tag=x", "--no-resolve-image")
     assert (other.log_driver.name, dict(other.log_driver.options)) == ("syslog", {"tag": "x"})
 
 
-def test_generic_resources_come_and_go(host: Host) -> None:
+def test_generic_resources_are_added_and_removed(host: Host) -> None:
     was = service(reservations=types.Resources(generic={"gpu": 2, "ssd": 1}))
-    spec = asked(host, was, "--generic-resource-add", "gpu=1", "--generic-resource-rm", "ssd")
+    spec = updated_spec(host, was, "--generic-resource-add", "gpu=1", "--generic-resource-rm", "ssd")
     assert dict(spec.reservations.generic) == {"gpu": 1}
 
 
-def test_a_volume_on_another_host_is_told_as_docker_reads_it(host: Host) -> None:
+def test_mount_with_volume_options_is_parsed_as_in_docker(host: Host) -> None:
     options = 'volume-opt=type=nfs,"volume-opt=o=addr=192.0.2.1,soft",volume-opt=device=:/data'
     text = (
         f"type=volume,source=data,target=/data,volume-driver=local,{options},volume-label=a=b,volume-nocopy"
     )
     binding = "type=bind,source=/,target=/host,ro,bind-propagation=rslave"
-    spec = asked(host, service(), "--mount-add", text, "--mount-add", binding)
+    spec = updated_spec(host, service(), "--mount-add", text, "--mount-add", binding)
     wanted = types.Mount(
         source="data",
         target="/data",
@@ -140,15 +142,15 @@ def ports(spec: types.ServiceSpec) -> str:
 
 
 def publishing() -> types.Service:
-    """8080 for port 80, by TCP; 8081 for 80 and 53 for 53, by UDP; 9090 for 90 on the tasks' hosts."""
+    """Return a service that publishes 8080:80/tcp, 8081:80/udp, 53:53/udp, and 9090:90 in host mode."""
     udp, on_hosts = types.PORT_PROTOCOL_UDP, types.PUBLISH_MODE_HOST
-    made = [
+    result = [
         types.PublishedPort(published=8080, target=80),
         types.PublishedPort(published=8081, target=80, protocol=udp),
         types.PublishedPort(published=53, target=53, protocol=udp),
         types.PublishedPort(published=9090, target=90, mode=on_hosts),
     ]
-    return service(endpoint=types.EndpointSpec(ports=made))
+    return service(endpoint=types.EndpointSpec(ports=result))
 
 
 @pytest.mark.parametrize(
@@ -166,8 +168,8 @@ def publishing() -> types.Service:
         ("--publish-add 81 --publish-rm 53/udp", "8080:80 8081:80/udp 9090:90/host 0:81"),
     ],
 )
-def test_published_ports_come_and_go_one_by_one(host: Host, line: str, left: str) -> None:
-    assert ports(asked(host, publishing(), *line.split())) == left
+def test_published_ports_are_added_and_removed(host: Host, line: str, left: str) -> None:
+    assert ports(updated_spec(host, publishing(), *line.split())) == left
 
 
 @pytest.mark.parametrize("text", ["4711", "8081:80", "published=8080,target=80,mode=host"])
@@ -188,7 +190,7 @@ def test_a_port_that_is_not_published_cannot_be_removed(host: Host, text: str) -
         ("published=9000-9001,target=80-81,mode=host", "9000:80/host 9001:81/host"),
     ],
 )
-def test_ranges_of_ports(text: str, published: str) -> None:
+def test_port_ranges(text: str, published: str) -> None:
     spec = types.ServiceSpec()
     change_ports(spec, [text], [])
     assert ports(spec) == published
@@ -196,12 +198,12 @@ def test_ranges_of_ports(text: str, published: str) -> None:
 
 @pytest.mark.parametrize(("word", "read_only"), [("ro", True), ("readonly=1", True), ("ro=t", True),
                                                  ("readonly=TRUE", True), ("readonly=f", False)])  # fmt: skip
-def test_booleans_are_read_as_docker_reads_them(host: Host, word: str, read_only: bool) -> None:
-    spec = asked(host, service(), "--mount-add", f"type=bind,source=/srv,target=/mnt,{word}")
+def test_booleans_are_parsed_as_in_docker(host: Host, word: str, read_only: bool) -> None:
+    spec = updated_spec(host, service(), "--mount-add", f"type=bind,source=/srv,target=/mnt,{word}")
     assert [each.read_only for each in spec.mounts] == [read_only]
 
 
-def test_what_was_to_go_and_is_not_there_is_told(host: Host) -> None:
+def test_removing_a_missing_entry_warns(host: Host) -> None:
     with_service(host, service(env=["A=1"]))
     result = host.swarmnet("service", "update", "-d", "--env-rm", "A=1", "--label-rm", "b", "web")
     assert result.status == 0
@@ -212,7 +214,7 @@ def test_what_was_to_go_and_is_not_there_is_told(host: Host) -> None:
     ]
 
 
-def test_what_tasks_may_do(host: Host) -> None:
+def test_container_options_reach_their_fields(host: Host) -> None:
     was = service(cap_drop=["NET_RAW", "CHOWN"], ulimits=[types.Ulimit(name="nofile", soft=1, hard=1)])
     line = (
         "--entrypoint /bin/run --cap-add NET_RAW --cap-drop KILL --read-only --init --ulimit-add nofile=5:6 "
@@ -220,7 +222,7 @@ def test_what_tasks_may_do(host: Host) -> None:
         "--dns-option-add ndots:2 --host-add db:192.0.2.2 --group-add audio "
         "--container-label-add a=1=2 --container-label-add b"
     )
-    spec = asked(host, was, *line.split())
+    spec = updated_spec(host, was, *line.split())
     assert (list(spec.entrypoint), spec.read_only, spec.init) == (["/bin/run"], True, True)
     assert (list(spec.cap_add), list(spec.cap_drop)) == (["NET_RAW"], ["CHOWN", "KILL"])
     assert list(spec.ulimits) == [types.Ulimit(name="nofile", soft=5, hard=6)]
@@ -230,13 +232,13 @@ def test_what_tasks_may_do(host: Host) -> None:
     )
     assert (list(spec.groups), list(spec.container_labels)) == (["audio"], ["a=1=2", "b="])
     now = types.Service(meta=was.meta, spec=spec)
-    again = asked(host, now, "--no-read-only", "--dns-rm", "192.0.2.1", "--host-rm", "db:192.0.2.2")
+    again = updated_spec(host, now, "--no-read-only", "--dns-rm", "192.0.2.1", "--host-rm", "db:192.0.2.2")
     assert (again.read_only, list(again.dns.servers), list(again.dns.hosts)) == (False, [], [])
 
 
-def test_switches_take_a_word_as_dockers_do(host: Host) -> None:
+def test_flags_accept_boolean_values(host: Host) -> None:
     was = service(read_only=True)
-    spec = asked(host, was, "--quiet=1", "--force=f", "--read-only=False", "--env-add", "a=true")
+    spec = updated_spec(host, was, "--quiet=1", "--force=f", "--read-only=False", "--env-add", "a=true")
     assert (spec.read_only, spec.force_update, list(spec.env)) == (False, 0, ["a=true"])
     wrong = host.swarmnet("service", "update", "--force=yes", "web")
     assert wrong.err == "Error: invalid value 'yes' for --force\nWrite --force=true or --force=false.\n"
@@ -252,7 +254,7 @@ def test_settings_reach_their_fields(host: Host) -> None:
         "--health-cmd true --health-interval 1s --health-retries 2 --replicas-max-per-node 3 "
         "--placement-pref-add spread=node.labels.zone"
     )
-    spec = asked(host, service(), *line.split())
+    spec = updated_spec(host, service(), *line.split())
     assert spec.limits == types.Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=9)
     assert spec.reservations == types.Resources(nano_cpus=250_000_000, memory_bytes=1 << 30)
     assert spec.update == types.UpdatePolicy(
@@ -282,25 +284,25 @@ def test_settings_reach_their_fields(host: Host) -> None:
         ("--rollback-failure-action rollback", "'rollback'"),
         ("--mount type=nfs,target=/x", "invalid type 'nfs'"),
         ('--mount target=/x,"volume-opt=o=a,b', "unexpected end of data"),
-        ("--mount colour=red", "'colour' which is not known"),
+        ("--mount colour=red", "unknown field 'colour'"),
         ("--secret target=x", "source is required"),
         ("--secret source=x,mode=9", "invalid mode '9'"),
         ("--ulimit nofile=many", "invalid ulimit 'nofile=many'"),
         ("--publish 80:", "invalid target port ''"),
         ("--publish 99999:80", "invalid published port '99999'"),
         ("--publish 80:80/icmp", "invalid protocol 'icmp'"),
-        ("--publish 9000-9001:80-82", "its ranges do not fit"),
-        ("--publish 9001-9000:80-81", "its ranges do not fit"),
-        ("--publish 9000:80-81", "one published port cannot lead to several"),
+        ("--publish 9000-9001:80-82", "the port ranges are reversed or differ in length"),
+        ("--publish 9001-9000:80-81", "the port ranges are reversed or differ in length"),
+        ("--publish 9000:80-81", "one published port cannot map to several"),
         ("--publish 65535-65536:80", "invalid published port '65536'"),
-        ("--publish 127.0.0.1:8090:80", "published at all addresses"),
+        ("--publish 127.0.0.1:8090:80", "published on all addresses"),
         ("--mount target=/x,readonly=yes", "invalid value 'yes' for readonly"),
         ("--mount target=/x,ro=nonsense", "invalid value 'nonsense' for readonly"),
         ("--no-healthcheck --health-cmd true", "--no-healthcheck conflicts"),
         ("--env-file /nope", "cannot read --env-file '/nope'"),
     ],
 )
-def test_bad_values_are_named_and_change_nothing(host: Host, line: str, names: str) -> None:
+def test_invalid_values_are_reported_and_send_no_request(host: Host, line: str, names: str) -> None:
     fake = host.manager()
     result = host.swarmnet("service", "create", *line.split(), "img")
     assert (result.status, result.out) == (1, "")
@@ -331,9 +333,7 @@ def test_an_update_is_followed_until_it_is_completed(host: Host) -> None:
         ),
     ],
 )
-def test_an_update_that_ends_otherwise_is_an_error(
-    host: Host, states: list[types.Service], error: str
-) -> None:
+def test_paused_or_rolled_back_update_fails(host: Host, states: list[types.Service], error: str) -> None:
     with_service(host, service("UPDATING"), *states)
     result = host.swarmnet("service", "update", "web")
     assert result.status == 1
@@ -341,7 +341,7 @@ def test_an_update_that_ends_otherwise_is_an_error(
 
 
 @pytest.mark.parametrize("line", ["service rollback web", "service update --rollback web"])
-def test_a_rollback_that_was_asked_for_is_no_error(host: Host, line: str) -> None:
+def test_requested_rollback_succeeds(host: Host, line: str) -> None:
     fake = with_service(
         host, service("ROLLBACK_STARTED", "manually requested"), service("ROLLBACK_COMPLETED")
     )
@@ -351,13 +351,13 @@ def test_a_rollback_that_was_asked_for_is_no_error(host: Host, line: str) -> Non
 
 
 @pytest.mark.parametrize("line", ["--label-add x=y", "--replicas 1", "--publish-add 8080:80"])
-def test_an_update_that_replaces_no_task_does_not_end_as_an_earlier_one(host: Host, line: str) -> None:
+def test_update_without_task_changes_ignores_an_earlier_rollback(host: Host, line: str) -> None:
     with_service(host, service("ROLLBACK_COMPLETED", "rollback completed"))
     result = host.swarmnet("service", "update", *line.split(), "web")
     assert (result.status, result.err) == (0, "Warning: slow\n")
 
 
-def test_inspect_shows_how_an_update_stands(host: Host) -> None:
+def test_inspect_shows_the_update_status(host: Host) -> None:
     with_service(host, service("PAUSED", "task x failed", update=types.UpdatePolicy(parallelism=2)))
     (shown,) = json.loads(host.swarmnet("service", "inspect", "web").out)
     assert shown["UpdateStatus"]["State"] == "paused"
@@ -367,7 +367,7 @@ def test_inspect_shows_how_an_update_stands(host: Host) -> None:
     assert "\nUpdateStatus:\n State:               paused\n Message:             task x failed\n" in pretty
 
 
-def test_the_newest_task_of_a_place_is_on_top_wherever_it_is() -> None:
+def test_newest_task_of_a_slot_is_listed_first() -> None:
     tasks = [
         types.Task(
             slot=slot, node_id=node_id, meta=types.Meta(id=f"t{age}"), spec=types.ServiceSpec(name="web")

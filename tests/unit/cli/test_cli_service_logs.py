@@ -1,4 +1,4 @@
-"""`service logs`: what a task wrote, byte for byte; on a terminal, without a way to command it."""
+"""Tests that `service logs` is byte-exact in a pipe and escaped on a terminal."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.exec_session import _shown_on
+from swarmnet.cli.commands.exec_session import _output_writer
 from swarmnet.cli.commands.service.logs import Printer
 
 SESSION: Any = None
@@ -30,7 +30,7 @@ def printer(monkeypatch: pytest.MonkeyPatch) -> Printer:
 @pytest.mark.parametrize(
     "data", [b"10%\r20%", b"\xff\xfe\x00", b"\x1b]0;title\x07", "a\u2028b".encode(), b"a\fb"]
 )
-def test_a_file_gets_what_was_written(
+def test_pipe_gets_the_exact_bytes(
     printer: Printer, capfdbinary: pytest.CaptureFixture[bytes], data: bytes
 ) -> None:
     printer.print(types.LogLine(task_id="t", data=data))
@@ -47,7 +47,7 @@ def test_a_file_gets_what_was_written(
         ("\u009b2J".encode(), "\\x9b2J"),
     ],
 )
-def test_a_terminal_is_not_commanded(
+def test_terminal_gets_escaped_control_characters(
     printer: Printer, monkeypatch: pytest.MonkeyPatch, data: bytes, shown: str
 ) -> None:
     monkeypatch.setattr(sys, "stdout", Terminal(written := io.BytesIO(), encoding="utf-8"))
@@ -55,13 +55,13 @@ def test_a_terminal_is_not_commanded(
     assert written.getvalue().decode() == f"web.1    | {shown}\n"
 
 
-def test_a_colour_without_end_is_not_waited_for() -> None:
-    show = _shown_on(Terminal(written := io.BytesIO(), encoding="utf-8"), raw=False)
+def test_unterminated_colour_sequence_is_not_buffered_forever() -> None:
+    show = _output_writer(Terminal(written := io.BytesIO(), encoding="utf-8"), raw=False)
     show(b"\x1b[" + b"0" * 1000)
     assert written.getvalue() == b"^[[" + b"0" * 1000
 
 
-def test_parts_of_a_line_are_put_together_up_to_a_length(
+def test_line_fragments_are_joined_up_to_the_maximum_length(
     printer: Printer, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     for _ in range(100):

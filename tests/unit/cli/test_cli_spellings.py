@@ -1,4 +1,4 @@
-"""Options of services in the spellings that docker takes, and updates that name what there is."""
+"""Tests of docker's alternative spellings of service options, and of updates to existing entries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.core.errors import InvalidArgument
 
 
 class Manager:
-    """Ids of networks are their names behind `id-`."""
+    """A fake manager that stores one spec. A network's ID is `id-` followed by its name."""
 
     def __init__(self, spec: types.ServiceSpec) -> None:
         self.spec = spec
@@ -77,19 +77,19 @@ def updated(line: str, **was: object) -> types.ServiceSpec:
         ("--cap-add cap_net_raw --cap-drop kill", "--cap-add NET_RAW --cap-drop KILL"),
     ],
 )
-def test_other_spellings_of_the_same(line: str, same: str) -> None:
+def test_equivalent_spellings_give_the_same_spec(line: str, same: str) -> None:
     assert created(line) == created(same) != created("")
 
 
 @pytest.mark.parametrize("key", ["consistency=cached", "bind-nonrecursive", "volume-subpath=x"])
-def test_what_mounts_have_not_is_refused_with_the_way_out(key: str) -> None:
-    with pytest.raises(InvalidArgument, match=f"there is no {key.partition('=')[0]}") as refused:
+def test_unsupported_mount_field_is_rejected_with_a_workaround(key: str) -> None:
+    with pytest.raises(InvalidArgument, match=f"{key.partition('=')[0]} is not supported") as refused:
         created(f"--mount type=bind,src=/a,dst=/b,{key}")
     assert refused.value.hint
 
 
 def aliases(spec: types.ServiceSpec) -> dict[str, list[str]]:
-    """What was said last counts."""
+    """Return the aliases by network. The last entry for a network wins."""
     return {each.network: list(each.names) for each in spec.aliases}
 
 
@@ -101,15 +101,15 @@ def test_an_update_changes_aliases() -> None:
     assert (list(again.networks), aliases(again)) == (["id-b", "id-a"], {})
 
 
-def test_what_is_said_again_changes_nothing() -> None:
-    """In another order it would replace the tasks."""
+def test_adding_existing_entries_changes_nothing() -> None:
+    """A changed order would restart the tasks."""
     was = {"env": ["A=1", "B=2"], "networks": ["id-a", "id-b"], "groups": ["adm", "audio"]}
     line = "--env-add A=1 --network-add a --group-add adm"
     assert updated(line, **was) == types.ServiceSpec(name="web", **was)  # type: ignore[arg-type]
     assert list(updated("--env-add A=3 --env-add C=4", **was).env) == ["A=3", "B=2", "C=4"]
 
 
-def test_a_secret_may_be_two_files() -> None:
+def test_secret_can_be_mounted_at_two_targets() -> None:
     was = [types.FileReference(id="1", name="key", target="/run/secrets/key")]
     both = updated("--secret-add source=key,target=other", secrets=was).secrets
     assert [each.target for each in both] == ["/run/secrets/key", "other"]
@@ -124,12 +124,12 @@ def test_a_secret_may_be_two_files() -> None:
         ("--mount-rm /data/", "mounts", [types.Mount(source="data", target="/data")]),
     ],
 )
-def test_what_goes_is_found_as_people_write_it(line: str, field: str, was: list[object]) -> None:
+def test_removal_matches_equivalent_spellings(line: str, field: str, was: list[object]) -> None:
     assert list(getattr(updated(line, **{field: was}), field)) == []
 
 
 @pytest.mark.parametrize("name", ["db", "db:192.0.2.7", "db=192.0.2.7"])
-def test_a_host_goes_by_its_name_or_as_a_whole(name: str) -> None:
+def test_host_entry_is_removed_by_name_or_full_value(name: str) -> None:
     was = types.DnsConfig(hosts=["db:192.0.2.7", "db2:192.0.2.8"])
     assert list(updated(f"--host-rm {name}", dns=was).dns.hosts) == ["db2:192.0.2.8"]
 
@@ -139,13 +139,13 @@ def test_capabilities_are_the_same_in_any_spelling() -> None:
     assert (list(spec.cap_add), list(spec.cap_drop)) == (["KILL"], ["NET_RAW"])
 
 
-def test_what_was_taken_with_all_capabilities_comes_back_with_all() -> None:
-    """As for docker: there is no other way back to the defaults."""
+def test_cap_add_all_cancels_cap_drop_all() -> None:
+    """As in docker, this is the only way to restore the default capabilities."""
     assert updated("--cap-add ALL", cap_drop=["ALL"]) == types.ServiceSpec(name="web")
 
 
-def test_a_health_check_that_was_off_is_on_again_with_its_options() -> None:
-    """As for docker: what is not said of it is the image's."""
+def test_health_option_reenables_a_disabled_check() -> None:
+    """As in docker, omitted settings come from the image."""
     off = types.HealthCheck(test=["NONE"])
     assert updated("--health-retries 2", health=off).health == types.HealthCheck(retries=2)
     assert updated("--user root", health=off).health == off

@@ -1,4 +1,4 @@
-"""`swarmnet stack` on a manager's own API: what it makes docker's client sees, and the other way round."""
+"""Tests of `swarmnet stack` against a real manager API, and of its compatibility with docker's client."""
 
 from __future__ import annotations
 
@@ -49,16 +49,16 @@ def host(
     def answer(name: str, request: Message) -> Message:
         return asyncio.run(getattr(api, name)(request, NO_CONTEXT))  # type: ignore[no-any-return]
 
-    for made in make_host(tmp_path, capsys, monkeypatch):
-        made.manager().answers |= {each.name: [partial(answer, each.name)] for each in METHODS.values()}
-        yield made
+    for host in make_host(tmp_path, capsys, monkeypatch):
+        host.manager().answers |= {each.name: [partial(answer, each.name)] for each in METHODS.values()}
+        yield host
 
 
 def deploy(host: Host, *more: str) -> Result:
     return host.swarmnet("stack", "deploy", "-c", str(host.run_dir / "stack.yml"), *more, "shop")
 
 
-def test_a_stack_is_made_changed_pruned_and_removed(host: Host, swarm: Store) -> None:
+def test_stack_is_deployed_updated_pruned_and_removed(host: Host, swarm: Store) -> None:
     first, again = deploy(host), deploy(host)
     (web,) = swarm.state.named(types.Service, "shop_web")
     assert (first.status, first.err) == (0, "")
@@ -90,7 +90,7 @@ def test_a_stack_is_made_changed_pruned_and_removed(host: Host, swarm: Store) ->
     assert list(swarm.state.all(types.Secret)) == []
 
 
-def test_another_secret_is_refused_before_any_service_is_touched(host: Host, swarm: Store) -> None:
+def test_changed_secret_data_is_refused_before_services_are_updated(host: Host, swarm: Store) -> None:
     deploy(host)
     (host.run_dir / "key").write_text("another")
     (host.run_dir / "stack.yml").write_text(FILE.replace("-10", "-20"))
@@ -121,11 +121,11 @@ def test_another_secret_is_refused_before_any_service_is_touched(host: Host, swa
         ),
         (("file: key", "file: nothere"), "nothere: No such file or directory"),
         (("key: {file: key}", "key: {external: true}"), 'secret "key" is declared as external'),
-        (("services:", "services:\n  web: {}"), "web is there twice"),
-        (("services:", "services: ["), "is not YAML"),
+        (("services:", "services:\n  web: {}"), "duplicate key web"),
+        (("services:", "services: ["), "is not valid YAML"),
     ],
 )
-def test_what_is_wrong_with_a_file_changes_nothing(
+def test_invalid_stack_file_changes_nothing(
     host: Host, swarm: Store, change: tuple[str, str], says: str
 ) -> None:
     before = swarm.state.index
@@ -135,7 +135,7 @@ def test_what_is_wrong_with_a_file_changes_nothing(
     assert swarm.state.index == before
 
 
-def test_config_prints_a_file_that_says_the_same(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stack_config_output_is_idempotent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIME", "7$")
     path = host.run_dir / "stack.yml"
     printed = host.swarmnet("stack", "config", "-c", str(path))
@@ -145,7 +145,7 @@ def test_config_prints_a_file_that_says_the_same(host: Host, monkeypatch: pytest
     assert "- sleep\n    - 7$$\n" in printed.out
 
 
-async def test_docker_s_client_sees_the_same_stack(host: Host, swarm: Store) -> None:
+async def test_docker_api_shows_the_deployed_stack(host: Host, swarm: Store) -> None:
     await asyncio.to_thread(deploy, host)
     async with serving(swarm) as docker:
         services = (
@@ -155,7 +155,7 @@ async def test_docker_s_client_sees_the_same_stack(host: Host, swarm: Store) -> 
     assert services[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"] == ["sleep", "10"]
 
 
-def test_words_are_read_as_by_dockers_client(tmp_path: Path) -> None:
+def test_yaml_scalars_are_parsed_as_in_docker(tmp_path: Path) -> None:
     file = tmp_path / "stack.yml"
     file.write_text(
         "services: {web: {image: x, environment: {A: on, B: 22:22, C: 2026-01-01, D: 0x10, E: ~}}}"

@@ -1,4 +1,4 @@
-"""`swarmnet swarm` and `run`: this host's daemons, by their sockets."""
+"""Tests of `swarmnet swarm`, `run` and `info`, which use the local daemons' sockets."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _joinable(fake: FakeSwarm) -> FakeSwarm:
     return fake
 
 
-def test_init_says_how_the_others_join(host: Host) -> None:
+def test_init_prints_the_join_command(host: Host) -> None:
     fake = host.manager()
     fake.answers["Init"] = [
         local_pb2.InitResponse(node_id="m" * 25, worker_token=TOKEN, address="10.0.0.1:2378")
@@ -75,7 +75,9 @@ def test_a_second_init_is_refused(host: Host) -> None:
 
 
 @pytest.mark.parametrize("how", ["--token TOKEN", "--token-file FILE", "--token -", "--token-file -"])
-def test_join_takes_the_token_in_many_ways(host: Host, monkeypatch: pytest.MonkeyPatch, how: str) -> None:
+def test_join_reads_the_token_from_option_file_or_stdin(
+    host: Host, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
     fake = _joinable(host.worker())
     file = host.run_dir / "token"
     file.write_text(f"{TOKEN}\n")
@@ -96,13 +98,13 @@ def test_a_manager_joins_as_a_manager(host: Host) -> None:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("swarm join m1", "Error: a join token is needed, once"),
-        (f"swarm join --token {TOKEN} --token-file x m1", "Error: a join token is needed, once"),
+        ("swarm join m1", "Error: exactly one join token is required"),
+        (f"swarm join --token {TOKEN} --token-file x m1", "Error: exactly one join token is required"),
         ("swarm join --token-file /nowhere m1", "Error: cannot read the token file /nowhere: No such file"),
         (f"swarm join --token {TOKEN}", "Error: Missing argument"),
     ],
 )
-def test_a_join_that_cannot_be_meant(host: Host, line: str, says: str) -> None:
+def test_join_rejects_invalid_arguments(host: Host, line: str, says: str) -> None:
     fake = _joinable(host.worker())
     result = host.swarmnet(*line.split())
     assert (result.status, result.out) == (1, "")
@@ -112,27 +114,27 @@ def test_a_join_that_cannot_be_meant(host: Host, line: str, says: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["worker", "manager"])
-def test_a_daemon_is_told_where_managers_are(host: Host, kind: str) -> None:
+def test_reconnect_sends_the_manager_addresses(host: Host, kind: str) -> None:
     fake = host.worker() if kind == "worker" else host.manager()
     fake.answers["Reconnect"] = [local_pb2.ReconnectResponse(answered=["10.0.0.7:2377"])]
     result = host.swarmnet("swarm", "reconnect", "10.0.0.7", "10.0.0.8")
-    assert (result.status, result.out) == (0, f"This {kind} looks for managers at 10.0.0.7:2377, too.\n")
+    assert (result.status, result.out) == (0, f"This {kind} now also looks for managers at 10.0.0.7:2377.\n")
     assert fake.requests["Reconnect"] == [local_pb2.ReconnectRequest(addresses=["10.0.0.7", "10.0.0.8"])]
 
 
 @pytest.mark.parametrize("verb", ["join --token x m1", "leave", "reconnect m1"])
-def test_on_a_host_with_both_daemons_one_must_be_named(host: Host, verb: str) -> None:
+def test_host_with_both_daemons_requires_selecting_one(host: Host, verb: str) -> None:
     manager, worker = _joinable(host.manager()), _joinable(host.worker())
     result = host.swarmnet("swarm", *verb.split())
     assert (result.status, result.out) == (1, "")
-    assert result.err.endswith("Say which one is meant: --manager or --worker.\n")
+    assert result.err.endswith("Select one with --manager or --worker.\n")
     assert host.swarmnet("swarm", *verb.split(), "--worker").status == 0
     assert (len(manager.requests), len(worker.requests)) == (0, 1)
     assert host.swarmnet("swarm", *verb.split(), "--manager").status == 0
     assert (len(manager.requests), len(worker.requests)) == (1, 1)
 
 
-def test_the_socket_of_a_dead_daemon_does_not_count(host: Host) -> None:
+def test_stale_socket_is_ignored(host: Host) -> None:
     _joinable(host.manager())
     host.stop()
     (host.run_dir / "manager.sock").touch()
@@ -140,7 +142,7 @@ def test_the_socket_of_a_dead_daemon_does_not_count(host: Host) -> None:
     assert host.swarmnet("swarm", "leave", "--force").out == "Node left the swarm.\n"
 
 
-def test_a_host_without_daemons(host: Host) -> None:
+def test_error_when_no_daemon_is_running(host: Host) -> None:
     result = host.swarmnet("swarm", "leave")
     assert result.status == 1
     assert result.err.startswith(
@@ -177,7 +179,7 @@ def test_join_token_rotate(host: Host) -> None:
     assert fake.requests["RotateJoinToken"] == [control.RotateJoinTokenRequest(role=types.ROLE_WORKER)]
 
 
-def test_credentials_are_three_files_for_their_owner_only(host: Host, tmp_path: Path) -> None:
+def test_credentials_writes_three_private_files(host: Host, tmp_path: Path) -> None:
     fake = host.manager()
     fake.answers["IssueClientCertificate"] = [
         ca_pb2.IssueCertificateResponse(
@@ -196,8 +198,8 @@ def test_credentials_are_three_files_for_their_owner_only(host: Host, tmp_path: 
     assert fake.requests["IssueClientCertificate"][0].csr_pem.startswith("-----BEGIN CERTIFICATE REQUEST")
 
 
-def test_credentials_that_only_read_need_a_manager_that_makes_them(host: Host, tmp_path: Path) -> None:
-    """One of an earlier release passes over the wish, and would hand out full access."""
+def test_read_only_credentials_fail_with_an_old_manager(host: Host, tmp_path: Path) -> None:
+    """A 0.1.0 manager ignores the option and would issue a certificate with full access."""
     fake, files = host.manager(), tmp_path / "new"
     for role, written in ((CallerRole.CLIENT, False), (CallerRole.READER, True)):
         pem = certificate(role, "k" * 25).certificate_pem.decode()
@@ -242,7 +244,7 @@ def test_run_is_refused_by_a_worker(host: Host) -> None:
     assert (result.status, result.out, result.err) == (1, "", f"Error: {REFUSAL}\n")
 
 
-def test_run_shows_what_the_command_writes_and_ends_as_it_does(host: Host) -> None:
+def test_run_relays_output_and_exit_status(host: Host) -> None:
     host.manager()
     waits = local_pb2.AttachEvent(message="no room")
     pieces = [waits, local_pb2.AttachEvent(output=b"one "), local_pb2.AttachEvent(output=b"two")]
@@ -250,16 +252,16 @@ def test_run_shows_what_the_command_writes_and_ends_as_it_does(host: Host) -> No
     host.worker().pieces = [*pieces, end]
     result = host.swarmnet("run", "--network", "net", "my-image")
     assert (result.status, result.out) == (3, "one two")
-    assert result.err == "It waits: no room\nthe command ended with 3\n"
+    assert result.err == "Waiting: no room\nthe command ended with 3\n"
 
 
-def test_run_asks_for_its_command_what_services_ask_for_their_tasks(host: Host) -> None:
+def test_run_accepts_the_task_options_of_services(host: Host) -> None:
     fake = host.worker()
     fake.pieces = [local_pb2.AttachEvent(ended=True)]
     options = "--user 10001 --mount type=tmpfs,target=/cache --env A=1 --limit-memory 64M --cap-drop ALL"
     assert host.swarmnet("run", "--network", "net", *options.split(), "my-image").status == 0
-    (asked,) = fake.requests["AttachWith"]
-    assert asked.spec == types.ServiceSpec(
+    (request,) = fake.requests["AttachWith"]
+    assert request.spec == types.ServiceSpec(
         user="10001",
         mounts=[types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/cache")],
         env=["A=1"],
@@ -270,13 +272,13 @@ def test_run_asks_for_its_command_what_services_ask_for_their_tasks(host: Host) 
     assert "No such option" in refused.err
 
 
-def test_run_has_the_names_of_dockers_options(host: Host) -> None:
+def test_run_accepts_docker_run_option_names(host: Host) -> None:
     fake = host.worker()
     fake.pieces = [local_pb2.AttachEvent(ended=True)]
     options = "--rm -m 64M --cpus 0.5 --pids-limit 9 --add-host db:192.0.2.7 --group-add adm -l a=b"
     assert host.swarmnet("run", "--network", "net", *options.split(), "my-image").status == 0
-    (asked,) = fake.requests["AttachWith"]
-    assert asked.spec == types.ServiceSpec(
+    (request,) = fake.requests["AttachWith"]
+    assert request.spec == types.ServiceSpec(
         limits=types.Resources(memory_bytes=64 << 20, nano_cpus=500_000_000, pids=9),
         dns=types.DnsConfig(hosts=["db:192.0.2.7"]),
         groups=["adm"],
@@ -284,13 +286,13 @@ def test_run_has_the_names_of_dockers_options(host: Host) -> None:
     )
 
 
-def test_run_takes_no_second_network_without_a_word(host: Host) -> None:
+def test_run_rejects_a_second_network(host: Host) -> None:
     result = host.swarmnet("run", "--network", "a", "--network", "b", "my-image")
     assert result.status == 1
-    assert "a command has one network, not a and b" in result.err
+    assert "`run` supports only one network, but got a and b" in result.err
 
 
-def test_run_where_managers_alone_are_never_succeeds(host: Host) -> None:
+def test_run_fails_on_a_host_without_a_worker(host: Host) -> None:
     host.manager().answers["AttachNetwork"] = [control.RemoveResponse()]
     assert host.swarmnet("run", "--network", "net", "my-image").status == 1
 
@@ -299,7 +301,7 @@ def _info(**fields: Any) -> local_pb2.LocalInfo:
     return local_pb2.LocalInfo(version="1.2.3", role=types.ROLE_WORKER, **fields)
 
 
-def test_info_tells_what_this_host_is(host: Host) -> None:
+def test_info_summarizes_the_daemon(host: Host) -> None:
     refused = {"dropped_replayed": 1, "dropped_forged": 3}
     info = _info(state="active", node_id="n" * 25, cluster_id="c" * 25, running_tasks=2, refused=refused)
     host.worker().answers["GetInfo"] = [info]
@@ -318,9 +320,7 @@ def test_info_tells_what_this_host_is(host: Host) -> None:
 
 
 @pytest.mark.parametrize(("role", "controls"), [(types.ROLE_WORKER, "false"), (types.ROLE_MANAGER, "true")])
-def test_info_has_the_fields_that_scripts_ask_docker_for(
-    host: Host, role: types.Role.ValueType, controls: str
-) -> None:
+def test_info_format_has_dockers_swarm_fields(host: Host, role: types.Role.ValueType, controls: str) -> None:
     info = local_pb2.LocalInfo(version="1.2.3", role=role, state="active", node_id="n1")
     host.worker().answers["GetInfo"] = [info]
     template = "{{.Swarm.LocalNodeState}} {{.Swarm.NodeID}} {{.Swarm.ControlAvailable}}"
@@ -338,7 +338,7 @@ def test_info_shows_the_cluster_version_and_what_holds_it_back(host: Host) -> No
     assert (swarm["ClusterVersion"], swarm["ClusterVersionHeldBy"]) == ("0.2", held_by)
 
 
-def test_info_of_a_manager_tells_what_keeps_it_from_its_work(host: Host) -> None:
+def test_info_reports_a_managers_problem_and_fix(host: Host) -> None:
     fake = host.manager()
     fake.answers["GetInfo"] = [local_pb2.LocalInfo(version="1.2.3", role=types.ROLE_MANAGER, state="active")]
     members = [
@@ -346,23 +346,23 @@ def test_info_of_a_manager_tells_what_keeps_it_from_its_work(host: Host) -> None
         control.RaftMemberStatus(node_id="2", hostname="m2", absence=control.RAFT_ABSENCE_REFUSES),
     ]
     fake.answers["GetRaftStatus"] = [control.RaftStatus(members=members)]
-    said = host.swarmnet("info").out
-    assert "this manager was taken out of the swarm: m2 goes on without it" in said
-    assert "If nothing is missing there: `swarmnet swarm leave --force` here, then join again." in said
+    output = host.swarmnet("info").out
+    assert "this manager was removed from the swarm: m2 continues without it" in output
+    assert "If that swarm lacks no changes, run `swarmnet swarm leave --force` here and join again." in output
     members[1].reachable, members[1].absence = True, control.RAFT_ABSENCE_UNSPECIFIED
     fake.answers["GetRaftStatus"] = [control.RaftStatus(leader_id="1", members=members)]
     assert "Managers" not in host.swarmnet("info").out
 
 
 @pytest.mark.parametrize(("state", "status"), [("inactive", 0), ("active", 0), ("error", 1)])
-def test_a_health_check_reads_the_exit_status(host: Host, state: str, status: int) -> None:
+def test_info_exit_status_reflects_health(host: Host, state: str, status: int) -> None:
     host.worker().answers["GetInfo"] = [_info(state=state, error="disk full" if status else "")]
     result = host.swarmnet("info", "--quiet")
     assert (result.status, result.out) == (status, "")
     assert ("disk full" in result.err) is bool(status)
 
 
-def test_ca_prints_the_root_and_tells_what_goes_on(host: Host) -> None:
+def test_ca_prints_the_root_and_rotation_progress(host: Host) -> None:
     fake = host.manager()
     cluster = types.Cluster(root_certificate_pem="ROOT\n", root_digest="old")
     fake.answers["GetCluster"] = [control.GetClusterResponse(cluster=cluster)]
@@ -375,7 +375,7 @@ def test_ca_prints_the_root_and_tells_what_goes_on(host: Host) -> None:
     result = host.swarmnet("swarm", "ca")
     assert (result.status, result.out) == (0, "ROOT\n")
     assert result.err.splitlines() == [
-        "The root certificate is being replaced.",
+        "The root certificate is being rotated.",
         "desired root digest: new",
         "  rotated TLS certificates: 1/3 nodes",
         "  rotated CA certificates: 0/3 nodes",
@@ -384,7 +384,7 @@ def test_ca_prints_the_root_and_tells_what_goes_on(host: Host) -> None:
 
 
 def _nodes(**nodes: Any) -> control.ListNodesResponse:
-    views = [control.NodeView(node=_node(name, *told)) for name, told in nodes.items()]
+    views = [control.NodeView(node=_node(name, *fields)) for name, fields in nodes.items()]
     return control.ListNodesResponse(nodes=views)
 
 
@@ -429,7 +429,7 @@ def test_ca_rotate_follows_every_node_and_prints_the_new_root(host: Host, tmp_pa
     assert request.request_id
 
 
-def test_a_rotation_whose_place_another_one_took_is_no_success(host: Host) -> None:
+def test_superseded_root_rotation_fails(host: Host) -> None:
     fake = host.manager()
     rotating, other = (types.Cluster(root_digest="old") for _ in range(2))
     rotating.root_rotation.root_digest, other.root_rotation.root_digest = "new", "newer"
@@ -438,7 +438,7 @@ def test_a_rotation_whose_place_another_one_took_is_no_success(host: Host) -> No
     fake.answers["ListNodes"] = [_nodes(m1=("old", ["old"]))]
     result = host.swarmnet("swarm", "ca", "--rotate", "-q")
     assert (result.status, result.out) == (1, "")
-    assert "another rotation of the root certificate took the place of this one" in result.err
+    assert "this root certificate rotation was superseded by another one" in result.err
 
 
 @pytest.mark.parametrize(
@@ -451,14 +451,14 @@ def test_a_rotation_whose_place_another_one_took_is_no_success(host: Host) -> No
         ("--rotate --cert-expiry soon", "invalid duration 'soon' for --cert-expiry"),
     ],
 )
-def test_what_ca_cannot_do_is_said(host: Host, line: str, says: str) -> None:
+def test_ca_rejects_invalid_options(host: Host, line: str, says: str) -> None:
     host.manager()
     result = host.swarmnet("swarm", "ca", *line.split())
     assert (result.status, result.out) == (1, "")
     assert says in result.err
 
 
-def test_who_has_der_is_told_how_to_make_pem_of_it(host: Host, tmp_path: Path) -> None:
+def test_der_certificate_gets_a_conversion_hint(host: Host, tmp_path: Path) -> None:
     host.manager()
     (tmp_path / "root.der").write_bytes(bytes.fromhex("3082018f30820135a003020102"))
     result = host.swarmnet("swarm", "ca", "--rotate", "--ca-cert", f"{tmp_path}/root.der")

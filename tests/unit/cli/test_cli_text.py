@@ -1,4 +1,4 @@
-"""Templates, durations, filters and tables, by themselves."""
+"""Tests of templates, durations, tables and help texts."""
 
 from __future__ import annotations
 
@@ -74,15 +74,15 @@ def test_templates(template: str, text: str) -> None:
         ("{{if .Up}}x", "a {{if}} without its"),
         ("{{if .Up}}{{else}}{{else}}{{end}}", "a second {{else}}"),
         ("{{.ID | .N}}", "only a function"),
-        ('{{join .N ","}}', "join cannot be used so"),
+        ('{{join .N ","}}', "invalid call of join"),
         ('{{index .Words "a}}', "is not a field"),
-        ("{{upper}}", "upper cannot be used so"),
+        ("{{upper}}", "invalid call of upper"),
         ("{{range .List}}x", "without its"),
         ("{{end}}", "end is not a field"),
         ("{{range .ID}}x{{end}}", "range needs a list"),
     ],
 )
-def test_templates_that_are_wrong(template: str, why: str) -> None:
+def test_invalid_templates(template: str, why: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid --format") as raised:
         parse(template).render(DATA)
     assert why in raised.value.message
@@ -90,7 +90,7 @@ def test_templates_that_are_wrong(template: str, why: str) -> None:
 
 
 @given(st.text(alphabet='{}. aIDrangeendifls|"1-\\t', max_size=30))
-def test_any_template_is_text_or_a_named_error(template: str) -> None:
+def test_any_template_renders_or_raises_invalid_argument(template: str) -> None:
     with suppress(InvalidArgument):
         assert isinstance(parse(template).render(DATA), str)
 
@@ -113,7 +113,7 @@ def test_durations(text: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "5", "s", "5 s", "-5s", "5s ", "1w", "1h-2m", "1e3s", "5S"])
-def test_durations_that_are_none(text: str) -> None:
+def test_invalid_durations(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid duration"):
         durations.parse_duration_ns(text)
 
@@ -136,11 +136,11 @@ def test_durations_that_are_none(text: str) -> None:
         (800 * 86400, "2 years"),
     ],
 )
-def test_durations_for_people(seconds: float, text: str) -> None:
+def test_human_durations(seconds: float, text: str) -> None:
     assert durations.human_duration(seconds) == text
 
 
-def test_times_for_people() -> None:
+def test_relative_times() -> None:
     at = Timestamp(seconds=1_000_000)
     assert durations.ago(at, 1_000_005.5) == "5 seconds ago"
     assert durations.ago(at, 1_000_000.1) == "less than a second ago"
@@ -207,7 +207,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"swarmnet {version('swarmnet')}\n"
 
 
-def test_a_reader_that_has_left_is_no_defect(
+def test_broken_pipe_exits_quietly(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     class Closed(io.StringIO):

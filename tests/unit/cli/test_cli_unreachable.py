@@ -1,4 +1,4 @@
-"""A worker that others do not reach, as `node ls`, `status` and `doctor` tell of it."""
+"""Tests of how `node ls`, `status` and `doctor` report unreachable workers and duplicate hostnames."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _node(state: types.NodeState.ValueType) -> types.Node:
     return types.Node(hostname="w1", role=types.ROLE_WORKER, state=state, capabilities=capabilities)
 
 
-def test_managers_say_so() -> None:
+def test_unreachable_worker_is_shown_in_node_ls_and_status() -> None:
     view = control.NodeView(node=_node(types.NODE_STATE_READY))
     assert node._row(view)["Status"] == "Ready (unreachable)"
     assert node._row(control.NodeView(node=_node(types.NODE_STATE_DOWN)))["Status"] == "Down"
@@ -29,10 +29,10 @@ def test_managers_say_so() -> None:
     wrong = {
         each.subject: each.message for each in findings(Swarm(raft, nodes=[view]), 0) if each.state != "ok"
     }
-    assert wrong == {"workers": f"0 of 1 workers ready; not: w1 ({WHY})"}
+    assert wrong == {"workers": f"0 of 1 workers ready; not ready: w1 ({WHY})"}
 
 
-def test_a_worker_with_a_name_that_another_one_had_first_is_shown_with_the_remedy() -> None:
+def test_duplicate_hostname_is_shown_with_its_fix() -> None:
     taken = types.Node(meta=types.Meta(id="w" * 25), hostname="w1", role=types.ROLE_WORKER, name_taken=True)
     taken.state = types.NODE_STATE_READY
     view = control.NodeView(node=taken)
@@ -45,10 +45,10 @@ def test_a_worker_with_a_name_that_another_one_had_first_is_shown_with_the_remed
     assert f"`swarmnet node update --accept-name {taken.meta.id}`" in states["workers' names"].fix
 
 
-def test_the_host_itself_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    said = {"worker": local.LocalInfo(error=WHY), "manager": local.LocalInfo()}
+def test_doctor_reports_the_local_daemons_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    infos = {"worker": local.LocalInfo(error=WHY), "manager": local.LocalInfo()}
     monkeypatch.setattr(
-        host_checks, "find_daemon", lambda _, kind: SimpleNamespace(call=lambda *_: said[kind])
+        host_checks, "find_daemon", lambda _, kind: SimpleNamespace(call=lambda *_: infos[kind])
     )
-    (finding,) = host_checks._troubles("/run/swarmnet", ["manager", "worker"], {})
+    (finding,) = host_checks._daemon_errors("/run/swarmnet", ["manager", "worker"], {})
     assert (finding.subject, finding.message, finding.state) == ("worker", WHY, "problem")

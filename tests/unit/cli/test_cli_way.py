@@ -1,4 +1,4 @@
-"""`connectivity test --service`: the hop that is to blame, once, with what to do next."""
+"""Tests of `connectivity test --service`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def answered(*hops: health.Hop) -> control.TestServiceResponse:
 
 
 @pytest.mark.parametrize(
-    ("hops", "said"),
+    ("hops", "expected"),
     [
         (
             [NAME, failed(ADDRESS, "refused"), failed(TASK, "refused"), failed(PUBLISHED, "refused")],
@@ -45,27 +45,27 @@ def answered(*hops: health.Hop) -> control.TestServiceResponse:
         ([NAME, ADDRESS, failed(TASK, "no answer")], "port 80 of web.1 on network net: no answer"),
         (
             [failed(NAME, "there is no such name"), ADDRESS],
-            "the name web on network net: there is no such name",
+            "cannot resolve web on network net: there is no such name",
         ),
         (
             [NAME, failed(ADDRESS, "refused"), TASK],
-            "port 80 of the address of web: refused, though its tasks answer",
+            "port 80 on the virtual IP of web: refused, although its tasks respond",
         ),
         (
             [NAME, ADDRESS, TASK, failed(PUBLISHED, "no answer")],
-            "port 8080 of the host, which web publishes: no answer",
+            "host port 8080, published by web: no answer",
         ),
     ],
 )
-def test_the_first_hop_that_fails_is_told(host: Host, hops: list[health.Hop], said: str) -> None:
+def test_first_failing_hop_is_reported(host: Host, hops: list[health.Hop], expected: str) -> None:
     host.manager().answers["TestService"] = [answered(*hops)]
     result = host.swarmnet("connectivity", "test", "--service", "web")
     assert result.status == 2
-    assert said in result.out
+    assert expected in result.out
     assert result.out.count("From w1, w2: ") == result.out.count("  -> ") == 1
 
 
-def test_tasks_with_the_same_cause_are_told_together(host: Host) -> None:
+def test_tasks_with_the_same_cause_are_grouped(host: Host) -> None:
     tasks = [failed(TASK, "refused") for _ in range(6)]
     for number, task in enumerate(tasks):
         task.to, task.network = f"web.{number % 5}", "net" if number < 5 else "other"
@@ -75,18 +75,18 @@ def test_tasks_with_the_same_cause_are_told_together(host: Host) -> None:
     assert "5 of 5: refused" in result.out
 
 
-def test_all_is_well_and_what_does_not_go_together(host: Host) -> None:
+def test_success_and_conflicting_options(host: Host) -> None:
     host.manager().answers["TestService"] = [answered(NAME, ADDRESS, TASK, PUBLISHED)]
     result = host.swarmnet("connectivity", "test", "--service", "web", "--port", "80")
-    assert (result.status, "web answers on all ways from 2 nodes." in result.out) == (0, True)
+    assert (result.status, "web is reachable on all paths from 2 nodes." in result.out) == (0, True)
     assert host.swarmnet("connectivity", "test", "--service", "web", "net").status == 1
     assert host.swarmnet("connectivity", "test", "--port", "80").status == 1
 
 
-def test_nothing_is_said_of_ways_that_no_node_tried(host: Host) -> None:
+def test_no_success_is_reported_if_no_node_responded(host: Host) -> None:
     silent = health.NodeHops(hostname="w1", error="it has no session with the managers")
     answer = control.TestServiceResponse(nodes=[silent], tasks=1, tried=1)
     host.manager().answers["TestService"] = [answer]
     result = host.swarmnet("connectivity", "test", "--service", "web")
-    assert (result.status, "answers" in result.out) == (2, False)
-    assert "w1 did not answer: it has no session" in result.err
+    assert (result.status, "is reachable" in result.out) == (2, False)
+    assert "w1 did not respond: it has no session" in result.err

@@ -1,4 +1,4 @@
-"""What the dashboard tells a browser, of swarms of any size; and whom it tells anything at all."""
+"""Tests of the dashboard's view, server and reader."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def kernel(of: Snapshot, node: str) -> encryption.NodeEncryption:
 
 
 @pytest.mark.slow
-def test_of_300_nodes_whose_tunnels_are_all_alike_each_network_takes_one_line() -> None:
+def test_uniform_mesh_of_300_nodes_is_one_entry_per_network() -> None:
     dashboard = shown(snapshot(300))
     assert {each["state"] for each in dashboard["remarks"]} == {"ok"}
     assert [each["name"] for each in dashboard["nodes"]][:6] == ["m1", "m2", "m3", "w1", "w2", "w3"]
@@ -80,7 +80,7 @@ def test_only_the_tunnel_that_an_end_cannot_decrypt_is_broken() -> None:
 
 
 def in_sums(of: Snapshot) -> control.GetEncryptionResponse:
-    """As managers tell it when they are asked for sums."""
+    """Return the snapshot's encryption state as the managers return it for a `summed` request."""
     answer = control.GetEncryptionResponse()
     answer.CopyFrom(of.encryption)
     for node in answer.nodes:
@@ -90,7 +90,7 @@ def in_sums(of: Snapshot) -> control.GetEncryptionResponse:
     return answer
 
 
-def test_tunnels_are_looked_at_one_by_one_only_where_sums_do_not_add_up() -> None:
+def test_tunnel_details_are_needed_only_for_incomplete_networks() -> None:
     swarm = snapshot(30)
     sums = in_sums(swarm)
     assert incomplete_networks(swarm.swarm.keys, sums) == []
@@ -103,7 +103,7 @@ def test_tunnels_are_looked_at_one_by_one_only_where_sums_do_not_add_up() -> Non
     assert shown(replace(swarm, encryption=whole))["meshes"] == shown(swarm)["meshes"]
 
 
-def test_sums_that_do_not_add_up_prove_nothing_when_a_node_tells_no_more() -> None:
+def test_incomplete_network_without_details_is_broken() -> None:
     swarm = snapshot(4)
     network = kernel(swarm, "w1").networks[0].network_id
     sums = with_details(in_sums(swarm), control.GetEncryptionResponse(), [network])
@@ -113,7 +113,7 @@ def test_sums_that_do_not_add_up_prove_nothing_when_a_node_tells_no_more() -> No
     assert first["state"] == "broken"
 
 
-def test_tunnels_of_a_node_without_guards_are_broken_and_of_a_silent_one_unknown() -> None:
+def test_tunnels_are_broken_without_policies_and_unknown_without_a_response() -> None:
     swarm = snapshot(4)
     kernel(swarm, "w1").networks[0].guarded = False
     kernel(swarm, "w4").error = "it has no session with the managers"
@@ -131,7 +131,7 @@ def test_tunnels_of_a_node_without_guards_are_broken_and_of_a_silent_one_unknown
     }
 
 
-def test_a_rotation_has_its_step_its_stragglers_by_name_and_until_when_they_are_waited_for() -> None:
+def test_rotation_shows_its_phase_pending_nodes_and_deadline() -> None:
     swarm = snapshot(3)
     key = swarm.swarm.keys[1]
     key.scope.phase, key.scope.reason = types.ROTATION_PHASE_PREPARE, "requested"
@@ -149,17 +149,17 @@ def test_a_rotation_has_its_step_its_stragglers_by_name_and_until_when_they_are_
     assert {each["state"] for each in shown(swarm)["remarks"]} == {"ok"}
 
 
-def test_a_lost_node_is_down_with_the_reason_and_so_is_a_manager_that_raft_does_not_reach() -> None:
+def test_lost_worker_and_unreachable_manager_are_down_with_a_reason() -> None:
     swarm = snapshot(3)
     lost = swarm.swarm.nodes[4].node
     lost.state, lost.message = types.NODE_STATE_DOWN, "heartbeat failure"
     swarm.swarm.raft.members[2].reachable = False
     nodes = {each["name"]: (each["state"], each["why"]) for each in shown(swarm)["nodes"]}
     assert (nodes["w2"], nodes["w1"]) == (("down", "heartbeat failure"), ("ready", ""))
-    assert nodes["m3"] == ("down", "the other managers do not reach it")
+    assert nodes["m3"] == ("down", "unreachable from the other managers")
 
 
-def test_environments_and_arguments_of_tasks_are_not_in_it() -> None:
+def test_view_omits_environment_and_arguments() -> None:
     swarm = snapshot(3)
     assert any("hunter2" in str(each.spec) for each in swarm.tasks)
     assert "hunter2" not in json.dumps(shown(swarm))
@@ -169,39 +169,39 @@ def test_environments_and_arguments_of_tasks_are_not_in_it() -> None:
 
 
 def service(of: Snapshot, name: str) -> Service:
-    """Parts of a snapshot are known again, so tasks that were changed here are others."""
+    """Return a service's entry. The task list is copied, because the view caches by identity."""
     services = shown(replace(of, tasks=list(of.tasks)))["services"]
     return next(each for each in services if each["name"] == name)
 
 
-def test_a_service_is_told_as_lists_have_it_without_digests_of_what_is_inside() -> None:
+def test_service_entry_matches_service_ls() -> None:
     web = service(snapshot(6), "web")
     assert (web["replicas"], web["mode"], web["image"]) == ("6/6", "replicated", "nginx:1.27")
-    assert (web["ports"], web["state"], web["troubles"]) == (["8080→80"], "ok", [])
+    assert (web["ports"], web["state"], web["problems"]) == (["8080→80"], "ok", [])
 
 
-def test_a_service_whose_published_port_nobody_listens_on_says_so() -> None:
-    """It is well all the same, as for `swarmnet status`: it may listen later."""
+def test_port_without_a_listener_is_a_hint() -> None:
+    """As in `swarmnet status`, the service stays healthy, because it may listen later."""
     swarm = snapshot(6)
     swarm.swarm.services[0].hints.append("nothing listens on 80/tcp,\x1b which it publishes")
     web = service(swarm, "web")
     assert (web["state"], web["hints"]) == ("ok", ["nothing listens on 80/tcp,\\x1b which it publishes"])
 
 
-def test_a_service_that_fails_again_and_again_is_first_with_its_last_error_and_its_restarts() -> None:
+def test_crash_looping_service_is_listed_first_with_errors_and_restarts() -> None:
     swarm = snapshot(6)
     crash(swarm, "web", 5, "exit status 3\u202e")
     services = shown(swarm)["services"]
     assert [each["name"] for each in services] == ["web", "api", "cache", "jobs"]
     web = services[0]
     assert (web["state"], web["replicas"]) == ("broken", "5/6")
-    assert [each["message"] for each in web["troubles"]] == ["exit status 3\\u202e"] * 3
-    assert (web["troubles"][0]["node"], NOW_S - web["troubles"][0]["at"]) == ("w1", 3)
+    assert [each["message"] for each in web["problems"]] == ["exit status 3\\u202e"] * 3
+    assert (web["problems"][0]["node"], NOW_S - web["problems"][0]["at"]) == ("w1", 3)
     assert (sum(web["restarts"]), web["restarts"][-1]) == (5, 0)
     assert sum(web["restarts"][-5:]) == 5
 
 
-def test_a_service_whose_tasks_all_run_again_is_warned_of_for_a_while_and_then_is_well() -> None:
+def test_recovered_service_is_a_warning_for_a_while() -> None:
     swarm = snapshot(6)
     crash(swarm, "web", 1, "exit status 3")
     swarm.swarm.services[0].running += 1
@@ -211,7 +211,7 @@ def test_a_service_whose_tasks_all_run_again_is_warned_of_for_a_while_and_then_i
     assert service(swarm, "web")["state"] == "ok"
 
 
-def test_tasks_that_are_on_their_way_are_no_trouble_until_something_keeps_them() -> None:
+def test_pending_task_is_a_problem_only_after_the_grace_period() -> None:
     swarm = snapshot(6)
     task = swarm.tasks[0]
     task.state, task.message = types.TASK_STATE_PENDING, "no node has the image"
@@ -222,7 +222,7 @@ def test_tasks_that_are_on_their_way_are_no_trouble_until_something_keeps_them()
     assert service(swarm, "web")["state"] == "broken"
 
 
-def test_restarts_are_counted_once_and_those_that_managers_forgot_stay() -> None:
+def test_restarts_are_counted_once_and_outlive_task_history() -> None:
     ended = [
         types.Task(meta=sample_swarm.meta(f"t{i}"), service_id="web", state=state, state_at=stamp(NOW_S))
         for i, state in enumerate([types.TASK_STATE_FAILED, types.TASK_STATE_SHUTDOWN])
@@ -237,7 +237,7 @@ def test_restarts_are_counted_once_and_those_that_managers_forgot_stay() -> None
 # --- hosts
 
 
-def test_of_each_host_is_told_what_is_in_use_and_its_manager_has_the_same() -> None:
+def test_host_usage_is_shown_for_the_worker_and_its_manager() -> None:
     swarm = snapshot(3)
     swarm.swarm.nodes[3].node.host_manager_id = "m1-id"
     hosts = shown(swarm)["hosts"]
@@ -249,20 +249,20 @@ def test_of_each_host_is_told_what_is_in_use_and_its_manager_has_the_same() -> N
     assert first["w1-id"]["cpu"] is None
 
 
-def test_a_worker_of_an_earlier_release_tells_nothing_of_its_host() -> None:
+def test_worker_without_usage_data_is_omitted() -> None:
     swarm = snapshot(3)
     swarm.health.nodes[0].ClearField("use")
     assert "w1-id" not in shown(swarm)["hosts"]
 
 
-# --- what goes wrong, over time
+# --- error counters
 
 
 def grown(history: History, name: str) -> list[int]:
     return next(each["grown"] for each in history.gauges()["gauges"] if each["name"] == name)
 
 
-def test_gauges_count_what_came_since_the_last_reading_whatever_becomes_of_sas_and_nodes() -> None:
+def test_counters_survive_sa_replacement_and_unresponsive_nodes() -> None:
     swarm, history = snapshot(3), History()
     inbound = kernel(swarm, "w1").networks[0].tunnels[0].inbound
     inbound.replayed = 5
@@ -279,17 +279,17 @@ def test_gauges_count_what_came_since_the_last_reading_whatever_becomes_of_sas_a
     assert grown(history, "Calls refused") == [0, 0, 4, 0, 0]
 
 
-# --- who is told
+# --- access control
 
 
 @pytest.fixture
 def server() -> Iterator[Server]:
     stream = Stream(lambda _: None)
     stream.show(shown(snapshot(3)))
-    with Server(0, SecretBytes(TOKEN.encode()), stream, TAILS.get) as made:
-        threading.Thread(target=made.serve_forever, args=(0.01,), daemon=True).start()
-        yield made
-        made.shutdown()
+    with Server(0, SecretBytes(TOKEN.encode()), stream, TAILS.get) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.shutdown()
 
 
 def get(server: Server, path: str, **headers: str) -> http.client.HTTPResponse:
@@ -298,7 +298,7 @@ def get(server: Server, path: str, **headers: str) -> http.client.HTTPResponse:
     return connection.getresponse()
 
 
-def test_the_stream_is_for_who_has_the_token(server: Server) -> None:
+def test_stream_requires_the_token(server: Server) -> None:
     for headers in (
         {},
         {"Authorization": "Bearer "},
@@ -313,7 +313,7 @@ def test_the_stream_is_for_who_has_the_token(server: Server) -> None:
         assert [answer.readline(), answer.readline()] == [b"\n", b"event: remarks\n"]
 
 
-def test_what_a_task_wrote_is_for_who_has_the_token_too(server: Server) -> None:
+def test_task_log_requires_the_token(server: Server) -> None:
     with get(server, "/log?task=web1") as refused:
         assert (refused.status, b"listening" in refused.read()) == (403, False)
     known = {"Authorization": f"Bearer {TOKEN}"}
@@ -325,12 +325,12 @@ def test_what_a_task_wrote_is_for_who_has_the_token_too(server: Server) -> None:
 
 
 @pytest.mark.parametrize("path", ["/", "/stream", "/log"])
-def test_a_site_whose_name_was_pointed_at_this_machine_gets_nothing(server: Server, path: str) -> None:
+def test_foreign_host_header_is_rejected(server: Server, path: str) -> None:
     with get(server, path, Host="evil.example:80", Authorization=f"Bearer {TOKEN}") as answer:
         assert answer.status == 421
 
 
-def test_the_page_runs_nothing_but_its_own_files_and_no_others_are_served(server: Server) -> None:
+def test_page_has_a_strict_csp_and_only_its_files_are_served(server: Server) -> None:
     with get(server, "/", Host="localhost:8377") as page:
         assert page.status == 200
         assert "default-src 'none'; script-src 'self'" in str(page.getheader("Content-Security-Policy"))
@@ -340,20 +340,20 @@ def test_the_page_runs_nothing_but_its_own_files_and_no_others_are_served(server
             assert answer.status == 404
 
 
-# --- what is asked
+# --- the reader
 
 
-class MadeUpClient(Client):
-    """Answers as the sample swarm does, until it is lost."""
+class FakeClient(Client):
+    """A client that serves the sample swarm, or fails while `lost` is set."""
 
     def __init__(self) -> None:
         super().__init__(["nobody:1"])
-        self.answers = {name: said[0] for name, said in sample_swarm.answers().items()}
+        self.answers = {name: scripted[0] for name, scripted in sample_swarm.answers().items()}
         self.changes: asyncio.Queue[control.WatchEvent] = asyncio.Queue()
         self.lost = False
         self.called: set[str] = set()
         self.written: list[types.LogLine] = []
-        self.asked = control.ServiceLogsRequest()
+        self.last_request = control.ServiceLogsRequest()
 
     async def invoke(self, rpc: Rpc[Q, A], request: Q, timeout_s: float | None = None) -> A:
         if self.lost:
@@ -363,7 +363,7 @@ class MadeUpClient(Client):
 
     async def stream(self, rpc: Any, request: Any) -> AsyncGenerator[Any]:
         assert rpc.name == "ServiceLogs"
-        self.asked = request
+        self.last_request = request
         yield control.ServiceLogsPiece(lines=self.written, warnings=["w2 does not answer"])
 
     async def watch(self, *kinds: int, after: int = 0) -> AsyncGenerator[control.WatchEvent]:
@@ -372,8 +372,8 @@ class MadeUpClient(Client):
             yield await self.changes.get()
 
 
-async def test_changes_are_shown_as_the_watch_tells_and_so_is_that_nobody_answers_any_more() -> None:
-    client = MadeUpClient()
+async def test_reader_follows_changes_and_reports_connection_loss() -> None:
+    client = FakeClient()
     views: asyncio.Queue[Any] = asyncio.Queue()
     reader = Reader(client, views.put_nowait, lambda: NOW_S)
 
@@ -399,13 +399,13 @@ async def test_changes_are_shown_as_the_watch_tells_and_so_is_that_nobody_answer
 
 
 def may_read(rpc: str) -> bool:
-    """Whether a client with a read-only certificate may call it."""
+    """Report whether a client with a read-only certificate may call the rpc."""
     method = control.DESCRIPTOR.services_by_name["Control"].methods_by_name[rpc]
     return method.GetOptions().Extensions[options_pb2.roles].reader
 
 
-async def test_the_last_lines_of_a_task_are_whole_bounded_and_command_nothing() -> None:
-    client = MadeUpClient()
+async def test_task_log_lines_are_joined_truncated_and_escaped() -> None:
+    client = FakeClient()
     client.written = [
         types.LogLine(data=b"\x1b[31mred\x1b[0m <b>\r"),
         types.LogLine(data=b"begun, ", continued=True),
@@ -421,8 +421,8 @@ async def test_the_last_lines_of_a_task_are_whole_bounded_and_command_nothing() 
     assert len((await tail(client, "t1"))["lines"]) == 40
 
 
-async def test_only_the_log_of_a_task_that_was_told_of_is_asked_for() -> None:
-    client = MadeUpClient()
+async def test_log_is_fetched_only_for_a_known_task() -> None:
+    client = FakeClient()
     views: asyncio.Queue[Any] = asyncio.Queue()
     reader = Reader(client, views.put_nowait, lambda: NOW_S)
     running = asyncio.create_task(reader.run())
@@ -431,7 +431,7 @@ async def test_only_the_log_of_a_task_that_was_told_of_is_asked_for() -> None:
         while not (await views.get())["services"]:
             pass
     assert await reader.tail("t1new") is not None
-    assert client.asked.ref == "t1new" + "0" * 20
+    assert client.last_request.ref == "t1new" + "0" * 20
     for ref in ("web", "t1", ""):
         assert await reader.tail(ref) is None
     running.cancel()

@@ -1,4 +1,4 @@
-"""What the demo's capture calls ESP, plaintext or neither, and the packets that it injects."""
+"""Tests of the demo's packet classification and injected packets."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def udp(port: int, payload: bytes = b"x") -> bytes:
         (b"short", 0, 0, 0),
     ],
 )
-def test_counts_each_frame_for_what_it_is(seen: bytes, esp: int, plaintext: int, marked: int) -> None:
+def test_frames_are_classified(seen: bytes, esp: int, plaintext: int, marked: int) -> None:
     counts = Counts()
     counts.add(seen)
     assert (counts.esp, counts.plaintext, counts.marked) == (esp, plaintext, marked)

@@ -1,4 +1,4 @@
-"""docker's clients are answered as by an engine that is a manager of its swarm."""
+"""Tests that the Engine API responds like a Docker engine that is a swarm manager."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def docker() -> AsyncIterator[Docker]:
         yield docker
 
 
-async def test_the_first_questions(docker: Docker) -> None:
+async def test_ping_info_and_version(docker: Docker) -> None:
     ping = await docker.get("/_ping")
     info = await docker.get("/v1.41/info")
 
@@ -43,8 +43,8 @@ async def test_the_first_questions(docker: Docker) -> None:
     assert (await docker.get("/version")).body["MinAPIVersion"] == "1.24"
 
 
-async def test_networks_come_and_go(docker: Docker) -> None:
-    made = await docker.post(
+async def test_network_life_cycle(docker: Docker) -> None:
+    created = await docker.post(
         "/v1.41/networks/create", {"Name": "mine", "Driver": "overlay", "Options": {"encrypted": ""}}
     )
     shown = await docker.get("/networks/mine")
@@ -53,7 +53,7 @@ async def test_networks_come_and_go(docker: Docker) -> None:
     gone = await docker.delete("/networks/mine")
     missing = await docker.get("/networks/mine")
 
-    assert (made.status, made.body) == (201, {"Id": shown.body["Id"], "Warning": ""})
+    assert (created.status, created.body) == (201, {"Id": shown.body["Id"], "Warning": ""})
     assert shown.body["Options"]["encrypted"] == ""
     assert (again.status, again.body["message"].splitlines()[0]) == (
         409,
@@ -64,7 +64,7 @@ async def test_networks_come_and_go(docker: Docker) -> None:
     assert (missing.status, missing.body) == (404, {"message": "network mine not found"})
 
 
-async def test_nodes_are_changed_in_the_version_that_was_read(docker: Docker) -> None:
+async def test_node_update_requires_the_current_version(docker: Docker) -> None:
     (worker,) = (await docker.get("/nodes", filters='{"name":{"w1":true}}')).body
     path, version = f"/nodes/{worker['ID']}/update", str(worker["Version"]["Index"])
     spec = worker["Spec"] | {"Labels": {"zone": "a"}, "Availability": "drain"}
@@ -93,32 +93,32 @@ async def test_nodes_are_changed_in_the_version_that_was_read(docker: Docker) ->
         ("/networks?filters=nonsense", 400, "invalid JSON"),
     ],
 )
-async def test_refusals_are_the_engine_s(docker: Docker, path: str, status: int, says: str) -> None:
+async def test_errors_match_the_engines(docker: Docker, path: str, status: int, says: str) -> None:
     answer = await docker.get(path)
     assert (answer.status, answer.headers["Content-Type"]) == (status, "application/json")
     assert answer.body["message"].startswith(says)
 
 
-async def test_a_page_that_cannot_be_put_is_none(docker: Docker) -> None:
+async def test_unsupported_method_is_404(docker: Docker) -> None:
     async with docker.http.put("/networks") as answer:
         assert (answer.status, await answer.json()) == (404, {"message": "page not found"})
 
 
-def test_a_socket_is_open_to_its_owner_alone_and_never_taken_from_another(tmp_path: Path) -> None:
+def test_unix_socket_is_private_and_never_replaces_another_file(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     with unix_socket(str(path)):
         assert path.stat().st_mode & 0o777 == 0o600
-        with pytest.raises(FailedPrecondition, match="another process listens"), unix_socket(str(path)):
+        with pytest.raises(FailedPrecondition, match="another process is listening"), unix_socket(str(path)):
             pass
     assert not path.exists()
     path.write_text("mine")
-    with pytest.raises(FailedPrecondition, match="no socket"), unix_socket(str(path)):
+    with pytest.raises(FailedPrecondition, match="is not a socket"), unix_socket(str(path)):
         pass
     assert path.read_text() == "mine"
 
 
 def web(**container: object) -> dict[str, Any]:
-    """As docker's client sends a service; without an image the managers have to look for."""
+    """Return a service spec as docker's client sends it, using the `host` image."""
     return {
         "Name": "shop",
         "Labels": {"com.docker.stack.namespace": "st"},
@@ -131,8 +131,8 @@ def web(**container: object) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_socket_of_systemds_is_served_and_stays(tmp_path: Path) -> None:
-    """Tasks that have it mounted would not see a new one."""
+def test_systemd_socket_is_served_and_not_removed(tmp_path: Path) -> None:
+    """Tasks that mount the socket would not see a new one."""
     own, theirs = tmp_path / "own.sock", tmp_path / "docker.sock"
     with unix_socket(str(theirs)) as listening:
         serve = f'exec "$0" -H unix:///none docker-api --engine "" --listen unix://{own}'
@@ -140,29 +140,29 @@ def test_a_socket_of_systemds_is_served_and_stays(tmp_path: Path) -> None:
         argv = ["bash", "-c", handed, SWARMNET]
         with subprocess.Popen(argv, pass_fds=[listening.fileno()], stdout=subprocess.PIPE) as process:
             assert process.stdout is not None
-            said = [process.stdout.readline().decode() for _ in range(2)]
+            printed = [process.stdout.readline().decode() for _ in range(2)]
             with socket.socket(socket.AF_UNIX) as client:
                 client.settimeout(TIMEOUT_S)
                 client.connect(str(theirs))
                 client.sendall(b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n")
                 assert client.recv(100).startswith(b"HTTP/1.1 200 OK")
             process.terminate()
-        assert said == [f"unix://{own}\n", f"unix://{theirs}\n"]
+        assert printed == [f"unix://{own}\n", f"unix://{theirs}\n"]
         assert (process.returncode, own.exists(), theirs.exists()) == (0, False, True)
 
 
-async def test_two_gateways_tell_the_spec_that_one_was_given(docker: Docker) -> None:
-    made = await docker.post("/v1.41/services/create", web(Args=["sleep", "9"], Init=False))
+async def test_another_gateway_returns_the_spec_as_submitted(docker: Docker) -> None:
+    created = await docker.post("/v1.41/services/create", web(Args=["sleep", "9"], Init=False))
     async with serving(docker.store) as another:
         service = (await another.get("/services/shop")).body
 
-    assert (made.status, made.body) == (201, {"ID": service["ID"]})
+    assert (created.status, created.body) == (201, {"ID": service["ID"]})
     container = {"Image": "host:latest", "Args": ["sleep", "9"], "Init": False, "Isolation": "default"}
     assert service["Spec"]["TaskTemplate"]["ContainerSpec"] == container
     assert service["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "net-front"}]
 
 
-async def test_the_routing_mesh_is_no_service(docker: Docker) -> None:
+async def test_routing_mesh_service_is_hidden(docker: Docker) -> None:
     ports = {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
     assert (await docker.post("/services/create", web() | ports)).status == 201
     own = [each.meta.id for each in docker.store.state.all(types.Service) if each.spec.mesh]
@@ -172,7 +172,7 @@ async def test_the_routing_mesh_is_no_service(docker: Docker) -> None:
     assert docker.store.state.get(types.Service, own[0]) is not None
 
 
-async def test_a_service_that_somebody_changes_otherwise_is_told_as_it_is(docker: Docker) -> None:
+async def test_service_updated_over_grpc_shows_its_current_spec(docker: Docker) -> None:
     await docker.post("/services/create", web(Env=["A=1"]))
     swarm = docker.swarm
     now = (await swarm.GetService(control.GetRequest(ref="shop"))).service.spec
@@ -185,7 +185,7 @@ async def test_a_service_that_somebody_changes_otherwise_is_told_as_it_is(docker
     assert service["PreviousSpec"]["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1"]
 
 
-async def test_an_update_is_of_the_version_that_was_read_and_can_be_taken_back(docker: Docker) -> None:
+async def test_service_update_and_rollback_require_the_current_version(docker: Docker) -> None:
     await docker.post("/services/create", web())
     read = (await docker.get("/services/shop")).body
     spec, version = read["Spec"], str(read["Version"]["Index"])
@@ -220,17 +220,17 @@ async def test_an_update_is_of_the_version_that_was_read_and_can_be_taken_back(d
         ({"Mode": {"GlobalJob": {}}, "UpdateConfig": {"Parallelism": 2}}, 400, "a job has no update policy"),
     ],
 )
-async def test_services_that_cannot_be(
+async def test_invalid_services_are_refused(
     docker: Docker, change: dict[str, Any], status: int, says: str
 ) -> None:
     answer = await docker.post("/services/create", web() | change)
     assert (answer.status, answer.body["message"][: len(says)]) == (status, says)
 
 
-async def test_a_second_deploy_keeps_secrets_and_configs_and_refuses_other_data(docker: Docker) -> None:
+async def test_redeploy_keeps_secrets_and_configs_and_refuses_changed_data(docker: Docker) -> None:
     for noun in ("secrets", "configs"):
         spec = {"Name": "key", "Labels": {"a": "1"}, "Data": "dm0K"}
-        made = await docker.post(f"/{noun}/create", spec)
+        created = await docker.post(f"/{noun}/create", spec)
         (read,) = (await docker.get(f"/{noun}", filters='{"name":{"key":true}}')).body
         path, version = f"/{noun}/{read['ID']}/update", str(read["Version"]["Index"])
         same = await docker.post(path, spec | {"Labels": {"a": "2"}}, version=version)
@@ -238,7 +238,7 @@ async def test_a_second_deploy_keeps_secrets_and_configs_and_refuses_other_data(
         now = (await docker.get(f"/{noun}/key")).body
         other = await docker.post(path, spec | {"Data": "eA=="}, version=str(now["Version"]["Index"]))
 
-        assert (made.status, made.body, same.status, late.status) == (201, {"ID": read["ID"]}, 200, 500)
+        assert (created.status, created.body, same.status, late.status) == (201, {"ID": read["ID"]}, 200, 500)
         assert (other.status, other.body["message"].splitlines()[0]) == (
             400,
             "only updates to Labels are allowed",
@@ -249,7 +249,7 @@ async def test_a_second_deploy_keeps_secrets_and_configs_and_refuses_other_data(
         assert (await docker.delete(f"/{noun}/key")).status == 204
 
 
-async def test_secrets_and_configs_are_templates_for_ever(docker: Docker) -> None:
+async def test_templating_of_secrets_and_configs_is_immutable(docker: Docker) -> None:
     for noun in ("secrets", "configs"):
         spec = {"Name": "key", "Labels": {}, "Data": "dm0K", "Templating": {"Name": "golang"}}
         await docker.post(f"/{noun}/create", spec)
@@ -262,12 +262,12 @@ async def test_secrets_and_configs_are_templates_for_ever(docker: Docker) -> Non
         assert (plain.status, same.status) == (400, 200)
 
 
-async def test_bad_data_is_not_repeated(docker: Docker) -> None:
+async def test_invalid_secret_data_is_not_echoed(docker: Docker) -> None:
     answer = await docker.post("/secrets/create", {"Name": "key", "Data": "s3cret!"})
     assert (answer.status, answer.body) == (400, {"message": "Data is not base64"})
 
 
-async def test_tasks_of_one_service_are_all_that_is_asked_for(docker: Docker) -> None:
+async def test_task_list_fetches_only_the_filtered_service(docker: Docker) -> None:
     docker.swarm.asked.clear()
     answer = await docker.get("/tasks", filters='{"service":{"web":true},"_up-to-date":{"true":true}}')
     missing = await docker.get("/tasks", filters='{"service":["nothere"]}')
@@ -280,8 +280,8 @@ async def test_tasks_of_one_service_are_all_that_is_asked_for(docker: Docker) ->
     ]
 
 
-async def test_the_routing_mesh_s_network_can_be_made_anew(docker: Docker) -> None:
-    """Docker's manual does so to give it another subnet."""
+async def test_ingress_network_can_be_recreated(docker: Docker) -> None:
+    """Docker's manual does this to change its subnet."""
     ports = {"EndpointSpec": {"Ports": [{"TargetPort": 80}]}}
     shop = {"Name": "shop", "TaskTemplate": {"ContainerSpec": {"Image": "host"}}} | ports
     assert (await docker.post("/services/create", shop)).status == 201
@@ -296,8 +296,8 @@ async def test_the_routing_mesh_s_network_can_be_made_anew(docker: Docker) -> No
     assert "ingress" not in {each["Name"] for each in (await docker.get("/networks")).body}
 
 
-async def test_who_waits_for_a_job_finds_its_slots_from_0_on() -> None:
-    """Docker's client looks at as many slots as there are, the first one being 0."""
+async def test_waiting_client_sees_job_slots_numbered_from_0() -> None:
+    """Docker's client expects a job's slots to start at 0."""
     job = service("job", 2, mode=types.SERVICE_MODE_REPLICATED_JOB)
     tasks = [
         types.Task(
@@ -315,15 +315,15 @@ async def test_who_waits_for_a_job_finds_its_slots_from_0_on() -> None:
         awaited = await docker.get("/tasks", filters='{"service":{"job":true},"_up-to-date":{"true":true}}')
         listed = await docker.get("/tasks", filters='{"service":{"job":true}}')
     assert {each.get("Slot", 0) for each in awaited.body} == {0, 1}
-    assert {each["Slot"] for each in listed.body} == {1, 2}  # as `swarmnet exec job.1` has it
+    assert {each["Slot"] for each in listed.body} == {1, 2}  # as in `swarmnet exec job.1`
 
 
-async def test_a_round_of_a_client_that_waits_is_four_calls(
+async def test_one_poll_of_a_waiting_client_makes_four_calls(
     docker: Docker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It asks all the time: bench/docker_api.py measures what that costs a manager."""
+    """Waiting clients poll constantly. bench/docker_api.py measures the cost to a manager."""
     monkeypatch.setattr("swarmnet.cli.docker_api.tasks._PAUSE_S", 0)
-    for _ in range(2):  # the first one also asks for what never changes
+    for _ in range(2):  # the first round also fills the caches
         docker.swarm.asked.clear()
         await docker.get("/services/web", insertDefaults="false")
         await docker.get("/tasks", filters='{"service":{"web":true},"_up-to-date":{"true":true}}')
@@ -332,13 +332,13 @@ async def test_a_round_of_a_client_that_waits_is_four_calls(
     assert calls == ["GetService", "ListServices", "ListTasks", "ListNodes"]
 
 
-async def test_who_waits_for_a_service_is_answered_after_a_pause(
+async def test_waiting_client_is_answered_after_a_delay(
     docker: Docker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paused = []
 
     async def pause(seconds: float) -> None:
-        if seconds:  # aiohttp's are of none
+        if seconds:  # aiohttp itself sleeps for 0 s
             paused.append(seconds)
 
     monkeypatch.setattr("asyncio.sleep", pause)
@@ -348,13 +348,13 @@ async def test_who_waits_for_a_service_is_answered_after_a_pause(
     assert len(paused) == 1
 
 
-async def test_logs_want_a_stream(docker: Docker) -> None:
+async def test_logs_require_stdout_or_stderr(docker: Docker) -> None:
     answer = await docker.get("/services/web/logs")
     assert (answer.status, "choose at least one stream" in answer.body["message"]) == (400, True)
     assert (await docker.get("/services/nothere/logs", stdout="1")).status == 404
 
 
-async def test_the_swarm_s_settings_are_changed_as_a_whole(docker: Docker) -> None:
+async def test_swarm_update_applies_the_whole_spec(docker: Docker) -> None:
     read = (await docker.get("/swarm")).body
     spec, version = read["Spec"], str(read["Version"]["Index"])
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 2
@@ -373,11 +373,11 @@ async def test_the_swarm_s_settings_are_changed_as_a_whole(docker: Docker) -> No
     assert (await docker.get("/swarm/unlockkey")).body == {"UnlockKey": ""}
 
 
-async def test_whoever_asks_for_info_hears_soon_that_no_manager_answers(
+async def test_info_uses_a_short_timeout_and_reports_the_error(
     docker: Docker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def be_silent(rpc: object, request: object, timeout_s: float | None) -> None:
-        assert timeout_s is not None  # else as long as for a change
+        assert timeout_s is not None  # the default would be the long timeout for changes
         raise Unavailable("nobody is there")
 
     monkeypatch.setattr(docker.swarm, "invoke", be_silent)
@@ -386,12 +386,12 @@ async def test_whoever_asks_for_info_hears_soon_that_no_manager_answers(
     assert (answer.status, swarm["LocalNodeState"], swarm["Error"]) == (200, "error", "nobody is there")
 
 
-async def test_other_hosts_daemons_are_left_alone(docker: Docker) -> None:
+async def test_swarm_init_is_refused_with_remote_managers(docker: Docker) -> None:
     answer = await docker.post("/swarm/init", {"ListenAddr": "0.0.0.0:2377", "SubnetSize": 24})
     assert answer.status == 503
 
 
-async def test_a_read_only_socket_changes_nothing_and_tells_no_secret(docker: Docker) -> None:
+async def test_read_only_mode_refuses_changes_and_hides_secrets(docker: Docker) -> None:
     driver = {"Name": "local", "Options": {"type": "cifs", "device": "//s/d", "o": "password=hunter2"}}
     mount = {"Type": "volume", "Target": "/x", "VolumeOptions": {"DriverConfig": driver}}
     await docker.post("/services/create", web(Env=["PASSWORD=hunter2"], Args=["sleep", "9"], Mounts=[mount]))

@@ -1,4 +1,4 @@
-"""What is not the swarm's goes to the host's engine, byte for byte; this one is made up here."""
+"""Tests of forwarding to the local Docker engine, using a fake engine."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from swarmnet.client.client import Client
 from swarmnet.core.errors import DeadlineExceeded, NotAManager
 
 LOCAL = {"Name": "mine", "Id": "f" * 64, "Scope": "local", "Driver": "bridge", "Labels": {}}
-SHOWN = LOCAL | {"Name": "front", "Driver": "swarmnet"}
-"""A network of the swarm as a worker shows it to the engine."""
+MIRROR = LOCAL | {"Name": "front", "Driver": "swarmnet"}
+"""The worker's mirror of a swarm network in the engine."""
 ANSWERS = {
     "GET /_ping": (200, "OK"),
-    "GET /networks": (200, [LOCAL, SHOWN, {"Name": "old", "Scope": "swarm"}]),
+    "GET /networks": (200, [LOCAL, MIRROR, {"Name": "old", "Scope": "swarm"}]),
     "GET /networks/mine": (200, LOCAL),
     "GET /info": (200, {"Name": "host", "Containers": 7, "Swarm": {"LocalNodeState": "inactive"}}),
     "POST /containers/create": (201, {"Id": "c" * 64, "Warnings": []}),
@@ -38,8 +38,8 @@ ANSWERS = {
 
 
 @dataclass
-class MadeUpEngine:
-    """Answers by `ANSWERS`; what asks to be a stream becomes an echo, once all was said."""
+class FakeEngine:
+    """A fake engine that responds from `ANSWERS`. After an upgrade it returns the input reversed, on EOF."""
 
     path: str
     asked: list[bytes] = field(default_factory=list)
@@ -48,9 +48,9 @@ class MadeUpEngine:
         head = await reader.readuntil(b"\r\n\r\n")
         if b"Upgrade: tcp" in head:
             writer.write(b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
-            said = await reader.read()  # to its end
-            writer.write(said[::-1])
-            self.asked.append(head + said)
+            data = await reader.read()  # until EOF
+            writer.write(data[::-1])
+            self.asked.append(head + data)
         else:
             length = next(
                 (
@@ -78,12 +78,12 @@ class MadeUpEngine:
 
 
 @dataclass
-class Place:
+class Setup:
     path: str
-    engine: MadeUpEngine
+    engine: FakeEngine
 
-    async def say(self, raw: bytes, *, end: bool = False) -> bytes:
-        """All that comes back. `end`: of what is said, by half a close."""
+    async def send_raw(self, raw: bytes, *, end: bool = False) -> bytes:
+        """Send raw bytes, with a half-close if `end` is set, and return the whole response."""
         reader, writer = await asyncio.open_unix_connection(self.path)
         writer.write(raw)
         if end:
@@ -96,7 +96,7 @@ class Place:
     async def ask(self, method: str, path: str, document: object = None) -> tuple[int, object]:
         body = json.dumps(document).encode() if document is not None else b""
         head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
-        status_line, _, answer = (await self.say(head.encode() + body)).partition(b"\r\n\r\n")
+        status_line, _, answer = (await self.send_raw(head.encode() + body)).partition(b"\r\n\r\n")
         return int(status_line.split()[1]), json.loads(answer or "null")
 
 
@@ -109,8 +109,8 @@ async def gateway(folder: Path, engine: str) -> AsyncIterator[str]:
             yield path
 
 
-async def test_what_a_lost_client_follows_ends_at_the_engine(tmp_path: Path) -> None:
-    """It may have nothing more to say, and would never hear of it."""
+async def test_client_disconnect_closes_the_engine_connection(tmp_path: Path) -> None:
+    """An idle engine would never notice the disconnect by itself."""
     ended = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -126,56 +126,56 @@ async def test_what_a_lost_client_follows_ends_at_the_engine(tmp_path: Path) -> 
             client.connect(gateway_path)
             client.sendall(b"GET /containers/c/logs?follow=1 HTTP/1.1\r\n\r\n")
             await asyncio.to_thread(select.select, [client], [], [], TIMEOUT_S)
-        async with asyncio.timeout(TIMEOUT_S):  # closed with something unread: that resets the connection
+        async with asyncio.timeout(TIMEOUT_S):  # closing with unread data resets the connection
             await ended.wait()
 
 
 @pytest.fixture
-async def place(tmp_path: Path) -> AsyncIterator[Place]:
-    engine = MadeUpEngine(str(tmp_path / "e.sock"))
+async def setup(tmp_path: Path) -> AsyncIterator[Setup]:
+    engine = FakeEngine(str(tmp_path / "e.sock"))
     server = await asyncio.start_unix_server(engine.serve, engine.path)
     async with server, gateway(tmp_path, engine.path) as path:
-        yield Place(path, engine)
+        yield Setup(path, engine)
 
 
-async def test_what_is_the_engines_arrives_as_it_was_said(place: Place) -> None:
+async def test_engine_request_is_forwarded_unchanged(setup: Setup) -> None:
     head = b"POST /v1.41/build?t=x HTTP/1.1\r\nHost: docker\r\nX-Odd:  \xff \r\nContent-Length: 4"
-    said = head + b"\r\n\r\n\x00\x01\r\n"
-    answer = await place.say(said)
+    data = head + b"\r\n\r\n\x00\x01\r\n"
+    answer = await setup.send_raw(data)
     assert answer.startswith(b"HTTP/1.1 404 X")
-    assert [each.replace(b"Connection: close\r\n", b"") for each in place.engine.asked] == [said]
+    assert [each.replace(b"Connection: close\r\n", b"") for each in setup.engine.asked] == [data]
 
 
-async def test_a_connection_that_becomes_a_stream_goes_both_ways_and_ends_one_by_one(place: Place) -> None:
+async def test_upgraded_connection_is_bidirectional_with_half_close(setup: Setup) -> None:
     head = b"POST /exec/1/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n"
-    said = bytes(range(256)) * 1000
-    answer = await place.say(head + said, end=True)
-    assert place.engine.asked == [head + said]
-    assert answer.partition(b"\r\n\r\n")[2] == said[::-1]
+    data = bytes(range(256)) * 1000
+    answer = await setup.send_raw(head + data, end=True)
+    assert setup.engine.asked == [head + data]
+    assert answer.partition(b"\r\n\r\n")[2] == data[::-1]
 
 
-async def test_clients_speak_what_both_understand(place: Place) -> None:
-    answer = await place.say(b"HEAD /_ping HTTP/1.1\r\nHost: x\r\n\r\n")
+async def test_ping_returns_the_common_api_version(setup: Setup) -> None:
+    answer = await setup.send_raw(b"HEAD /_ping HTTP/1.1\r\nHost: x\r\n\r\n")
     assert b"\r\nApi-Version: 1.41\r\n" in answer
 
 
-async def test_networks_and_info_are_of_both(place: Place) -> None:
-    _, networks = await place.ask("GET", "/networks")
-    _, info = await place.ask("GET", "/info")
+async def test_networks_and_info_merge_swarm_and_engine(setup: Setup) -> None:
+    _, networks = await setup.ask("GET", "/networks")
+    _, info = await setup.ask("GET", "/info")
     assert isinstance(networks, list)
     assert isinstance(info, dict)
     assert [each["Name"] for each in networks] == ["front", "plain", "mine"]
-    assert await place.ask("GET", "/networks/mine") == (200, LOCAL)
+    assert await setup.ask("GET", "/networks/mine") == (200, LOCAL)
     assert (info["Containers"], info["Swarm"]["ControlAvailable"]) == (7, True)
 
 
-async def test_unused_networks_of_both_go_and_one_in_use_is_not_said_to_be_gone(place: Place) -> None:
-    """`front` is in use: the engine, which knows no service, takes away what it was shown of it."""
-    assert await place.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["plain", "mine"]})
+async def test_prune_removes_unused_networks_and_omits_mirrors(setup: Setup) -> None:
+    """`front` is in use by a service. The engine prunes its mirror, which must not be reported."""
+    assert await setup.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["plain", "mine"]})
 
 
-async def test_an_error_of_one_network_keeps_no_other(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    await place.ask("POST", "/networks/create", {"Name": "new", "Driver": "overlay"})
+async def test_prune_continues_after_an_error(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    await setup.ask("POST", "/networks/create", {"Name": "new", "Driver": "overlay"})
     remove = Straight.invoke
 
     async def invoke(self: Straight, rpc: Any, request: Any, timeout_s: float | None = None) -> Any:
@@ -184,20 +184,20 @@ async def test_an_error_of_one_network_keeps_no_other(place: Place, monkeypatch:
         return await remove(self, rpc, request, timeout_s)
 
     monkeypatch.setattr(Straight, "invoke", invoke)
-    assert await place.ask("POST", "/networks/prune") == (500, {"message": "no answer in time"})
-    assert any(b"/networks/prune" in each for each in place.engine.asked)
-    _, left = await place.ask("GET", "/networks")
+    assert await setup.ask("POST", "/networks/prune") == (500, {"message": "no answer in time"})
+    assert any(b"/networks/prune" in each for each in setup.engine.asked)
+    _, left = await setup.ask("GET", "/networks")
     assert [each["Name"] for each in cast("list[dict[str, str]]", left)] == ["front", "plain", "mine"]
 
 
-async def test_an_engine_alone_is_pruned_alone(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`docker system prune` on a host that is in no swarm yet."""
+async def test_prune_without_a_swarm_prunes_the_engine(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`docker system prune` must work on a host that is not in a swarm."""
 
     async def invoke(*_: object) -> None:
         raise NotAManager("in no swarm")
 
     monkeypatch.setattr(Straight, "invoke", invoke)
-    assert await place.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["mine"]})
+    assert await setup.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["mine"]})
 
 
 @pytest.mark.parametrize(
@@ -207,8 +207,10 @@ async def test_an_engine_alone_is_pruned_alone(place: Place, monkeypatch: pytest
         {"image": "nginx", "cmd": ["a b"], "networkingconfig": {"endpointsconfig": {"front": {}}}},
     ],
 )
-async def test_containers_cannot_be_on_the_swarms_networks(place: Place, body: dict[str, object]) -> None:
-    status, answer = await place.ask("POST", "/containers/create", body)
+async def test_containers_are_refused_on_non_attachable_networks(
+    setup: Setup, body: dict[str, object]
+) -> None:
+    status, answer = await setup.ask("POST", "/containers/create", body)
     assert (status, answer) == (
         403,
         {
@@ -217,25 +219,25 @@ async def test_containers_cannot_be_on_the_swarms_networks(place: Place, body: d
             "docker service create --name NAME --network front nginx 'a b'"
         },
     )
-    assert not any(b"/containers" in each for each in place.engine.asked)
+    assert not any(b"/containers" in each for each in setup.engine.asked)
 
 
 @pytest.mark.parametrize("network", ["default", "mine", "container:abc", "nobody-knows"])
-async def test_other_containers_are_the_engines(place: Place, network: str) -> None:
+async def test_other_containers_are_forwarded(setup: Setup, network: str) -> None:
     body = {"Image": "nginx", "HostConfig": {"NetworkMode": network}}
-    assert (await place.ask("POST", "/containers/create", body))[0] == 201
-    assert place.engine.asked[-1].endswith(b"\r\n\r\n" + json.dumps(body).encode())
+    assert (await setup.ask("POST", "/containers/create", body))[0] == 201
+    assert setup.engine.asked[-1].endswith(b"\r\n\r\n" + json.dumps(body).encode())
 
 
-async def test_without_an_engine_it_is_said(tmp_path: Path) -> None:
+async def test_requests_that_need_an_engine_fail_without_one(tmp_path: Path) -> None:
     async with gateway(tmp_path, "") as path:
-        place = Place(path, MadeUpEngine(""))
-        status, answer = await place.ask("GET", "/v1.41/containers/json")
+        setup = Setup(path, FakeEngine(""))
+        status, answer = await setup.ask("GET", "/v1.41/containers/json")
         assert (status, "this needs a Docker engine" in str(answer)) == (503, True)
-        assert (await place.ask("POST", "/containers/create", {"Image": "nginx"}))[0] == 503
-        assert (await place.ask("GET", "/networks/nothere")) == (
+        assert (await setup.ask("POST", "/containers/create", {"Image": "nginx"}))[0] == 503
+        assert (await setup.ask("GET", "/networks/nothere")) == (
             404,
             {"message": "network nothere not found"},
         )
-        assert (await place.say(b"nonsense\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
-        assert (await place.say(b"GET /" + b"x" * 70_000)).startswith(b"HTTP/1.1 400 ")
+        assert (await setup.send_raw(b"nonsense\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
+        assert (await setup.send_raw(b"GET /" + b"x" * 70_000)).startswith(b"HTTP/1.1 400 ")

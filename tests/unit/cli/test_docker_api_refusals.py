@@ -1,4 +1,4 @@
-"""What cannot be done is refused with the engine's status, and in the words by which clients know it."""
+"""Tests that errors have the engine's status codes and the wording that clients match on."""
 
 from __future__ import annotations
 
@@ -73,41 +73,43 @@ async def docker() -> AsyncIterator[Docker]:
         ("/secrets/key/update?version=1", BLOB, 500, "update out of sequence"),
     ],
 )
-async def test_changes(docker: Docker, path: str, body: dict[str, Any], status: int, says: str) -> None:
+async def test_invalid_changes_are_refused(
+    docker: Docker, path: str, body: dict[str, Any], status: int, says: str
+) -> None:
     now = (await docker.get("/services/shop")).body["Version"]["Index"]
     answer = await docker.post(path.replace("NOW", str(now)), body)
     assert (answer.status, says in answer.body["message"]) == (status, True), answer.body
 
 
 @pytest.mark.parametrize("noun", ["service", "task", "node", "network", "secret", "config"])
-async def test_what_is_not_there(docker: Docker, noun: str) -> None:
+async def test_missing_object_is_404(docker: Docker, noun: str) -> None:
     answer = await docker.get(f"/{noun}s/nothere")
     assert (answer.status, answer.body) == (404, {"message": f"{noun} nothere not found"})
 
 
-async def test_a_network_in_use_stays(docker: Docker) -> None:
+async def test_network_in_use_cannot_be_removed(docker: Docker) -> None:
     answer = await docker.delete("/networks/own")
     assert (answer.status, "is in use by service" in answer.body["message"]) == (400, True)
 
 
-async def test_no_service_is_on_its_hosts_own_network(docker: Docker) -> None:
-    """Clients ask for the network first, and `docker stack deploy` does not."""
+async def test_service_cannot_use_the_host_network(docker: Docker) -> None:
+    """Clients usually look the network up first, but `docker stack deploy` does not."""
     template = HOST | {"Networks": [{"Target": "host"}]}
-    asked = await docker.get("/networks/host", scope="swarm")
-    made = await docker.post("/services/create", {"Name": "a", "TaskTemplate": template})
-    assert {asked.status, made.status} == {400}
-    assert made.body == asked.body
-    assert made.body["message"].startswith("no service can be on network host")
+    looked_up = await docker.get("/networks/host", scope="swarm")
+    created = await docker.post("/services/create", {"Name": "a", "TaskTemplate": template})
+    assert {looked_up.status, created.status} == {400}
+    assert created.body == looked_up.body
+    assert created.body["message"].startswith("no service can be on network host")
 
 
-async def test_hints_name_dockers_commands(docker: Docker) -> None:
-    """Who types `docker` may have no `swarmnet` there, and needs none for what docker's client does, too."""
+async def test_hints_use_docker_commands(docker: Docker) -> None:
+    """A user of `docker` may not have `swarmnet` installed."""
     taken = await docker.post("/networks/create", {"Name": "own", "Driver": "overlay"})
     assert taken.body["message"].endswith("or remove it first: `docker network rm own`.")
 
 
 @pytest.mark.parametrize(
-    ("said", "told"),
+    ("original", "expected"),
     [
         (
             'Please use "swarmnet swarm unlock" to unlock it.',
@@ -138,5 +140,5 @@ async def test_hints_name_dockers_commands(docker: Docker) -> None:
         ),
     ],
 )
-def test_a_command_is_dockers_if_docker_has_it(said: str, told: str) -> None:
-    assert in_dockers_words(said) == told
+def test_command_in_a_hint_is_translated_only_if_docker_has_it(original: str, expected: str) -> None:
+    assert in_dockers_words(original) == expected

@@ -1,4 +1,4 @@
-"""`docker swarm join`, `leave` and `info` are for the daemons of the host on which the gateway runs."""
+"""Tests that `docker swarm init`, `join`, `leave` and `info` use the daemons on the gateway's host."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ def host(
 
 
 def daemons(host: Host, *states: str) -> list[FakeSwarm]:
-    """A manager and a worker."""
-    made = [host.manager(), host.worker()]
-    for fake, state in zip(made, states, strict=True):
+    """Start a fake manager and a fake worker in the given states."""
+    fakes = [host.manager(), host.worker()]
+    for fake, state in zip(fakes, states, strict=True):
         fake.answers |= {
             "GetInfo": [local.LocalInfo(state=state)],
             "Join": [local.JoinResponse()],
             "Leave": [local.LeaveResponse()],
         }
-    return made
+    return fakes
 
 
-async def test_the_worker_beside_a_manager_joins(host: Host) -> None:
+async def test_join_uses_the_daemon_that_is_not_in_a_swarm(host: Host) -> None:
     manager, worker = daemons(host, "active", "inactive")
     async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
         assert (await docker.post("/swarm/join", JOIN)).status == 200
@@ -45,9 +45,7 @@ async def test_the_worker_beside_a_manager_joins(host: Host) -> None:
 @pytest.mark.parametrize(
     ("address", "status"), [("192.0.2.7", 200), ("192.0.2.7:2377", 200), ("192.0.2.8", 400), ("lo", 400)]
 )
-async def test_a_host_has_the_address_that_its_daemon_was_started_with(
-    host: Host, address: str, status: int
-) -> None:
+async def test_advertise_address_must_match_the_daemons(host: Host, address: str, status: int) -> None:
     manager, worker = daemons(host, "inactive", "active")
     manager.answers["Init"] = [local.InitResponse(node_id="node-m1")]
     manager.answers["GetInfo"] = [local.LocalInfo(state="inactive", advertised="192.0.2.7")]
@@ -60,7 +58,7 @@ async def test_a_host_has_the_address_that_its_daemon_was_started_with(
 
 
 @pytest.mark.parametrize(("address", "status"), [("198.51.100.7", 200), ("192.0.2.7", 400)])
-async def test_the_data_path_may_have_an_address_of_its_own(host: Host, address: str, status: int) -> None:
+async def test_data_path_address_must_match_the_workers(host: Host, address: str, status: int) -> None:
     (_, worker) = daemons(host, "active", "inactive")
     info = local.LocalInfo(state="inactive", advertised="192.0.2.7", data_path="198.51.100.7")
     worker.answers["GetInfo"] = [info]
@@ -70,7 +68,7 @@ async def test_the_data_path_may_have_an_address_of_its_own(host: Host, address:
     assert status == 200 or f"start swarmnet-worker with --data-path-addr {address}" in answer.body["message"]
 
 
-async def test_an_interface_stands_for_its_address(host: Host) -> None:
+async def test_interface_name_is_accepted_for_its_address(host: Host) -> None:
     (manager, _) = daemons(host, "inactive", "active")
     manager.answers["Init"] = [local.InitResponse(node_id="node-m1")]
     manager.answers["GetInfo"] = [local.LocalInfo(state="inactive", advertised="127.0.0.1")]
@@ -78,15 +76,15 @@ async def test_an_interface_stands_for_its_address(host: Host) -> None:
         assert (await docker.post("/swarm/init", {"AdvertiseAddr": "lo:2377"})).status == 200
 
 
-async def test_which_of_two_is_to_join_has_to_be_said(host: Host) -> None:
-    made = daemons(host, "inactive", "inactive")
+async def test_join_is_ambiguous_with_two_free_daemons(host: Host) -> None:
+    fakes = daemons(host, "inactive", "inactive")
     async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
         answer = await docker.post("/swarm/join", JOIN)
     assert (answer.status, "swarmnet swarm join --worker" in answer.body["message"]) == (400, True)
-    assert not any(each.requests["Join"] for each in made)
+    assert not any(each.requests["Join"] for each in fakes)
 
 
-async def test_all_that_are_in_a_swarm_leave_it(host: Host) -> None:
+async def test_leave_applies_to_daemons_in_a_swarm(host: Host) -> None:
     manager, worker = daemons(host, "locked", "inactive")
     async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
         assert (await docker.post("/swarm/leave", force="1")).status == 200
@@ -94,7 +92,7 @@ async def test_all_that_are_in_a_swarm_leave_it(host: Host) -> None:
     assert not worker.requests["Leave"]
 
 
-async def test_a_worker_tells_that_it_is_in_a_swarm(host: Host) -> None:
+async def test_info_on_a_worker_shows_its_membership(host: Host) -> None:
     host.worker().answers["GetInfo"] = [local.LocalInfo(state="active", node_id="node-w1")]
     async with serving(make_swarm(), run_dir=str(host.run_dir)) as docker:
         swarm = (await docker.get("/info")).body["Swarm"]

@@ -1,4 +1,4 @@
-"""By TCP come those with a certificate, and of a swarm's own those that are an operator's."""
+"""Tests of the Engine API over TCP: client certificates, revocation and half-close."""
 
 from __future__ import annotations
 
@@ -66,23 +66,23 @@ async def ping(port: int, root: str, own: Tls | None, request: bytes = PING) -> 
     return answer
 
 
-async def test_who_comes_by_tcp_shows_an_operators_certificate(tmp_path: Path) -> None:
-    made = Swarm()
-    root = made.root
+async def test_tcp_requires_a_client_certificate(tmp_path: Path) -> None:
+    fixture = Swarm()
+    root = fixture.root
     server = issued(root, CallerRole.MANAGER, tmp_path)
-    gateway = Gateway(cast("Client", Straight(made.api)), Engine(""))
+    gateway = Gateway(cast("Client", Straight(fixture.api)), Engine(""))
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, server.context):
             operator = await ping(port, server.root, issued(root, CallerRole.CLIENT, tmp_path))
             worker = await ping(port, server.root, issued(root, CallerRole.WORKER, tmp_path))
-            nobody = await ping(port, server.root, None)
+            anonymous = await ping(port, server.root, None)
 
     assert operator.endswith(b"\r\n\r\nOK")
-    assert (worker, nobody) == (b"", b"")
+    assert (worker, anonymous) == (b"", b"")
 
 
-def test_a_host_that_vanished_is_noticed_there() -> None:
+def test_tcp_connections_have_keepalive() -> None:
     with (
         listening_at(Endpoint(host="127.0.0.1", port=free_port())) as listening,
         socket.create_connection(listening.getsockname()),
@@ -93,11 +93,11 @@ def test_a_host_that_vanished_is_noticed_there() -> None:
             assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
 
 
-async def test_a_removed_client_is_refused_there_too(tmp_path: Path) -> None:
-    made = Swarm()
-    root = made.root
+async def test_removed_client_is_refused(tmp_path: Path) -> None:
+    fixture = Swarm()
+    root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(made.api)
+    swarm = Straight(fixture.api)
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         await swarm.RemoveClient(control.GetRequest(ref="n" * 25))
@@ -109,12 +109,12 @@ async def test_a_removed_client_is_refused_there_too(tmp_path: Path) -> None:
 
 
 async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_path: Path) -> None:
-    made, new, port = Swarm(), Authority.create(CLUSTER, datetime.now(UTC)), free_port()
+    fixture, new, port = Swarm(), Authority.create(CLUSTER, datetime.now(UTC)), free_port()
     server, old_client = (
-        issued(made.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
+        issued(fixture.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
     )
     (tmp_path / "new").mkdir()
-    gateway = Gateway(cast("Client", Straight(made.api)), Engine(""))
+    gateway = Gateway(cast("Client", Straight(fixture.api)), Engine(""))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(TIMEOUT_S):
             reader, writer = await ask(
@@ -122,7 +122,7 @@ async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_p
             )
             assert b" 200 OK" in await reader.readuntil(b"\r\n\r\n")
             replaced = types.Cluster(root_certificate_pem=new.root_pem.decode(), root_digest=new.digest)
-            await made.store.transact(lambda t: t.put(_merged(t.edit(t.cluster()), replaced)))
+            await fixture.store.transact(lambda t: t.put(_merged(t.edit(t.cluster()), replaced)))
             assert b"root that was replaced" in await reader.read()
             writer.close()
             assert (await ping(port, old_client.root, old_client)).startswith(b"HTTP/1.1 401 ")
@@ -136,8 +136,8 @@ def _merged(cluster: types.Cluster, changes: types.Cluster) -> types.Cluster:
     return cluster
 
 
-def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
-    """And read the answer after that, as Go's programs do."""
+def send_and_half_close(port: int, root: str, own: Tls, data: bytes) -> bytes:
+    """Send data and a TLS half-close, then read the response, as Go clients do."""
     context = ssl.create_default_context(cafile=root)
     context.check_hostname = False
     context.load_cert_chain(own.certificate, own.key)
@@ -156,7 +156,7 @@ def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
                     received.write(connection.recv(1 << 16))
 
         done(tls.do_handshake)
-        tls.write(said)
+        tls.write(data)
         with suppress(ssl.SSLWantReadError):
             tls.unwrap()
         connection.sendall(to_send.read())
@@ -165,19 +165,19 @@ def say_all(port: int, root: str, own: Tls, said: bytes) -> bytes:
     return answer
 
 
-async def test_the_answer_comes_after_all_was_said_there_too(tmp_path: Path) -> None:
-    made = Swarm()
-    root = made.root
+async def test_response_is_delivered_after_a_tls_half_close(tmp_path: Path) -> None:
+    fixture = Swarm()
+    root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
     port, large = free_port(), bytes(range(256)) * 10_000
 
     async def engine(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        said = await reader.read()  # to its end
-        writer.write(b"HTTP/1.1 101 UPGRADED\r\n\r\n" + said[::-1])
+        data = await reader.read()  # until EOF
+        writer.write(b"HTTP/1.1 101 UPGRADED\r\n\r\n" + data[::-1])
         writer.close()
 
-    swarm = Straight(made.api)
+    swarm = Straight(fixture.api)
     gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
@@ -185,7 +185,7 @@ async def test_the_answer_comes_after_all_was_said_there_too(tmp_path: Path) -> 
             serving(gateway, listening, server.context),
         ):
             request = b"POST /exec/1/start HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n" + large
-            answer = await asyncio.to_thread(say_all, port, server.root, own, request)
+            answer = await asyncio.to_thread(send_and_half_close, port, server.root, own, request)
     assert answer.partition(b"\r\n\r\n")[2] == large[::-1]
 
 
@@ -196,15 +196,15 @@ STREAMS = {
     "POST /exec/x/start": "Content-Type: application/vnd.docker.raw-stream\r\n",
     "POST /build": "Content-Type: application/json\r\n",
 }
-"""What a client follows, and how the engine's answer begins if it is the engine's."""
+"""Streaming requests, each with the engine's response headers, or "" if swarmnet serves it."""
 
 
 @pytest.mark.parametrize("what", STREAMS)
-async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, tmp_path: Path) -> None:
-    made = Swarm()
-    root = made.root
+async def test_removing_a_client_ends_its_streams_with_a_reason(what: str, tmp_path: Path) -> None:
+    fixture = Swarm()
+    root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(made.api)
+    swarm = Straight(fixture.api)
     port, ended = free_port(), asyncio.Event()
 
     async def engine(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -232,7 +232,7 @@ async def test_what_a_removed_client_follows_there_ends_and_says_why(what: str, 
 
 
 class Managers:
-    """Managers of 0.2.0, which say of each client whether it was removed, or nothing at all."""
+    """Fake 0.2.0 managers, which only report whether a client was removed, or do not respond."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -248,7 +248,7 @@ class Managers:
         return types.Client(id=request.ref, removed=self.removed)
 
 
-async def test_whoever_polls_costs_the_managers_little_and_without_them_nobody_new_comes_in() -> None:
+async def test_verdicts_are_cached_and_new_clients_need_a_manager() -> None:
     managers, now = Managers(), 1000.0
     clients = Clients(cast("Client", managers), lambda: now)
     for _ in range(10):
@@ -273,7 +273,7 @@ async def test_whoever_polls_costs_the_managers_little_and_without_them_nobody_n
         await clients.check(ALICE)
 
 
-def test_places() -> None:
+def test_parse_listen_addresses() -> None:
     assert address_of(parse_place("tcp://[::1]")) == "tcp://[::1]:2376"
     assert parse_place("unix:///run/x").path == "/run/x"
     for wrong in ("2376", "tcp://:2376", "tcp://x:0", "unix://x", "http://x:1"):

@@ -1,4 +1,4 @@
-"""What docs/docker-options.md says of docker's options holds: each is typed, or stands in the help."""
+"""Tests that docs/docker-options.md gives the true status of each docker option."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from swarmnet.cli.main import main
 ROWS = table()
 
 
-def test_an_option_is_done_or_refused() -> None:
+def test_every_option_is_supported_or_refused() -> None:
     assert {row.state for row in ROWS} == {"supported", "refused"}
     assert len({(row.command, row.option) for row in ROWS}) == len(ROWS) > 300
 
 
-def test_what_is_done_is_in_the_help(capsys: pytest.CaptureFixture[str]) -> None:
+def test_supported_options_are_in_the_help(capsys: pytest.CaptureFixture[str]) -> None:
     done = defaultdict(set)
     for row in ROWS:
         if row.state == "supported":
@@ -30,7 +30,7 @@ def test_what_is_done_is_in_the_help(capsys: pytest.CaptureFixture[str]) -> None
 
 
 @pytest.mark.parametrize("row", [row for row in ROWS if row.state == "refused"], ids=str)
-def test_what_is_refused_is_named_with_the_way_out(
+def test_refused_options_get_a_specific_hint(
     row: tuple[str, str, str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     command, option, _ = row

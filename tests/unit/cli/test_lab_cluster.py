@@ -1,4 +1,4 @@
-"""A lab's swarm forms on a machine that is too slow for answers in time."""
+"""Tests that a lab's swarm forms even if responses are lost on a slow machine."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ from swarmnet.core.errors import NoLeader, PermissionDenied, SwarmnetError
 
 
 class Slow(LocalServicer, ControlServicer):
-    """A manager whose first answer to each request is lost, though it does what was asked."""
+    """A fake manager that executes each request but loses its first response."""
 
     def __init__(self, error: SwarmnetError | None) -> None:
         self.trailer = () if error is None else ((status.TRAILER, status.encode(error)),)
         self.state = "inactive"
-        self.asked: list[str] = []
+        self.requests: list[str] = []
 
     async def _lose_first(self, what: str, context: Any) -> None:
-        self.asked.append(what)
-        if self.asked.count(what) == 1:
+        self.requests.append(what)
+        if self.requests.count(what) == 1:
             await context.abort(grpc.StatusCode.UNKNOWN, "lost", self.trailer)
 
     async def GetInfo(self, request: Any, context: Any) -> local_pb2.LocalInfo:
@@ -75,14 +75,16 @@ def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> Non
 
 
 @pytest.mark.parametrize("error", [None, NoLeader()], ids=["connection lost", "no leader"])
-def test_asks_again_what_nobody_answered(
+def test_unanswered_requests_are_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: SwarmnetError | None
 ) -> None:
     manager = Slow(error)
     _form(tmp_path, monkeypatch, manager)
-    assert manager.asked == ["init", "tokens", "tokens", "nodes", "nodes"], "what is done is not asked twice"
+    assert manager.requests == ["init", "tokens", "tokens", "nodes", "nodes"], (
+        "a completed init is not repeated"
+    )
 
 
-def test_a_refusal_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanent_error_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(PermissionDenied):
         _form(tmp_path, monkeypatch, Slow(PermissionDenied("no")))

@@ -22,7 +22,7 @@ def trees(request: pytest.FixtureRequest, tmp_path: Path) -> list[Path]:
     return trees
 
 
-def test_the_groups_of_labs_that_ended_go_and_no_others(trees: list[Path], tmp_path: Path) -> None:
+def test_only_cgroups_of_ended_labs_are_removed(trees: list[Path], tmp_path: Path) -> None:
     root = tmp_path / "cgroup"
     for tree in trees:
         for name in ("swarmnet-lab-killed", "others"):
@@ -40,7 +40,7 @@ def test_the_groups_of_labs_that_ended_go_and_no_others(trees: list[Path], tmp_p
 def test_a_lab_may_end_while_the_next_one_starts(
     trees: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It takes its groups away after the next one has listed them."""
+    """The ending lab removes its cgroups after the new one has listed them."""
     listed = Path.glob
     monkeypatch.setattr(
         Path, "glob", lambda tree, pattern: [*listed(tree, pattern), tree / "swarmnet-lab-ended"]

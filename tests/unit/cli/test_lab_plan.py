@@ -1,4 +1,4 @@
-"""Which hosts a lab gets, and folders that do not pile up."""
+"""Tests of a lab's host plan and scratch directories."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def test_names_and_addresses_follow_the_kinds() -> None:
     ("managers", "workers", "bare"),
     [(11, 0, []), (0, 11, []), (1, 0, ["m1"]), (0, 0, ["a", "a"]), (0, 0, ["../x"]), (0, 0, ["underlay"])],
 )
-def test_refuses_hosts_that_cannot_be(managers: int, workers: int, bare: list[str]) -> None:
+def test_invalid_host_plans_are_rejected(managers: int, workers: int, bare: list[str]) -> None:
     with pytest.raises(InvalidArgument):
         hosts.plan(managers, workers, bare)
 
 
-def test_an_abandoned_folder_goes_and_a_held_one_stays(
+def test_abandoned_directory_is_removed_and_locked_one_is_kept(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))

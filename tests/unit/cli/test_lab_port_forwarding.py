@@ -1,4 +1,4 @@
-"""Browsers on the machine reach a server in a lab with a kernel of its own, over one console."""
+"""Tests of port forwarding into a user-mode-linux lab over a console."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from swarmnet.core.errors import FailedPrecondition
 
 @pytest.fixture
 def console() -> Iterator[Path]:
-    """The lab's end of a console whose other end the machine has. With it all threads end."""
+    """Yield the lab's end of a console served by a Machine, and join all threads afterwards."""
     before = set(threading.enumerate())
     ours, theirs = os.openpty()
     tty.setraw(theirs)
@@ -49,7 +49,7 @@ def console() -> Iterator[Path]:
         thread.join()
     os.close(ours)
     while left := set(threading.enumerate()) - before:
-        with suppress(RuntimeError):  # one that is only starting
+        with suppress(RuntimeError):  # a thread that has not started yet
             left.pop().join()
     for descriptor in (theirs, ended, near.detach(), far.detach()):
         os.close(descriptor)
@@ -61,10 +61,10 @@ def server(tmp_path: Path) -> Iterator[int]:
     (tmp_path / "large").write_bytes(bytes(range(256)) * 1200)
     with ThreadingHTTPServer(
         ("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))
-    ) as made:
-        Thread(target=made.serve_forever, args=(0.01,), daemon=True).start()
-        yield made.server_port
-        made.shutdown()
+    ) as server:
+        Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server.server_port
+        server.shutdown()
 
 
 def get(port: int, name: str) -> bytes:
@@ -73,10 +73,10 @@ def get(port: int, name: str) -> bytes:
     return content
 
 
-def test_a_browser_gets_whole_answers_also_at_the_same_time(console: Path, server: int) -> None:
+def test_concurrent_requests_get_complete_responses(console: Path, server: int) -> None:
     port = publish(server, 0, console)
     assert port != server
-    waiting = socket.create_connection(("127.0.0.1", port))  # asks for nothing, and holds up nobody
+    waiting = socket.create_connection(("127.0.0.1", port))  # an idle connection must not block the others
     large: list[bytes] = []
     loads = [Thread(target=lambda: large.append(get(port, "large"))) for _ in range(3)]
     for thread in loads:
@@ -88,7 +88,7 @@ def test_a_browser_gets_whole_answers_also_at_the_same_time(console: Path, serve
     waiting.close()
 
 
-def test_a_server_that_is_not_there_ends_each_connection_and_no_more(console: Path) -> None:
+def test_missing_server_closes_only_that_connection(console: Path) -> None:
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         port = publish(nobody.getsockname()[1], 0, console)
@@ -97,7 +97,7 @@ def test_a_server_that_is_not_there_ends_each_connection_and_no_more(console: Pa
                 assert browser.recv(1) == b""
 
 
-def test_a_connection_is_closed_that_ends_after_the_other_side() -> None:
+def test_connection_is_closed_after_the_console_is_gone() -> None:
     def gone(_line: bytes) -> None:
         raise BrokenPipeError
 
@@ -105,29 +105,27 @@ def test_a_connection_is_closed_that_ends_after_the_other_side() -> None:
     ours, browser = socket.socketpair()
     browser.close()
     connections._sockets[1] = ours
-    connections._carry(1, ours)
+    connections._forward(1, ours)
     assert ours.fileno() == -1
 
 
-def test_a_port_that_is_taken_is_refused_and_whoever_comes_later_takes_over(
-    console: Path, server: int
-) -> None:
+def test_port_in_use_is_refused_and_a_later_process_takes_over(console: Path, server: int) -> None:
     with pytest.raises(FailedPrecondition, match="Address already in use") as refused:
         publish(server, server, console)
     assert "--port 0" in refused.value.hint
     with open(console, "r+b", buffering=0) as ended:  # a dashboard that was killed
         ended.write(b"listen 0 word\n17 c3R")
-        said, first, word = ended.readline().split()
-    assert (said, word) == (b"at", b"word")
+        sent, first, word = ended.readline().split()
+    assert (sent, word) == (b"at", b"word")
     later = publish(server, int(first), console)
     assert (later, get(later, "small")) == (int(first), b"here")
 
 
-def test_the_lab_may_answer_before_the_machine_has_told_it_to_the_end() -> None:
+def test_lab_can_respond_before_the_announcement_returns() -> None:
     class Console:
         def sendall(self, line: bytes) -> None:
             if line.startswith(b"new "):
-                machine._connections.take(int(line.split()[1]), b"")
+                machine._connections.deliver(int(line.split()[1]), b"")
 
     machine = Machine(Console())
     machine._listen(0, "word")
@@ -138,12 +136,12 @@ def test_the_lab_may_answer_before_the_machine_has_told_it_to_the_end() -> None:
         machine._stop()
 
 
-def test_the_other_side_hears_of_a_connection_that_takes_no_more() -> None:
-    said: SimpleQueue[bytes] = SimpleQueue()
-    connections = _Connections(said.put)
+def test_failed_write_notifies_the_other_side() -> None:
+    sent: SimpleQueue[bytes] = SimpleQueue()
+    connections = _Connections(sent.put)
     ours, browser = socket.socketpair()
     with browser:
         browser.shutdown(socket.SHUT_RD)
         connections.add(1, ours)
-        connections.take(1, b"more")
-        assert said.get(timeout=TIMEOUT_S) == b"1\n"
+        connections.deliver(1, b"more")
+        assert sent.get(timeout=TIMEOUT_S) == b"1\n"

@@ -1,4 +1,4 @@
-"""What lets user-mode-linux run on processors with AMX, tried on whichever processor is here."""
+"""Tests of the AMX workaround for user-mode-linux. They run on any x86 processor."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def transfer(library: ctypes.CDLL, request: int, pid: int, registers: bytearray)
     return library.ptrace(request, pid, ctypes.c_void_p(XSTATE), vector)
 
 
-def test_fewer_registers_than_the_host_has_are_set(tmp_path: Path, traced: int) -> None:
+def test_partial_register_set_is_padded(tmp_path: Path, traced: int) -> None:
     with uml_registers.preloaded(tmp_path) as (descriptor,):
         padding = ctypes.CDLL(f"/proc/self/fd/{descriptor}")
     given, found = bytearray(WITHOUT_AVX_BYTES), bytearray(WITHOUT_AVX_BYTES)
@@ -69,7 +69,7 @@ def test_other_processors_need_no_compiler(
 @pytest.mark.parametrize(
     ("gcc", "cause"), [("", "gcc is not installed"), ("echo no dlfcn.h >&2; exit 1", "no dlfcn.h")]
 )
-def test_what_is_missing_to_compile_is_named(
+def test_compile_failure_reports_its_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gcc: str, cause: str
 ) -> None:
     if gcc:

@@ -1,4 +1,4 @@
-"""Which ports `doctor` finds closed, with real rules in a network namespace of their own."""
+"""Tests of the blocked ports that `doctor` reports, with real rules in a separate network namespace."""
 
 from __future__ import annotations
 
@@ -86,12 +86,12 @@ def test_the_one_missing_rule_is_named(profile: str, command: str, rule: str, po
         ),
     ],
 )
-def test_rules_count_in_their_order(rules: str, expected: set[str]) -> None:
+def test_rules_are_evaluated_in_order(rules: str, expected: set[str]) -> None:
     load(table(rules))
     assert closed() == expected
 
 
-def test_named_sets_and_other_chains_count() -> None:
+def test_named_sets_and_jumps_are_evaluated() -> None:
     ports = "set ports { type inet_service; elements = { 2374, 2377, 2378 }; }"
     load(f"table inet filter {{\n{ports}\nchain other {{ tcp dport @ports accept; }}\n}}\n")
     load(table("policy drop"))
@@ -124,7 +124,7 @@ def test_severity_follows_what_the_host_needs() -> None:
     assert closed(Host(["manager"], ip_version=6)) == set()
 
 
-def test_the_fixes_open_everything_and_say_that_they_do_not_last() -> None:
+def test_fixes_open_all_ports_and_warn_that_they_are_temporary() -> None:
     for hook in ("input", "output", "forward"):
         load(table("policy drop", hook).replace("mine", hook))
     load("", "iptables-legacy -P INPUT DROP")

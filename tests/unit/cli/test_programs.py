@@ -1,4 +1,4 @@
-"""A program that is not installed is told from a kernel that lacks something, and what failed says why."""
+"""Tests that missing programs are distinguished from missing kernel features."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from swarmnet.core.errors import NotSupportedHere
 
 
 def install(folder: Path, monkeypatch: pytest.MonkeyPatch, *names: str) -> None:
-    """A host that has these programs and no other."""
+    """Set PATH to a directory with stubs of only these programs."""
     for name in names:
         (folder / name).write_text("#!/bin/sh\n")
         (folder / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(folder))
 
 
-def test_a_missing_program_is_no_fault_of_the_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_program_is_not_blamed_on_the_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     install(tmp_path, monkeypatch, "unshare", "nsenter")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(host_checks, "_ENGINES", (str(tmp_path / "docker.sock"),))
@@ -35,7 +35,7 @@ def test_a_missing_program_is_no_fault_of_the_kernel(tmp_path: Path, monkeypatch
     assert findings["programs"].fix == "apt-get install iproute2"
     assert "not installed: ip, tc" in findings["programs"].message
     assert "kernel" not in findings
-    with pytest.raises(NotSupportedHere, match="not installed here: ip, tc"):
+    with pytest.raises(NotSupportedHere, match="not installed: ip, tc"):
         programs.require()
 
 
@@ -49,14 +49,14 @@ def test_a_missing_program_is_no_fault_of_the_kernel(tmp_path: Path, monkeypatch
         (("nft",), "nft", ""),
     ],
 )
-def test_a_firewall_is_one_whose_rules_the_kernel_takes(
+def test_firewall_check_needs_a_tool_whose_rules_the_kernel_accepts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: Sequence[str], taken: str, fix: str
 ) -> None:
     install(tmp_path, monkeypatch, *there)
     assert host_checks._firewall(lambda argv: argv.split()[0] == taken).fix == fix
 
 
-def test_the_demo_asks_for_iptables_where_user_mode_linux_needs_it(
+def test_demo_requires_iptables_under_user_mode_linux(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install(tmp_path, monkeypatch, *programs.PACKAGES, "nft", "linux.uml")
@@ -67,7 +67,7 @@ def test_the_demo_asks_for_iptables_where_user_mode_linux_needs_it(
     assert refused.value.hint == "apt-get install iptables"
 
 
-def test_the_demo_shows_what_a_command_said_that_did_not_end(
+def test_demo_shows_the_output_of_a_timed_out_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     def run(_host: str, argv: Sequence[str], **_: Any) -> subprocess.CompletedProcess[str]:

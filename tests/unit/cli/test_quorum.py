@@ -1,4 +1,4 @@
-"""What `status` says of managers that are away: why, and the one thing that helps; never to leave them."""
+"""Tests of the findings about unreachable managers."""
 
 from __future__ import annotations
 
@@ -15,22 +15,25 @@ SILENT = control.RAFT_ABSENCE_SILENT
 STOPPED = control.RAFT_ABSENCE_STOPPED
 LOCKED = control.RAFT_ABSENCE_LOCKED
 REFUSES = control.RAFT_ABSENCE_REFUSES
-STRANGER = control.RAFT_ABSENCE_STRANGER
+OTHER_MANAGER = control.RAFT_ABSENCE_STRANGER
 Absence = control.RaftAbsence.ValueType
 
 
-def test_two_hosts_with_one_identity_are_told_apart() -> None:
+def test_duplicate_manager_identity_is_reported() -> None:
     members = [
         control.RaftMemberStatus(hostname="m1", reachable=True),
         control.RaftMemberStatus(hostname="m2", reachable=True, double="192.0.2.9:2374"),
     ]
     (finding,) = quorum.doubles(control.RaftStatus(members=members))
-    assert (finding.state, finding.message) == ("warning", "m2 is also at 192.0.2.9:2374, and refused there")
+    assert (finding.state, finding.message) == (
+        "warning",
+        "m2 has a duplicate at 192.0.2.9:2374, which is refused",
+    )
     assert not list(quorum.doubles(control.RaftStatus(members=members[:1])))
 
 
 def raft(*away: Absence, leads: bool = False) -> control.RaftStatus:
-    """As m1 sees it, with m2 and so on away. Members come in the order of their ids, not of their names."""
+    """Return m1's Raft status with m2, m3, ... unreachable. Members are deliberately not sorted by name."""
     members = [control.RaftMemberStatus(node_id="1", hostname="m1", reachable=True)]
     members += [
         control.RaftMemberStatus(hostname=f"m{n}", address=f"192.0.2.{n}:2377", absence=absence)
@@ -40,30 +43,30 @@ def raft(*away: Absence, leads: bool = False) -> control.RaftStatus:
 
 
 @pytest.mark.parametrize(
-    ("away", "said", "fix"),
+    ("away", "expected", "fix"),
     [
         ([LOCKED, LOCKED], "m2 (locked), m3 (locked)", "On m2 and m3: `swarmnet swarm unlock`."),
-        ([SILENT, LOCKED], "m2 (silent at 192.0.2.2:2377)", "On m3: `swarmnet swarm unlock`."),
+        ([SILENT, LOCKED], "m2 (no response at 192.0.2.2:2377)", "On m3: `swarmnet swarm unlock`."),
         ([STOPPED, SILENT], "m2 (stopped)", "On m2: `systemctl start swarmnet-manager`."),
-        ([SILENT, SILENT], "m3 (silent at 192.0.2.3:2377)", "Switch on m2 and m3, or mend"),
+        ([SILENT, SILENT], "m3 (no response at 192.0.2.3:2377)", "Start m2 and m3 or repair"),
         (
-            [STRANGER, STRANGER],
+            [OTHER_MANAGER, OTHER_MANAGER],
             "m2 (another manager has its address)",
-            "Say where to find m2 and m3: `swarmnet",
+            "Give the new address of m2 and m3 with `swarmnet",
         ),
-        ([0, 0], "away: m2, m3", "On m2 and m3: `swarmnet info`."),
+        ([0, 0], "unreachable: m2, m3", "On m2 and m3: `swarmnet info`."),
     ],
 )
-def test_without_a_leader_the_quickest_help_is_named(away: list[Absence], said: str, fix: str) -> None:
+def test_quickest_fix_is_suggested_without_a_leader(away: list[Absence], expected: str, fix: str) -> None:
     finding = quorum.managers(raft(*away))
-    assert (finding.state, "none leads" in finding.message) == ("problem", True)
-    assert said in finding.message
+    assert (finding.state, "there is no leader" in finding.message) == ("problem", True)
+    assert expected in finding.message
     assert finding.fix.startswith(fix)
 
 
 @pytest.mark.parametrize("away", [[LOCKED, LOCKED], [STOPPED, SILENT], [SILENT], [SILENT, SILENT]])
-def test_nobody_is_told_to_go_on_without_the_others(away: list[Absence]) -> None:
-    """At most where that is explained, and only if too many are silent."""
+def test_fix_never_suggests_forcing_a_new_cluster(away: list[Absence]) -> None:
+    """The fix only links to the recovery procedure, and only if too many managers do not respond."""
     for leads in (True, False):
         finding = quorum.managers(raft(*away, leads=leads))
         assert "init" not in finding.fix
@@ -71,12 +74,12 @@ def test_nobody_is_told_to_go_on_without_the_others(away: list[Absence]) -> None
         assert ("A lost majority" in finding.fix) == (not leads and away in ([SILENT, SILENT], [SILENT]))
 
 
-def test_a_manager_that_was_taken_out_is_told_so_and_erases_nothing_unseen() -> None:
+def test_removed_manager_is_reported_with_a_cautious_fix() -> None:
     finding = quorum.managers(raft(REFUSES, SILENT))
-    assert finding.message == "this manager was taken out of the swarm: m2 goes on without it"
-    assert finding.fix.startswith("If nothing is missing there: `swarmnet swarm leave --force` here")
+    assert finding.message == "this manager was removed from the swarm: m2 continues without it"
+    assert finding.fix.startswith("If that swarm lacks no changes, run `swarmnet swarm leave --force` here")
     both = quorum.managers(raft(REFUSES, 0, leads=True))
-    assert (both.state, both.message.startswith("there are two swarms: m2 went on alone")) == (
+    assert (both.state, both.message.startswith("there are two swarms: m2 forced a new cluster")) == (
         "problem",
         True,
     )
@@ -88,20 +91,20 @@ def test_a_manager_that_was_taken_out_is_told_so_and_erases_nothing_unseen() -> 
     [
         (raft(LOCKED), "m2 (locked)"),
         (raft(STOPPED), "m2 (stopped)"),
-        (raft(SILENT), "m2 (silent at "),
-        (raft(STRANGER), "m2 (another manager has its address)"),
-        (raft(REFUSES), "this manager was taken out of the swarm"),
+        (raft(SILENT), "m2 (no response at "),
+        (raft(OTHER_MANAGER), "m2 (another manager has its address)"),
+        (raft(REFUSES), "this manager was removed from the swarm"),
         (raft(REFUSES, 0, leads=True), "there are two swarms"),
     ],
 )
-def test_the_page_for_the_night_has_what_is_said_of_managers(status: control.RaftStatus, words: str) -> None:
+def test_runbook_has_a_row_for_each_manager_finding(status: control.RaftStatus, words: str) -> None:
     assert words in quorum.managers(status).message
     page = (Path(__file__).parents[3] / "docs" / quorum.PAGE).read_text()
     (row,) = (line for line in page.splitlines() if line.startswith(f"| `{words}"))
     assert all(cell.strip() for cell in row.strip("|").split("|")), "what to do, what to expect"
 
 
-def test_disks_are_told_before_they_are_full() -> None:
+def test_nearly_full_disks_are_reported() -> None:
     status = raft(0, leads=True)
     for member, free in zip(status.members, (80 << 20, 2 << 30), strict=True):
         member.reachable = True
@@ -113,6 +116,6 @@ def test_disks_are_told_before_they_are_full() -> None:
         each.subject: each.message for each in swarm_health.findings(swarm, 0) if "disks" in each.subject
     }
     assert messages == {
-        "managers' disks": "nearly full: m2 has 80 MiB free, not 1,024 MiB",
+        "managers' disks": "nearly full: m2 has 80 MiB free, below 1,024 MiB",
         "workers' disks": "w1: less than 1024 MiB are free on the disk of /srv",
     }

@@ -1,4 +1,4 @@
-"""`swarmnet status` warns of a path between hosts that is too narrow, until it is as it should be."""
+"""Tests that `swarmnet status` warns about a path with a low MTU until it recovers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def path(reason: str, *nodes: str) -> types.Event:
     return types.Event(type=types.EVENT_TYPE_NODE, action="path", nodes=nodes, reason=reason)
 
 
-def test_the_last_word_of_a_node_on_a_path_counts() -> None:
+def test_latest_path_event_counts() -> None:
     narrow = path("packets of 1500 bytes do not reach 192.0.2.2, of 1400 they do", "w1", "w2")
     again = path("packets of 1500 bytes reach 192.0.2.2 again", "w1", "w2")
     other = path("packets of 1500 bytes do not reach 192.0.2.1, of 1400 they do", "w2", "w1")

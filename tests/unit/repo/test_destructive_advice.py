@@ -59,15 +59,15 @@ SHOWN: Final = {
     ("manager/server/role_check.py", "It was removed or demoted."): "The same, when it asks to join.",
     (
         "cli/doctor/quorum.py",
-        "If nothing is missing there",
+        "If that swarm lacks no changes",
     ): "Others refuse this manager, and nobody leads it.",
     (
         "cli/commands/swarm/backup.py",
-        "  When it is not needed any more",
+        "  To reuse such a host",
     ): "After `init --force-new-cluster` or `restore`, behind how to see whether a former manager has more.",
     ("manager/cluster/demotion.py", "this manager was demoted"): "The swarm agreed that it is none any more.",
     # Managers that are away, while a majority leads and has all changes
-    ("cli/doctor/quorum.py", " One that is gone for good"): "Another manager leads, and one is silent.",
+    ("cli/doctor/quorum.py", " If a manager is permanently lost"): "Another manager leads, and one is silent.",
     ("manager/control/nodes.py", "Run `swarmnet swarm leave` on it first. If"): "`node rm` of a manager.",
     (
         "manager/cluster/roles.py",

@@ -1,4 +1,4 @@
-"""What configs and secrets have in common: small contents by name, with labels."""
+"""Options and output shared by the config and secret commands."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ template_driver = click.option(
     "driver",
     default="",
     metavar="DRIVER",
-    help='golang: placeholders such as {{.Task.Slot}} or {{env "PORT"}} are filled in for each task.',
+    help='Template driver. golang expands {{.Task.Slot}}, {{env "PORT"}} and others for each task.',
 )
 
 
 def content(file: str) -> bytes:
-    """The content of a file, or of standard input for `-`; InvalidArgument when it cannot be read."""
+    """Read a file, or standard input for `-`. Raise InvalidArgument if it cannot be read."""
     if file == "-":
         return sys.stdin.buffer.read()
     try:
@@ -46,7 +46,7 @@ def content(file: str) -> bytes:
     except OSError as error:
         raise InvalidArgument(
             f"error reading content from {file!r}: {error.strerror}",
-            hint="Name a file that can be read, or - for standard input.",
+            hint="Give a readable file, or - for standard input.",
         ) from error
 
 
@@ -61,7 +61,7 @@ def blob_row(blob: Blob) -> Row:
 
 
 def blob_document(blob: Blob, **more: str) -> Mapping[str, Any]:
-    """The secret or config as inspect shows it, with `more` in its spec."""
+    """Return the `inspect` document of a secret or config, with `more` added to its Spec."""
     return {
         "ID": blob.meta.id,
         "Version": {"Index": blob.meta.version},
@@ -76,11 +76,11 @@ def blob_document(blob: Blob, **more: str) -> Mapping[str, Any]:
     }
 
 
-pretty = click.option("--pretty", is_flag=True, help="Print it for people.")
+pretty = click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
 
 
 def print_blobs(refs: Iterable[str], find: Callable[[str], Blob]) -> None:
-    """`inspect --pretty`, with the data of configs."""
+    """Print secrets or configs for `inspect --pretty`. Only configs include their data."""
     found, errors = gather(refs, find)
     for blob in found:
         lines = (

@@ -1,7 +1,7 @@
-"""`swarmnet completion`: the script that makes a shell complete command lines.
+"""`swarmnet completion`: generate a shell completion script.
 
-At each Tab it runs `swarmnet` with _SWARMNET_COMPLETE set; click answers with commands and options,
-`names.py` with what there is in the swarm.
+On Tab the script runs `swarmnet` with _SWARMNET_COMPLETE set. click completes commands and options, and
+parsing/names.py completes the names of objects.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ VARIABLE: Final = "_SWARMNET_COMPLETE"
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print a script that completes commands, options and the names of what is in the swarm.
+    """Generate a shell completion script for commands, options and object names.
 
     \b
     Example:

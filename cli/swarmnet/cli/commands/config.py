@@ -36,11 +36,13 @@ def config() -> None:
 @config.command()
 @click.argument("name")
 @click.argument("file", metavar="FILE|-", type=FILE)
-@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="A label of the config.")
+@click.option(
+    "-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label on the config."
+)
 @template_driver
 @click.pass_obj
 def create(session: Session, *, name: str, file: str, labels: tuple[str, ...], driver: str) -> None:
-    """Create a config from a file, or from standard input (-), and print its id.
+    """Create a config from a file or standard input (-), and print its ID.
 
     \b
     Example:
@@ -62,7 +64,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     Example:
       swarmnet config ls --filter label=tier=web
     """
-    del no_trunc  # ids of configs are whole anyway, as docker has it
+    del no_trunc  # as in docker, config IDs are never truncated
     matches = Filter(filters, FILTERS)
     request = control_pb2.ListRequest()
     answer = session.manager.ListConfigs(request)
@@ -72,11 +74,13 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 @config.command()
 @click.argument("configs", nargs=-1, required=True, metavar="CONFIG...", shell_complete=names.configs)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @pretty
 @click.pass_obj
 def inspect(session: Session, configs: tuple[str, ...], pretty: bool, format_: str) -> None:
-    """Show configs in full, as JSON, their data in base64.
+    """Display detailed information on one or more configs. The data is base64-encoded.
 
     \b
     Example:
@@ -93,7 +97,7 @@ def _find(session: Session, ref: str) -> types_pb2.Config:
 
 
 def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
-    """The config with its data in base64."""
+    """Return the `inspect` document of a config, with its data in base64."""
     config = _find(session, ref)
     return blob_document(config, Data=base64.b64encode(config.data).decode("ascii"))
 
@@ -102,7 +106,7 @@ def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
 @click.argument("configs", nargs=-1, required=True, metavar="CONFIG...", shell_complete=names.configs)
 @click.pass_obj
 def rm(session: Session, configs: tuple[str, ...]) -> None:
-    """Remove configs.
+    """Remove one or more configs.
 
     \b
     Example:

@@ -28,18 +28,20 @@ CONTEXTS: Final = Listing(
     quiet="Name",
     marked="Current",
 )
-_host = click.option("--host", default=None, metavar="HOST", help="Managers: HOST:2377[,HOST:2377...].")
-_description = click.option("--description", default=None, metavar="TEXT", help="A remark for `context ls`.")
+_host = click.option(
+    "--host", default=None, metavar="HOST", help="Manager addresses: HOST:2377[,HOST:2377...]."
+)
+_description = click.option("--description", default=None, metavar="TEXT", help="Description of the context.")
 _credentials = click.option("--credentials", default=None, metavar="DIR", type=FOLDER,
-                            help="A folder made by `swarmnet swarm credentials`; it is copied.")  # fmt: skip
+                            help="Directory from `swarm credentials` to copy.")  # fmt: skip
 
 
 @click.group(cls=Noun)
 def context() -> None:
-    """Name swarms, and choose between them.
+    """Manage contexts (named connections to swarms).
 
-    The one asked is that of -c/--context or -H/--host, else of SWARMNET_HOST, else of SWARMNET_CONTEXT, else
-    the one that `context use` chose; `default` is this host's own manager.
+    Commands use the first of these that is set: -c/--context or -H/--host, SWARMNET_HOST, SWARMNET_CONTEXT,
+    the context selected by `context use`. The context `default` is this host's manager.
     """
 
 
@@ -52,7 +54,7 @@ def context() -> None:
 def create(
     session: Session, *, name: str, host: str | None, credentials: str | None, description: str | None
 ) -> None:
-    """Create a context from a folder of credentials.
+    """Create a context.
 
     \b
     Example:
@@ -60,12 +62,13 @@ def create(
     """
     if not host:
         raise InvalidArgument("a context needs a host", hint="Give --host HOST:2377 or --host unix:///PATH.")
-    created = _changed(Context(name), host, credentials, description)
+    created = _with_changes(Context(name), host, credentials, description)
     session.contexts.save(created)
     say(name)
     if created.credentials is None and not parse_endpoints(host)[0].path:
         say(
-            "Warning: it has no client certificate yet: `swarmnet swarm credentials DIR` on a manager, then "
+            "Warning: the context has no client certificate. Run `swarmnet swarm credentials DIR` on a "
+            "manager, then "
             f"`swarmnet context update --credentials DIR {name}`",
             err=True,
         )
@@ -80,34 +83,38 @@ def create(
 def update(
     session: Session, *, name: str, host: str | None, credentials: str | None, description: str | None
 ) -> None:
-    """Change a context; what is not given stays.
+    """Update a context. Settings that are not given are kept.
 
     \b
     Example:
       swarmnet context update --description "three managers" prod
     """
-    changed = _changed(session.contexts.get(name), host, credentials, description)
+    changed = _with_changes(session.contexts.get(name), host, credentials, description)
     session.contexts.save(changed, replace=True)
     say(name)
 
 
-def _changed(known: Context, host: str | None, credentials: str | None, description: str | None) -> Context:
+def _with_changes(
+    current: Context, host: str | None, credentials: str | None, description: str | None
+) -> Context:
     if host is not None:
         parse_endpoints(host)
     return Context(
-        known.name,
-        known.host if host is None else host,
-        known.description if description is None else description,
-        known.credentials if credentials is None else credentials_in(credentials),
+        current.name,
+        current.host if host is None else host,
+        current.description if description is None else description,
+        current.credentials if credentials is None else credentials_in(credentials),
     )
 
 
 @context.command()
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
-@click.option("-q", "--quiet", is_flag=True, help="Only print names.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
+@click.option("-q", "--quiet", is_flag=True, help="Only display context names.")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool) -> None:
-    """List contexts; * marks the one that commands ask.
+    """List contexts. The current one is marked with *.
 
     \b
     Example:
@@ -130,10 +137,12 @@ def _row(session: Session, name: str) -> Row:
 
 @context.command()
 @click.argument("contexts", nargs=-1, metavar="[CONTEXT...]", shell_complete=names.contexts)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def inspect(session: Session, contexts: tuple[str, ...], format_: str) -> None:
-    """Show contexts as JSON; without a name the one that commands ask.
+    """Display detailed information on one or more contexts, by default the current one.
 
     \b
     Example:
@@ -154,10 +163,10 @@ def inspect(session: Session, contexts: tuple[str, ...], format_: str) -> None:
 
 @context.command()
 @click.argument("contexts", nargs=-1, required=True, metavar="CONTEXT...", shell_complete=names.contexts)
-@click.option("-f", "--force", is_flag=True, help="Remove even the one in use.")
+@click.option("-f", "--force", is_flag=True, help="Force the removal of a context in use.")
 @click.pass_obj
 def rm(session: Session, contexts: tuple[str, ...], force: bool) -> None:
-    """Remove contexts, and their copies of the credentials.
+    """Remove one or more contexts, including their copies of the credentials.
 
     \b
     Example:
@@ -167,7 +176,7 @@ def rm(session: Session, contexts: tuple[str, ...], force: bool) -> None:
     def remove(name: str) -> str:
         in_use = name != DEFAULT and name == session.contexts.current()
         if in_use and not force:
-            raise InUse(f"context {name!r} is in use", hint="Use another one first, or give --force.")
+            raise InUse(f"context {name!r} is in use", hint="Switch to another context, or use --force.")
         session.contexts.remove(name)
         if in_use:
             session.contexts.use(DEFAULT)
@@ -179,7 +188,7 @@ def rm(session: Session, contexts: tuple[str, ...], force: bool) -> None:
 @context.command()
 @click.pass_obj
 def show(session: Session) -> None:
-    """Print the name of the context that commands ask.
+    """Print the name of the current context.
 
     \b
     Example:
@@ -192,7 +201,7 @@ def show(session: Session) -> None:
 @click.argument("name", metavar="CONTEXT", shell_complete=names.contexts)
 @click.pass_obj
 def use(session: Session, name: str) -> None:
-    """Ask this context from now on, unless told otherwise.
+    """Set the current context.
 
     \b
     Example:

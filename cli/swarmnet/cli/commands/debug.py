@@ -1,4 +1,4 @@
-"""`swarmnet debug dump`: what helps to find a fault, in one file that may be given away."""
+"""`swarmnet debug dump`: collect diagnostics into an archive that is safe to share."""
 
 from __future__ import annotations
 
@@ -51,22 +51,23 @@ _COMMANDS: Final = (
     "cat /proc/net/xfrm_stat",
     "cat /proc/meminfo",
 )
-"""None of these prints a key, or what runs here with which arguments."""
+"""Diagnostic commands to run on the host. None of them prints keys or process arguments."""
 
 
 @click.group(cls=Noun)
 def debug() -> None:
-    """Collect what helps to find a fault."""
+    """Collect diagnostics."""
 
 
 @debug.command()
 @click.argument("file", type=FILE, default="", metavar="[FILE]")
 @click.pass_obj
 def dump(session: Session, file: str) -> None:
-    """Write what this host and the swarm say of themselves to a .tar.gz file, without any secret.
+    """Write diagnostics of this host and the swarm to a .tar.gz file, without secrets.
 
-    State, events of a day, the daemons' last log lines, links, routes and IPsec without keys. Not in it: what
-    configs hold, environments and arguments of services, tokens. errors.txt names what could not be read.
+    The archive contains the swarm's state, the last day's events, recent daemon logs, links, routes and IPsec
+    state without keys. It omits config data, tokens, and the environment and arguments of services.
+    errors.txt lists the items that could not be collected.
 
     \b
     Example:
@@ -76,19 +77,19 @@ def dump(session: Session, file: str) -> None:
     errors: list[str] = []
     try:
         with create_private(file) as opened, tarfile.open(fileobj=opened, mode="w:gz") as bundle:
-            for name, read in _parts(session):
+            for name, read in _archive_entries(session):
                 try:
                     _add(bundle, name, read())
                 except (SwarmnetError, OSError, subprocess.SubprocessError) as error:
                     errors.append(f"{name}: {error}\n")
             _add(bundle, "errors.txt", "".join(errors))
     except FileExistsError:
-        raise InvalidArgument(f"{file} is there already", hint="Name another file.") from None
+        raise InvalidArgument(f"{file} already exists", hint="Choose another file name.") from None
     except OSError as error:
-        raise InvalidArgument(f"cannot write {file}: {error.strerror}", hint="Name another file.") from None
+        raise InvalidArgument(f"cannot write {file}: {error.strerror}", hint="Choose another path.") from None
     say(file)
     if errors:
-        say(f"Not everything could be read: errors.txt in it names {len(errors)} parts.", err=True)
+        say(f"Warning: {len(errors)} items could not be collected; see errors.txt in the archive.", err=True)
 
 
 def _add(bundle: tarfile.TarFile, name: str, text: str) -> None:
@@ -98,32 +99,32 @@ def _add(bundle: tarfile.TarFile, name: str, text: str) -> None:
     bundle.addfile(entry, io.BytesIO(data))
 
 
-def _parts(session: Session) -> Iterator[tuple[str, Callable[[], str]]]:
-    """The name of each file, and the function that reads its content."""
+def _archive_entries(session: Session) -> Iterator[tuple[str, Callable[[], str]]]:
+    """Yield the name of each file in the archive, with a function that returns its content."""
     for name, (rpc, request) in _READS.items():
-        yield f"swarm/{name}.json", partial(_asked, session, rpc, request())
+        yield f"swarm/{name}.json", partial(_call_as_json, session, rpc, request())
     yield "swarm/events.json", partial(_events, session)
     for kind in running_daemons(session.run_dir):
         yield f"host/{kind}.json", partial(_info, session, kind)
         yield f"host/{kind}.log", partial(_log, session, kind)
     for command in _COMMANDS:
-        yield f"host/{command.replace('/', '-').replace(' ', '_')}.txt", partial(_ran, command)
+        yield f"host/{command.replace('/', '-').replace(' ', '_')}.txt", partial(_command_output, command)
 
 
 def _info(session: Session, kind: Kind) -> str:
     daemon = find_daemon(session.run_dir, kind)
-    return _shown(daemon.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()))
+    return _redacted_json(daemon.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()))
 
 
 def _log(session: Session, kind: Kind) -> str:
     return "\n".join(find_daemon(session.run_dir, kind).monitor(follow=False))
 
 
-def _asked(session: Session, rpc: str, request: Message) -> str:
-    return _shown(getattr(session.manager, rpc)(request))
+def _call_as_json(session: Session, rpc: str, request: Message) -> str:
+    return _redacted_json(getattr(session.manager, rpc)(request))
 
 
-def _shown(message: Any) -> str:
+def _redacted_json(message: Any) -> str:
     return MessageToJson(redact(message))
 
 
@@ -132,6 +133,6 @@ def _events(session: Session) -> str:
     return "\n".join(MessageToJson(redact(each), indent=None) for each in session.manager.Events(request))
 
 
-def _ran(command: str) -> str:
-    ran = subprocess.run(command.split(), capture_output=True, text=True, check=False, timeout=10)
-    return ran.stdout + ran.stderr
+def _command_output(command: str) -> str:
+    result = subprocess.run(command.split(), capture_output=True, text=True, check=False, timeout=10)
+    return result.stdout + result.stderr

@@ -1,4 +1,4 @@
-"""`swarmnet events`: what has happened in the swarm and what happens, a line each, as docker tells it."""
+"""`swarmnet events`: print past and live events in docker's format."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, SwarmnetError,
 from swarmnet.core.text.plain import plain
 
 NOTHING: Final = "-"
-"""Stands for the object of an event that has none, such as a call refused to a stranger."""
+"""Actor ID of an event without an object, such as a refused call from an unauthenticated client."""
 _TYPES: Final = {
     name.removeprefix("EVENT_TYPE_").lower(): value for name, value in types.EventType.items() if value
 }
@@ -32,21 +32,25 @@ _TYPES: Final = {
 
 @click.command(cls=Verb)
 @click.option(
-    "--since", metavar="TIME", help="Also show what happened since: 2026-11-25T17:00:00Z, or 10m ago as 10m."
+    "--since",
+    metavar="TIME",
+    help="Show events since a timestamp (2026-11-25T17:00:00Z) or a relative time (10m).",
 )
-@click.option("--until", metavar="TIME", help="Stop at this time, written as for --since.")
+@click.option("--until", metavar="TIME", help="Stream events until this timestamp or relative time.")
 @click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE",
-              help="Show only what fits; KEY: type, event, scope, network, service, config, "
+              help="Filter output. Keys: type, event, scope, network, service, config, "
               "secret, node, name.")  # fmt: skip
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def events(
     session: Session, since: str | None, until: str | None, filters: tuple[str, ...], format_: str
 ) -> None:
-    """Tell what happens in the swarm: of keys, nodes, networks, services, configs and secrets.
+    """Get real-time events from the swarm.
 
-    Without --since only what happens from now on. Every key that is made, handed out, switched to, retired
-    or withdrawn is there, every node that was fenced and every call that was refused.
+    Events cover keys, nodes, networks, services, configs and secrets. They include every step in the life of
+    a key, every fenced node and every refused call. Without --since, only new events are shown.
 
     \b
     Example:
@@ -55,33 +59,38 @@ def events(
     now = time.time()
     kinds = _kinds(filters)
     wanted = Filter(filters, _matchers(_Hostnames(session.manager)))
-    show = _line if not format_ else _formatted(format_)
-    request = control_pb2.EventsRequest(types=kinds, follow=until is None or _later(until, now))
+    show = _line if not format_ else _renderer(format_)
+    request = control_pb2.EventsRequest(types=kinds, follow=until is None or _is_future(until, now))
     request.since.CopyFrom(parse_time(since if since is not None else "0s", now))
     if until is not None:
         request.until.CopyFrom(parse_time(until, now))
-    kept = _kept(session.manager, request) if since is not None else ()
-    for event in chain(kept, _followed(session.manager, request)):
+    stored = _stored_events(session.manager, request) if since is not None else ()
+    for event in chain(stored, _stream_events(session.manager, request)):
         for document in documents(event):
             if wanted(document):
                 write(show(document))
 
 
-def _later(until: str, now: float) -> bool:
+def _is_future(until: str, now: float) -> bool:
     return parse_time(until, now).ToNanoseconds() > now * 1e9
 
 
 def _kinds(filters: Iterable[str]) -> list[types.EventType.ValueType]:
-    """The types that the managers are asked for; empty for all."""
+    """Return the event types named by `type=` filters. An empty list means all types."""
     wanted = [text.partition("=")[2] for text in filters if text.startswith("type=")]
     if unknown := [name for name in wanted if name not in _TYPES]:
-        raise InvalidArgument(f"invalid filter 'type={unknown[0]}'", hint=f"There are: {', '.join(_TYPES)}.")
+        raise InvalidArgument(
+            f"invalid filter 'type={unknown[0]}'", hint=f"Valid types: {', '.join(_TYPES)}."
+        )
     return [_TYPES[name] for name in wanted]
 
 
-def _kept(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[types.Event]:
-    """The events that there are, many at a time: a message for each costs ten times as much. After an error
-    `_followed` goes on, and tells what is wrong, if anything is: 0.1.0 managers support only its call."""
+def _stored_events(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[types.Event]:
+    """Yield stored events, fetched in pages, which costs a tenth of streaming them.
+
+    Stop silently on an error, because 0.1.0 managers lack ListEvents. `_stream_events` continues from the
+    same position and reports any real error.
+    """
     more = True
     while more:
         try:
@@ -94,8 +103,8 @@ def _kept(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[type
         more = answer.more
 
 
-def _followed(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[types.Event]:
-    """All events that there are, in order; a manager that dies is replaced by the next one, which goes on."""
+def _stream_events(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[types.Event]:
+    """Yield events in order. If the manager fails, resume from another one."""
     failures = 0
     while True:
         try:
@@ -114,7 +123,7 @@ def _followed(manager: Manager, request: control_pb2.EventsRequest) -> Iterator[
 
 
 def documents(event: types.Event) -> Iterator[Document]:
-    """One document for each thing that the event is about, as docker's JSON has it."""
+    """Yield a docker event document for each subject of the event."""
     kind = types.EventType.Name(event.type).removeprefix("EVENT_TYPE_").lower()
     at_ns = event.meta.created_at.ToNanoseconds()
     for subject in event.subjects or [types.EventSubject()]:
@@ -129,7 +138,7 @@ def documents(event: types.Event) -> Iterator[Document]:
 
 
 def _attributes(event: types.Event, subject: types.EventSubject) -> Mapping[str, str]:
-    """The attributes in the order of their names, as docker has them."""
+    """Return the event's non-empty attributes, sorted by name as in docker."""
     attributes = {
         **event.attributes,
         "name": subject.name,
@@ -146,18 +155,18 @@ def _line(document: Document) -> str:
     at = datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     actor = document["Actor"]
     attributes = ", ".join(f"{name}={value}" for name, value in actor["Attributes"].items())
-    told = f"{at}.{nanoseconds:09}Z {document['Type']} {document['Action']} {actor['ID']}"
-    return plain(f"{told} ({attributes})" if attributes else told)
+    line = f"{at}.{nanoseconds:09}Z {document['Type']} {document['Action']} {actor['ID']}"
+    return plain(f"{line} ({attributes})" if attributes else line)
 
 
-def _formatted(format_: str) -> Callable[[Document], str]:
+def _renderer(format_: str) -> Callable[[Document], str]:
     from swarmnet.cli.output.template import parse
 
     return parse("{{json .}}" if format_ == "json" else format_).render
 
 
 class _Hostnames:
-    """Node ids by hostname, asked for when a filter names a node."""
+    """A map from hostnames to node IDs, fetched on first use."""
 
     def __init__(self, manager: Manager) -> None:
         self._manager = manager
@@ -196,6 +205,6 @@ def _matchers(hostnames: _Hostnames) -> Mapping[str, Matcher[Document]]:
 
 
 def _is_named(document: Document, text: str) -> bool:
-    """Whether the text is the beginning of the object's id, or the object's name."""
+    """Report whether `text` is the name of the event's object, or a prefix of its ID."""
     actor: Any = document["Actor"]
     return str(actor["ID"]).startswith(text) or actor["Attributes"].get("name") == text

@@ -1,4 +1,4 @@
-"""A command in a task, with this terminal or these pipes as its own: `swarmnet exec`."""
+"""The streaming session of `swarmnet exec`: relays input, output and signals to a command in a task."""
 
 from __future__ import annotations
 
@@ -22,49 +22,51 @@ from swarmnet.cli.connection.manager import Manager
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
 _CHUNK_BYTES: Final = 32 * 1024
-_PASSED_ON: Final = (signal.SIGINT, signal.SIGTERM)
-"""Signals that go to a command without a terminal the first time. The second time they end this program."""
-_TO_END_S: Final = 5.0
-_LEAVING: Final = (signal.SIGTERM, signal.SIGHUP)
-"""Signals that end this program after it has set the terminal back to what it was before."""
-_BEGUN: Final = re.compile(
+_FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+"""Signals forwarded to a command without a TTY. A second occurrence ends this process instead."""
+_EXIT_TIMEOUT_S: Final = 5.0
+_EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
+"""Signals that end this process after it has restored the terminal settings."""
+_INCOMPLETE: Final = re.compile(
     rb"(?:\r|\x1b(?:\[[0-9;:]{0,64})?|[\xc0-\xdf]|[\xe0-\xef][\x80-\xbf]?|[\xf0-\xff][\x80-\xbf]{0,2})\Z"
 )
-"""The end of what may be one character or one colour together with what comes next."""
+"""Matches an incomplete UTF-8 character, colour sequence or CR LF at the end of a chunk."""
 
 
 def talk(manager: Manager, spec: ExecSpec) -> int:
-    """The command's exit status, once it has ended."""
+    """Run the command in its task, relay its input and output, and return its exit status."""
     if spec.tty and (size := _size()) is not None:
         spec.size.CopyFrom(size)
-    shown = {"out": _shown_on(sys.stdout, raw=spec.tty), "err": _shown_on(sys.stderr, raw=spec.tty)}
+    writers = {
+        "out": _output_writer(sys.stdout, raw=spec.tty),
+        "err": _output_writer(sys.stderr, raw=spec.tty),
+    }
     reader = _Reader()
     with _signals(terminal=spec.tty) as caught, _raw(wanted=spec.tty and spec.stdin):
         for output in manager.ExecSession(_inputs(spec, caught)):
             kind = output.WhichOneof("message")
             if kind in {"out", "err"}:
-                _pass_on(output.out or output.err, shown[kind], reader, terminal=spec.tty)
+                _write_output(output.out or output.err, writers[kind], reader, terminal=spec.tty)
             elif kind is not None:
-                for each in shown.values():
-                    _pass_on(b"", each, reader, terminal=spec.tty)
+                for each in writers.values():
+                    _write_output(b"", each, reader, terminal=spec.tty)
                 if reader.gone_at is not None:
                     raise BrokenPipeError
                 return _status(output)
-    raise Unavailable("the manager ended the session", hint="The command may go on.")
+    raise Unavailable("the manager ended the session", hint="The command may still be running.")
 
 
 @dataclass(slots=True)
 class _Reader:
-    """The reader of the output, as in a pipe of a shell."""
+    """State of the process that reads our output. `gone_at` is the time when it closed the pipe."""
 
     gone_at: float | None = None
 
 
-def _pass_on(data: bytes, show: Callable[[bytes], None], reader: _Reader, *, terminal: bool) -> None:
-    """Shows output. When the reader has gone, the command is told as it would be on this host, and has time
-    to end."""
+def _write_output(data: bytes, show: Callable[[bytes], None], reader: _Reader, *, terminal: bool) -> None:
+    """Write output. If the pipe is closed, send SIGPIPE to the remote command and give it time to exit."""
     if reader.gone_at is not None:
-        if time.monotonic() > reader.gone_at + _TO_END_S:
+        if time.monotonic() > reader.gone_at + _EXIT_TIMEOUT_S:
             raise BrokenPipeError
         return
     try:
@@ -78,14 +80,14 @@ def _pass_on(data: bytes, show: Callable[[bytes], None], reader: _Reader, *, ter
 
 def _status(last: ExecOutput) -> int:
     if last.HasField("error"):
-        raise OutcomeUnknown(f"nobody knows how the command ended: {last.error}")
+        raise OutcomeUnknown(f"the command's exit status is unknown: {last.error}")
     return last.exit_code
 
 
 def _inputs(spec: ExecSpec, caught: int) -> Iterator[ExecInput]:
-    """What is typed or piped in, and signals, until the end of `caught`.
+    """Yield the spec, then standard input and signals, until the `caught` pipe is closed.
 
-    In a thread of gRPC's, which asks for the next only when there is room for it.
+    Runs in a gRPC thread, which takes the next message only when flow control allows.
     """
     yield ExecInput(spec=spec)
     stdin = 0 if spec.stdin else -1
@@ -94,7 +96,7 @@ def _inputs(spec: ExecSpec, caught: int) -> Iterator[ExecInput]:
         if caught in ready:
             if not (numbers := os.read(caught, 16)):
                 return
-            yield from filter(None, (_of_signal(each, terminal=spec.tty) for each in numbers))
+            yield from filter(None, (_signal_input(each, terminal=spec.tty) for each in numbers))
         elif data := _read(stdin):
             yield ExecInput(data=data)
         else:
@@ -105,13 +107,13 @@ def _inputs(spec: ExecSpec, caught: int) -> Iterator[ExecInput]:
 def _read(descriptor: int) -> bytes:
     try:
         return os.read(descriptor, _CHUNK_BYTES)
-    except OSError:  # closed, or of a terminal that is gone
+    except OSError:  # closed, or the terminal hung up
         return b""
 
 
-def _of_signal(number: int, *, terminal: bool) -> ExecInput | None:
+def _signal_input(number: int, *, terminal: bool) -> ExecInput | None:
     if not terminal:
-        return ExecInput(signal=number) if number in {*_PASSED_ON, signal.SIGPIPE} else None
+        return ExecInput(signal=number) if number in {*_FORWARDED_SIGNALS, signal.SIGPIPE} else None
     size = _size() if number == signal.SIGWINCH else None
     return ExecInput(size=size) if size is not None else None
 
@@ -126,7 +128,7 @@ def _size() -> TerminalSize | None:
 
 @contextmanager
 def _signals(*, terminal: bool) -> Iterator[int]:
-    """A descriptor that tells the numbers of signals, and ends after the block."""
+    """Catch signals, and yield a pipe from which their numbers can be read until the block ends."""
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     seen: set[int] = set()
@@ -141,15 +143,15 @@ def _signals(*, terminal: bool) -> Iterator[int]:
 
     handlers: dict[signal.Signals, Callable[[int, FrameType | None], None]]
     if terminal:
-        handlers = {**dict.fromkeys(_LEAVING, leave), signal.SIGWINCH: lambda *_: None}
+        handlers = {**dict.fromkeys(_EXIT_SIGNALS, leave), signal.SIGWINCH: lambda *_: None}
     else:
-        handlers = {**dict.fromkeys(_PASSED_ON, note), signal.SIGPIPE: lambda *_: None}
+        handlers = {**dict.fromkeys(_FORWARDED_SIGNALS, note), signal.SIGPIPE: lambda *_: None}
     before = {number: signal.signal(number, each) for number, each in handlers.items()}
-    former = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    previous_fd = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     try:
         yield reading
     finally:
-        signal.set_wakeup_fd(former)
+        signal.set_wakeup_fd(previous_fd)
         for number, each in before.items():
             signal.signal(number, each)
         os.close(writing)
@@ -157,21 +159,24 @@ def _signals(*, terminal: bool) -> Iterator[int]:
 
 @contextmanager
 def _raw(*, wanted: bool) -> Iterator[None]:
-    """Sends each key to the command at once, Ctrl-C too."""
+    """If `wanted`, put the terminal in raw mode, so that every key, including Ctrl-C, reaches the command."""
     if not wanted:
         yield
         return
     before = termios.tcgetattr(0)
-    tty.setraw(0, termios.TCSANOW)  # and keep what was typed before
+    tty.setraw(0, termios.TCSANOW)  # TCSANOW keeps type-ahead
     try:
         yield
     finally:
         termios.tcsetattr(0, termios.TCSADRAIN, before)
 
 
-def _shown_on(stream: TextIO, *, raw: bool) -> Callable[[bytes], None]:
-    """A function that writes output. Only a command that has a terminal itself controls this one. A character
-    that is begun waits for its rest, or for the end, which is empty data."""
+def _output_writer(stream: TextIO, *, raw: bool) -> Callable[[bytes], None]:
+    """Return a function that writes command output to `stream`.
+
+    On a terminal, control characters are escaped unless the command has a TTY (`raw`). An incomplete
+    character is buffered until the next call. Empty data flushes the buffer.
+    """
     if raw or not stream.isatty():
         return lambda data: _write(stream, data)
     held = b""
@@ -179,8 +184,8 @@ def _shown_on(stream: TextIO, *, raw: bool) -> Callable[[bytes], None]:
     def show(data: bytes) -> None:
         nonlocal held
         whole, held = held + data, b""
-        if data and (begun := _BEGUN.search(whole)):
-            whole, held = whole[: begun.start()], begun[0]
+        if data and (incomplete := _INCOMPLETE.search(whole)):
+            whole, held = whole[: incomplete.start()], incomplete[0]
         _write(stream, b"\n".join(map(readable, whole.split(b"\n"))))
 
     return show

@@ -1,4 +1,4 @@
-"""`swarmnet exec`: a command inside of a task, wherever that runs."""
+"""`swarmnet exec`: run a command in a task on any node."""
 
 from __future__ import annotations
 
@@ -23,16 +23,24 @@ from swarmnet.core.errors import InvalidArgument, NotAManager, NotSupportedHere,
 
 
 @click.command("exec", cls=Verb, context_settings={"allow_interspersed_args": False})
-@click.option("-i", "--interactive", is_flag=True, help="Pass on standard input.")
-@click.option("-t", "--tty", is_flag=True, help="Give it a terminal.")
-@click.option("-d", "--detach", is_flag=True, help="Do not wait until it ends.")
+@click.option("-i", "--interactive", is_flag=True, help="Keep standard input open.")
+@click.option("-t", "--tty", is_flag=True, help="Allocate a pseudo-TTY.")
+@click.option("-d", "--detach", is_flag=True, help="Run the command in the background.")
 @click.option("-e", "--env", multiple=True, metavar="KEY[=VALUE]", help="Set an environment variable.")
 @env_file_option
 @click.option(
-    "-u", "--user", default="", metavar="USER[:GROUP]", help="User that it runs as.  [default: the task's]"
+    "-u",
+    "--user",
+    default="",
+    metavar="USER[:GROUP]",
+    help="User to run the command as.  [default: the task's]",
 )
 @click.option(
-    "-w", "--workdir", default="", metavar="PATH", help="Directory in which it starts.  [default: the task's]"
+    "-w",
+    "--workdir",
+    default="",
+    metavar="PATH",
+    help="Working directory of the command.  [default: the task's]",
 )
 @click.argument("task", shell_complete=names.tasks)
 @click.argument("command", nargs=-1, required=True, callback=without_dashes)
@@ -40,11 +48,11 @@ from swarmnet.core.errors import InvalidArgument, NotAManager, NotSupportedHere,
 def execute(session: Session, *, interactive: bool, tty: bool, detach: bool, env: tuple[str, ...],
             env_files: tuple[str, ...], user: str, workdir: str, task: str,
             command: tuple[str, ...]) -> None:  # fmt: skip
-    """Run a command in a task, on whatever node that is.
+    """Execute a command in a running task.
 
-    TASK is an ID, or a name as `swarmnet ps` has it. The command has the task's files, names, network and
-    limits; its exit status is that of this program. Ctrl-C reaches it; without a terminal, a second one
-    leaves it.
+    TASK is an ID, or a name from `swarmnet ps`. The command shares the task's file system, DNS, network and
+    limits, and `exec` exits with the command's status. Ctrl-C is forwarded to the command. Without a TTY, a
+    second Ctrl-C disconnects.
 
     \b
     Example:
@@ -53,10 +61,11 @@ def execute(session: Session, *, interactive: bool, tty: bool, detach: bool, env
     """
     if detach and (interactive or tty):
         raise InvalidArgument(
-            "a detached command has no input and no terminal", hint="Leave out -d, or -i and -t."
+            "conflicting options: --detach cannot be used with --interactive or --tty",
+            hint="Omit -d, or omit -i and -t.",
         )
     if interactive and tty and not os.isatty(0):
-        raise InvalidArgument("the input device is not a TTY", hint="Leave out -t: `swarmnet exec -i`.")
+        raise InvalidArgument("the input device is not a TTY", hint="Omit -t: `swarmnet exec -i`.")
     settings = [setting for file in env_files for setting in read_environment(file)]
     spec = ExecSpec(
         ref=task,
@@ -73,19 +82,21 @@ def execute(session: Session, *, interactive: bool, tty: bool, detach: bool, env
     try:
         status = talk(session.manager, spec)
     except (NotAManager, NotSupportedHere) as error:
-        status = _as_before(session, spec, error)
+        status = _exec_legacy(session, spec, error)
     sys.exit(status)
 
 
-def _as_before(session: Session, spec: ExecSpec, refusal: SwarmnetError) -> int:
-    """Runs the command through 0.1.0 managers, which allow it a few seconds. `refusal` is the error of the
-    newer call; it may also mean that there is no swarm."""
+def _exec_legacy(session: Session, spec: ExecSpec, refusal: SwarmnetError) -> int:
+    """Run the command with the unary call of 0.1.0 managers, which limit it to a few seconds.
+
+    `refusal` is the error that the streaming call returned. It can also mean that there is no swarm.
+    """
     if spec != ExecSpec(ref=spec.ref, command=spec.command):
         if isinstance(refusal, NotSupportedHere):
             raise refusal
         session.manager.GetCluster(control_pb2.GetClusterRequest())
         raise NotSupportedHere(
-            "the managers run 0.1.0, which supports no options for commands in tasks",
+            "the managers run 0.1.0, which supports no options for `exec`",
             hint="Upgrade all managers.",
         )
     done = session.manager.ExecTask(control_pb2.ExecTaskRequest(ref=spec.ref, command=spec.command))
@@ -93,12 +104,12 @@ def _as_before(session: Session, spec: ExecSpec, refusal: SwarmnetError) -> int:
         stream.buffer.write(_for_terminal(data) if stream.isatty() else data)
         stream.flush()
     if done.truncated:
-        say("Warning: it wrote more than is shown", err=True)
+        say("Warning: the output was truncated", err=True)
     return done.exit_code
 
 
 def _for_terminal(data: bytes) -> bytes:
-    """The output as `service logs` shows it: with colours, but with nothing that controls the terminal."""
+    """Escape control characters other than colours, as `service logs` does."""
     from swarmnet.cli.commands.service.logs import readable
 
     return b"\n".join(map(readable, data.split(b"\n")))

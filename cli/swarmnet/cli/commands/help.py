@@ -1,4 +1,4 @@
-"""`swarmnet help`: the same as --help, for who types it first."""
+"""`swarmnet help`: an alternative to --help."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[s
 @click.argument("path", nargs=-1, metavar="[COMMAND]...", shell_complete=_complete)
 @click.pass_context
 def help_(ctx: click.Context, path: tuple[str, ...]) -> None:
-    """Tell how a command is used, as its --help does.
+    """Show help for a command.
 
     \b
     Example:
@@ -31,13 +31,13 @@ def help_(ctx: click.Context, path: tuple[str, ...]) -> None:
 
 
 def _context(context: click.Context, path: tuple[str, ...]) -> click.Context:
-    """That of the command with this path; click.UsageError if there is none."""
+    """Return the context of the subcommand at `path`. Raise click.UsageError if it does not exist."""
     for word in path:
         group = context.command
         if not isinstance(group, click.Group):
             raise click.UsageError(f"{context.command_path} has no commands.", context)
         name, command, _ = group.resolve_command(context, [word])
-        if command is None:  # while a shell completes, this is no error of its own
+        if command is None:  # click does not raise this itself during shell completion
             raise click.UsageError(f"No such command {word!r}.", context)
         context = click.Context(command, info_name=name, parent=context)
     return context

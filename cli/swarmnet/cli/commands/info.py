@@ -1,4 +1,4 @@
-"""`swarmnet info`: what the daemons of this host are, in a swarm or not. Health checks ask it."""
+"""`swarmnet info`: the state of this host's daemon, in or outside a swarm. Used by health checks."""
 
 from __future__ import annotations
 
@@ -20,17 +20,20 @@ _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "work
 
 
 @click.command(cls=Verb)
-@click.option("--manager", "kind", flag_value="manager", help="The manager, if both daemons run here.")
-@click.option("--worker", "kind", flag_value="worker", help="The worker, if both daemons run here.")
-@click.option("-q", "--quiet", is_flag=True, help="Print nothing: the exit status tells whether all is well.")
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, or a template.")
+@click.option("--manager", "kind", flag_value="manager", help="Select the manager if both daemons run.")
+@click.option("--worker", "kind", flag_value="worker", help="Select the worker if both daemons run.")
+@click.option("-q", "--quiet", is_flag=True, help="Print nothing; only set the exit status.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> None:
-    """Tell what this host's daemon is: its role, its swarm, and whether it works.
+    """Display the role, swarm and health of this host's daemon.
 
-    Exit status 1 if the daemon does not answer or reports an error. A daemon outside any swarm is well.
+    The exit status is 1 if the daemon does not respond or reports an error. Not being in a swarm is not an
+    error.
 
-    --format has the fields that docker's has of a host's part in a swarm, and .Swarm.ClusterVersion.
+    --format offers the .Swarm fields of `docker info`, and .Swarm.ClusterVersion.
 
     \b
     Example:
@@ -44,10 +47,10 @@ def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> N
 
         write(parse("{{json .}}" if format_ == "json" else format_).render(_document(local_info)))
     elif not quiet:
-        print_pairs([*_described(local_info), *_about_managers(session, local_info)])
+        print_pairs([*_summary(local_info), *_manager_problems(session, local_info)])
     if local_info.state == "error":
         raise Unavailable(
-            f"swarmnet-{daemon.kind} reports: {local_info.error}", hint="Its log on this host tells more."
+            f"swarmnet-{daemon.kind} reports: {local_info.error}", hint="See the daemon's log for details."
         )
 
 
@@ -63,8 +66,8 @@ def _document(info: local_pb2.LocalInfo) -> dict[str, object]:
     return {"ServerVersion": info.version, "Swarm": swarm}
 
 
-def _about_managers(session: Session, info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
-    """What keeps this host's manager from its work, with what helps; nothing while it has a leader."""
+def _manager_problems(session: Session, info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
+    """Return extra lines with a problem and its fix if this host's manager is locked or has no leader."""
     if info.state == "locked":
         return [("Next", "`swarmnet swarm unlock`")]
     if info.role != types_pb2.ROLE_MANAGER or info.state != "active" or info.error:
@@ -74,15 +77,15 @@ def _about_managers(session: Session, info: local_pb2.LocalInfo) -> list[tuple[s
 
     manager = Manager(parse_endpoints(session.own_manager))
     try:
-        wrong = quorum.managers(manager.GetRaftStatus(control_pb2.GetRaftStatusRequest()))
+        finding = quorum.managers(manager.GetRaftStatus(control_pb2.GetRaftStatusRequest()))
     except SwarmnetError as error:
         return [("Managers", error.message)]
     finally:
         manager.close()
-    return [("Managers", wrong.message), ("Next", wrong.fix)] if wrong.state == "problem" else []
+    return [("Managers", finding.message), ("Next", finding.fix)] if finding.state == "problem" else []
 
 
-def _described(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
+def _summary(info: local_pb2.LocalInfo) -> list[tuple[str, object]]:
     pairs: list[tuple[str, object]] = [
         ("Version", info.version),
         ("Role", _ROLES.get(info.role, "unknown")),

@@ -1,4 +1,4 @@
-"""`swarmnet logs`: what tasks write, of several services at once or of all."""
+"""`swarmnet logs`: the logs of several services, or of all."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from swarmnet.core.text.plain import plain
 @click.command(cls=Verb)
 @click.argument("refs", nargs=-1, metavar="[SERVICE|TASK]...", shell_complete=names.services)
 @log_options
-@click.option("--no-log-prefix", is_flag=True, help="Print the lines without the name of their task.")
+@click.option("--no-log-prefix", is_flag=True, help="Do not prefix lines with the task name.")
 @click.pass_obj
 def logs(session: Session, /, *, refs: tuple[str, ...], follow: bool, tail: str, since: str, timestamps: bool,
          no_log_prefix: bool) -> None:  # fmt: skip
-    """Show what tasks wrote: of the services and tasks named, or of all.
+    """Fetch the logs of several services or tasks, by default all.
 
     \b
     Example:
@@ -44,7 +44,7 @@ def logs(session: Session, /, *, refs: tuple[str, ...], follow: bool, tail: str,
 
 
 class _Aligned(Printer):
-    """Prints lines as docker compose does: `web.1 | `, with all lines below each other."""
+    """A log printer with aligned prefixes such as `web.1 | `, like docker compose."""
 
     def __init__(self, session: Session, refs: Sequence[str], *, timestamps: bool, raw: bool) -> None:
         super().__init__(session, timestamps=timestamps, raw=raw, ids=False, whole=False)
@@ -58,7 +58,7 @@ class _Aligned(Printer):
 
     def _named(self, task: types.Task, hostnames: object) -> str:
         name = task_name(task.spec.name, task.slot, task.node_id)
-        meant = (task.spec.name, name)
-        if any(ref in meant or task.meta.id.startswith(ref) for ref in self._refs) or not self._refs:
+        aliases = (task.spec.name, name)
+        if any(ref in aliases or task.meta.id.startswith(ref) for ref in self._refs) or not self._refs:
             self._width = max(self._width, len(plain(name)))
         return name

@@ -1,4 +1,4 @@
-"""`swarmnet members`: who is there, as the nodes themselves see each other."""
+"""`swarmnet members`: cluster membership as gossip and Raft see it."""
 
 from __future__ import annotations
 
@@ -43,9 +43,10 @@ FILTERS: Final[Mapping[str, Matcher[Row]]] = {
 @list_options("name, id, role, status")
 @click.pass_obj
 def members(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List who is there: workers as they see each other by gossip, managers as Raft has them.
+    """List workers with their gossip status, and managers with their Raft status.
 
-    SEEN BY counts the workers that hold a worker for alive, CLOCK is how far its clock is from the leader's.
+    SEEN BY is the number of workers that consider the worker alive. CLOCK is its clock's offset from the
+    leader's.
 
     \b
     Example:
@@ -60,14 +61,14 @@ def members(session: Session, format_: str, quiet: bool, filters: tuple[str, ...
 
 
 def member_rows(nodes: Iterable[control.NodeView], health: control.GetHealthResponse) -> list[Row]:
-    """One row for each node. The status of a worker is what most say of it."""
-    said: dict[str, Counter[str]] = defaultdict(Counter)
+    """Return a table row for each node. A worker's status is the one that most workers report for it."""
+    reported: dict[str, Counter[str]] = defaultdict(Counter)
     versions: dict[str, str] = {}
     answered = {each.node_id: each for each in health.nodes}
-    asked = sum(not each.error for each in health.nodes)
+    responding = sum(not each.error for each in health.nodes)
     for each in health.nodes:
         for seen in each.members:
-            said[seen.node_id][seen.state] += 1
+            reported[seen.node_id][seen.state] += 1
             versions[seen.node_id] = seen.version or versions.get(seen.node_id, "")
     rows: list[Row] = []
     for view in nodes:
@@ -77,12 +78,12 @@ def member_rows(nodes: Iterable[control.NodeView], health: control.GetHealthResp
             unknown = dict.fromkeys(("SeenBy", "Clock", "Version", "Error"), "")
             rows.append({**row, "Status": view.manager_status.lower(), **unknown})
             continue
-        states = said[node.meta.id]
+        states = reported[node.meta.id]
         rows.append(
             {
                 **row,
                 "Status": states.most_common(1)[0][0] if states else "unknown",
-                "SeenBy": f"{states['alive']}/{asked}",
+                "SeenBy": f"{states['alive']}/{responding}",
                 "Clock": "" if answer.error else f"{seconds(answer.clock_ahead):+.1f} s",
                 "Version": answer.version or versions.get(node.meta.id, ""),
                 "Error": answer.error,

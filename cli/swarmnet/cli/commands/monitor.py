@@ -1,4 +1,4 @@
-"""`swarmnet monitor`: what a daemon of this host logs."""
+"""`swarmnet monitor`: stream the log of a local daemon."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from swarmnet.cli.parsing.groups import Verb
 
 
 @click.command(cls=Verb)
-@click.option("--manager", "kind", flag_value="manager", help="The manager, if both daemons run here.")
-@click.option("--worker", "kind", flag_value="worker", help="The worker, if both daemons run here.")
-@click.option("--no-follow", is_flag=True, help="Print the last lines, and leave.")
+@click.option("--manager", "kind", flag_value="manager", help="Select the manager if both daemons run.")
+@click.option("--worker", "kind", flag_value="worker", help="Select the worker if both daemons run.")
+@click.option("--no-follow", is_flag=True, help="Print the recent lines and exit.")
 @click.pass_obj
 def monitor(session: Session, *, kind: Kind | None, no_follow: bool) -> None:
-    """Show what this host's daemon logs: its last lines, and then each as it comes.
+    """Follow the log of this host's daemon.
 
     \b
     Example:

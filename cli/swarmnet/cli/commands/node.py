@@ -65,10 +65,10 @@ _AVAILABILITIES: Final = {
     "pause": types.AVAILABILITY_PAUSE,
     "drain": types.AVAILABILITY_DRAIN,
 }
-_RARE: Final = ("SameHostAs", "NameTaken")
-"""Columns that a terminal shows when they say something; programs get the same ones always."""
-_TAKEN: Final = (
-    "another worker had its name first: tasks constrained to that are not placed here until "
+_OPTIONAL_COLUMNS: Final = ("SameHostAs", "NameTaken")
+"""Columns shown only on a terminal, and only if non-empty. Piped output has fixed columns."""
+_NAME_TAKEN: Final = (
+    "another worker already has this hostname: tasks constrained to it are not placed here until you run "
     "`swarmnet node update --accept-name NODE`"
 )
 
@@ -77,9 +77,8 @@ def role_word(node: types.Node) -> str:
     return _role_name(node.role)
 
 
-def _wanted_role_word(node: types.Node) -> str:
-    """The role as docker has it in the spec: the one that the operator wants, which the node may not have
-    yet."""
+def _desired_role_name(node: types.Node) -> str:
+    """Return the node's desired role, which docker shows in the Spec. The actual role may lag behind."""
     return _role_name(node.desired_role or node.role)
 
 
@@ -87,17 +86,17 @@ def _role_name(role: types.Role.ValueType) -> str:
     return types.Role.Name(role).removeprefix("ROLE_").lower()
 
 
-def _availability_word(node: types.Node) -> str:
+def _availability_name(node: types.Node) -> str:
     return types.Availability.Name(node.availability).removeprefix("AVAILABILITY_").lower()
 
 
-def _state_word(node: types.Node) -> str:
+def _state_name(node: types.Node) -> str:
     return types.NodeState.Name(node.state).removeprefix("NODE_STATE_").lower()
 
 
 @click.group(cls=Noun)
 def node() -> None:
-    """Manage the swarm's nodes."""
+    """Manage swarm nodes."""
 
 
 def _list(session: Session) -> list[control_pb2.NodeView]:
@@ -109,7 +108,9 @@ def _find(session: Session, ref: str) -> control_pb2.NodeView:
     if ref == "self":
         own_view = next((view for view in _list(session) if view.self), None)
         if own_view is None:
-            raise NotFound("the manager asked does not know itself", hint="Name the node: swarmnet node ls.")
+            raise NotFound(
+                "the manager is not in its own node list", hint="Give a node name from `swarmnet node ls`."
+            )
         return own_view
     request = control_pb2.GetRequest(ref=ref)
     return session.manager.GetNode(request)
@@ -119,21 +120,23 @@ def _find(session: Session, ref: str) -> control_pb2.NodeView:
 @list_options("name, id, label, role")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List the nodes; * marks the manager that was asked.
+    """List nodes in the swarm. * marks the manager that answered.
 
-    A worker on a manager's host counts as a manager for constraints: SAME HOST AS shows the two.
+    A worker on a manager's host counts as a manager for constraints. SAME HOST AS shows such pairs.
 
     \b
     Example:
       swarmnet node ls --filter role=worker --format '{{.Hostname}} {{.Status}}'
     """
-    del no_trunc  # ids of nodes are whole anyway, as docker has it
+    del no_trunc  # as in docker, node IDs are never truncated
     nodes = _list(session)
     views = sorted(filter(Filter(filters, FILTERS), nodes), key=lambda view: view.node.hostname)
-    beside = _on_one_host([view.node for view in nodes])
-    rows = [_row(view, beside.get(view.node.meta.id, "")) for view in views]
-    rare = [column for column in _RARE if sys.stdout.isatty() and any(row[column] for row in rows)]
-    shown = (*NODES.shown, *rare)
+    same_host = _same_host_names([view.node for view in nodes])
+    rows = [_row(view, same_host.get(view.node.meta.id, "")) for view in views]
+    optional = [
+        column for column in _OPTIONAL_COLUMNS if sys.stdout.isatty() and any(row[column] for row in rows)
+    ]
+    shown = (*NODES.shown, *optional)
     NODES._replace(shown=shown).print(rows, format_=format_, quiet=quiet)
 
 
@@ -143,7 +146,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @click.pass_obj
 def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, filters: tuple[str, ...],
        no_trunc: bool) -> None:  # fmt: skip
-    """List the tasks of nodes; without a name those of `self`, the manager that was asked.
+    """List tasks running on one or more nodes, by default the current manager (`self`).
 
     \b
     Example:
@@ -163,11 +166,13 @@ def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, f
 
 @node.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=names.nodes)
-@click.option("--pretty", is_flag=True, help="Print it for people.")
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str) -> None:
-    """Show nodes in full, as JSON. `self` is the manager that was asked.
+    """Display detailed information on one or more nodes. `self` is the current manager.
 
     \b
     Example:
@@ -185,14 +190,18 @@ def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str
 
 @node.command()
 @click.argument("node_ref", metavar="NODE", shell_complete=names.nodes)
-@click.option("--role", type=click.Choice(list(_ROLES)), help="Promote or demote it.")
+@click.option("--role", type=click.Choice(list(_ROLES)), help="Role of the node.")
 @click.option(
-    "--availability", type=click.Choice(list(_AVAILABILITIES)), help="pause: no new tasks; drain: none."
+    "--availability",
+    type=click.Choice(list(_AVAILABILITIES)),
+    help="pause: schedule no new tasks; drain: also move existing tasks away.",
 )
-@click.option("-f", "--force", is_flag=True, help="With drain: do not wait for the node.")
-@click.option("--accept-name", is_flag=True, help="Let it have a name that another worker had first.")
-@click.option("--accept-certificate", is_flag=True, help="List the next certificate that it shows.")
-@click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label.")
+@click.option("-f", "--force", is_flag=True, help="With drain: do not wait for the node to stop its tasks.")
+@click.option("--accept-name", is_flag=True, help="Accept a hostname that another worker had first.")
+@click.option(
+    "--accept-certificate", is_flag=True, help="Accept the next certificate that the node presents."
+)
+@click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Add or update a label.")
 @click.option("--label-rm", "remove_labels", multiple=True, metavar="KEY", help="Remove a label.")
 @click.pass_obj
 def update(
@@ -207,16 +216,16 @@ def update(
     labels: tuple[str, ...],
     remove_labels: tuple[str, ...],
 ) -> None:
-    """Change a node's role, availability and labels.
+    """Update a node's role, availability or labels.
 
-    A drained node's tasks are stopped and move to others; the keys of their networks go with the last one.
-    With --force nobody waits for the node: its tasks are given up at once, and these networks get new keys.
+    Draining stops the node's tasks and moves them to other nodes. The node loses a network's keys with its
+    last task there. With --force, the tasks are rescheduled immediately and the keys of their networks are
+    rotated.
 
-    A worker that took the name of another one gets no task that is constrained to that name before
-    --accept-name says that it may.
+    A worker with a duplicate hostname gets no tasks constrained to that hostname until you use --accept-name.
 
-    --accept-certificate is for a node that is refused since its disk or the managers' was restored from a
-    snapshot. Do not use it if somebody may have a copy of the node's key: remove the node instead.
+    Use --accept-certificate when a node is refused because its disk, or the managers' disks, were restored
+    from a snapshot. If the node's key may have been copied, remove the node instead.
 
     \b
     Example:
@@ -240,9 +249,10 @@ def update(
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=names.nodes)
 @click.pass_obj
 def promote(session: Session, nodes: tuple[str, ...]) -> None:
-    """Make managers of workers on whose hosts swarmnet-manager runs too, outside of any swarm.
+    """Promote one or more workers to managers.
 
-    The node's tasks move to other workers first; `swarmnet node ls` shows when it is a manager.
+    The host must also run a swarmnet-manager that is not in a swarm. The node's tasks first move to other
+    workers. `swarmnet node ls` shows when the promotion is complete.
 
     \b
     Example:
@@ -255,9 +265,10 @@ def promote(session: Session, nodes: tuple[str, ...]) -> None:
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=names.nodes)
 @click.pass_obj
 def demote(session: Session, nodes: tuple[str, ...]) -> None:
-    """Make workers of managers; refused where too few managers would be left to agree.
+    """Demote one or more managers to workers.
 
-    The swarmnet-worker on the node's host takes over; without one the node is shown as down.
+    The demotion is refused if the remaining managers would have no quorum. The host's swarmnet-worker takes
+    over the node; if none is running, the node is shown as down.
 
     \b
     Example:
@@ -267,10 +278,12 @@ def demote(session: Session, nodes: tuple[str, ...]) -> None:
 
 
 def _change_role(session: Session, ref: str, role: str) -> str:
-    """Says in docker's words what was done. The request has the node's id: what a name means could change in
-    between."""
+    """Request a role change, and return docker's confirmation message.
+
+    The request uses the node's ID, because a name could refer to another node by then.
+    """
     node = _find(session, ref).node
-    if _wanted_role_word(node) == role:
+    if _desired_role_name(node) == role:
         return f"Node {node.meta.id} is already a {role}."
     request = control_pb2.UpdateNodeRequest(ref=node.meta.id, role=_ROLES[role])
     session.manager.UpdateNode(request)
@@ -281,10 +294,10 @@ def _change_role(session: Session, ref: str, role: str) -> str:
 
 @node.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=names.nodes)
-@click.option("-f", "--force", is_flag=True, help="Remove even one that is up.")
+@click.option("-f", "--force", is_flag=True, help="Force the removal of a node that is up.")
 @click.pass_obj
 def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
-    """Remove nodes that are down; the keys they held are replaced at once.
+    """Remove one or more nodes that are down. The keys that they held are rotated immediately.
 
     \b
     Example:
@@ -299,9 +312,8 @@ def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
     act_on_each(nodes, remove)
 
 
-def _on_one_host(nodes: Sequence[types.Node]) -> Mapping[str, str]:
-    """The hostname of the other node on the same host, by id: of a worker's manager, and of a manager's
-    worker."""
+def _same_host_names(nodes: Sequence[types.Node]) -> Mapping[str, str]:
+    """Map the ID of each node that shares its host with another node to that node's hostname."""
     by_id = {each.meta.id: each for each in nodes}
     pairs = [(each, by_id[each.host_manager_id]) for each in nodes if each.host_manager_id in by_id]
     return {one.meta.id: other.hostname for pair in pairs for one, other in (pair, pair[::-1])}
@@ -313,7 +325,7 @@ def _row(view: control_pb2.NodeView, same_host_as: str = "") -> Row:
         "ID": node.meta.id,
         "Hostname": node.hostname,
         "Status": _status(node),
-        "Availability": _availability_word(node).capitalize(),
+        "Availability": _availability_name(node).capitalize(),
         "ManagerStatus": view.manager_status,
         "Self": str(view.self).lower(),
         "Role": role_word(node),
@@ -329,7 +341,7 @@ def _row(view: control_pb2.NodeView, same_host_as: str = "") -> Row:
 
 
 def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
-    """A node as inspect shows it: docker's shape, and what only swarmnet knows."""
+    """Return the `inspect` document of a node: docker's fields plus swarmnet's."""
     node, capabilities = view.node, view.node.capabilities
     shown: dict[str, Any] = {
         "ID": node.meta.id,
@@ -338,8 +350,8 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
         "UpdatedAt": rfc3339(node.meta.updated_at),
         "Spec": {
             "Labels": ordered(node.labels),
-            "Role": _wanted_role_word(node),
-            "Availability": _availability_word(node),
+            "Role": _desired_role_name(node),
+            "Availability": _availability_name(node),
         },
         "Description": {
             "Hostname": node.hostname,
@@ -364,7 +376,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
             },
         },
         "Status": {
-            "State": _state_word(node),
+            "State": _state_name(node),
             "Message": remark(node),
             "Addr": node.address,
             "DataPathAddr": node.data_path_address,
@@ -383,28 +395,28 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
 
 
 def remark(node: types.Node) -> str:
-    """What is to be said of the node, with what to do about it; empty if all is well."""
-    return node.message or node.capabilities.unreachable or (_TAKEN if node.name_taken else "")
+    """Return the node's status message, or an empty string if it has no problem."""
+    return node.message or node.capabilities.unreachable or (_NAME_TAKEN if node.name_taken else "")
 
 
 def _status(node: types.Node) -> str:
-    """The node's status. A node that is up may have tasks that nobody reaches: `node inspect` says why."""
+    """Return the STATUS column. A ready node is marked if other nodes cannot reach its tasks."""
     if node.state == types.NODE_STATE_READY and node.capabilities.unreachable:
         return "Ready (unreachable)"
-    return _state_word(node).capitalize()
+    return _state_name(node).capitalize()
 
 
 def _role_summary(node: types.Node) -> str:
-    now, wanted = role_word(node).capitalize(), _wanted_role_word(node)
+    now, wanted = role_word(node).capitalize(), _desired_role_name(node)
     return now if wanted == role_word(node) else f"{now} (becoming a {wanted})"
 
 
 def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
     node, capabilities = view.node, view.node.capabilities
     status = {
-        "State": _state_word(node).capitalize(),
+        "State": _state_name(node).capitalize(),
         "Message": remark(node),
-        "Availability": _availability_word(node).capitalize(),
+        "Availability": _availability_name(node).capitalize(),
         "Address": node.address,
     }
     lines: list[tuple[str, object]] = [

@@ -1,4 +1,4 @@
-"""`swarmnet inspect`: an object of any kind, by its name or id."""
+"""`swarmnet inspect`: look up an object of any kind by name or ID."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _volume(session: Session, ref: str) -> Document:
     try:
         return volume.inspect_one(session, ref)
     except InvalidArgument as error:
-        hint = f"`swarmnet volume inspect --node NODE {ref}` shows one of them."
+        hint = f"Select one with `swarmnet volume inspect --node NODE {ref}`."
         raise InvalidArgument(error.message, hint=hint) from None
 
 
@@ -49,18 +49,20 @@ _KINDS: Final[Mapping[str, LookUp]] = {
     "config": config.inspect_one,
     _VOLUME: _volume,
 }
-"""In the order of looking them up: docker's, but with volumes last, since each node is asked for them."""
+"""Lookup functions in docker's order, except that volumes come last because they query every node."""
 
 
 @click.command(cls=Verb)
 @click.argument("refs", nargs=-1, required=True, metavar="NAME|ID...", shell_complete=names.objects)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
-@click.option("--type", "kind", type=click.Choice(list(_KINDS)), help="Look for objects of this kind only.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
+@click.option("--type", "kind", type=click.Choice(list(_KINDS)), help="Only look for objects of this type.")
 @click.pass_obj
 def inspect(session: Session, *, refs: tuple[str, ...], format_: str, kind: str | None) -> None:
-    """Show objects of any kind in full, as JSON.
+    """Display detailed information on objects of any type.
 
-    Of several with the same name, it shows the first in the order of --type.
+    If several objects have the same name, the first in the order listed under --type is shown.
 
     \b
     Example:
@@ -72,7 +74,7 @@ def inspect(session: Session, *, refs: tuple[str, ...], format_: str, kind: str 
 
 
 def _find(session: Session, ref: str) -> Document:
-    """The object with this name or id; else the first whose id begins with it."""
+    """Return the object with this name or ID, or else the first one whose ID starts with `ref`."""
     similar: list[Document] = []
     errors: list[SwarmnetError] = []
     for kind, look_up in _KINDS.items():
@@ -82,7 +84,7 @@ def _find(session: Session, ref: str) -> Document:
             document = look_up(session, ref)
         except (NotFound, InvalidArgument) as error:
             errors.append(error)
-        except NotAManager:  # or a cluster store, or release 0.1.0: neither has objects of all kinds
+        except NotAManager:  # also from a cluster store or 0.1.0, which lack some kinds of objects
             if not errors and not similar:
                 raise
         else:
@@ -93,12 +95,12 @@ def _find(session: Session, ref: str) -> Document:
         return similar[0]
     ambiguous = next((each for each in errors if isinstance(each, InvalidArgument)), None)
     raise ambiguous or NotFound(
-        f"no such object: {ref}", hint="`swarmnet service ls`, `network ls` and the like list what there is."
+        f"no such object: {ref}", hint="List objects with `swarmnet service ls`, `network ls` and so on."
     )
 
 
 def _names(document: Document) -> set[str]:
-    """The id and the name, which have another place in each kind of object."""
+    """Return the ID and name from an `inspect` document of any kind."""
     spec, description = (document.get(part) or {} for part in ("Spec", "Description"))
     outer = {str(document.get(field)) for field in ("ID", "Id", "Name")}
     return outer | {str(spec.get("Name")), str(description.get("Hostname"))}

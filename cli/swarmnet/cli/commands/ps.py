@@ -15,12 +15,12 @@ from swarmnet.cli.parsing.groups import Verb
 
 
 @click.command(cls=Verb)
-@click.option("-a", "--all", "everything", is_flag=True, help="Show ended tasks, too.")
+@click.option("-a", "--all", "everything", is_flag=True, help="Also show tasks that have stopped.")
 @list_options("name, id, node, desired-state")
 @click.pass_obj
 def ps(session: Session, *, everything: bool, format_: str, quiet: bool, filters: tuple[str, ...],
        no_trunc: bool) -> None:  # fmt: skip
-    """List the tasks of all services, node by node.
+    """List the tasks of all services, sorted by node.
 
     \b
     Example:

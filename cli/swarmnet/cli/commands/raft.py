@@ -32,16 +32,19 @@ MEMBERS: Final = Listing(
 
 @click.group(cls=Noun)
 def raft() -> None:
-    """See how the managers agree, and who leads them."""
+    """Inspect Raft and transfer leadership."""
 
 
 @raft.command()
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def status(session: Session, format_: str) -> None:
-    """Show where Raft stands, as the manager that is asked sees it (*); it answers without a leader, too.
+    """Show the Raft status as seen by the current manager (*). Works without a leader.
 
-    MATCH is the last entry that the leader knows a manager to have, LAG how many it lacks; - is unknown.
+    MATCH is the last log entry that the leader knows a manager to have. LAG is the number of entries that it
+    lacks. A - means unknown.
 
     \b
     Example:
@@ -65,9 +68,9 @@ def status(session: Session, format_: str) -> None:
 @click.argument("node", default="", metavar="[NODE]", shell_complete=names.nodes)
 @click.pass_obj
 def transfer_leader(session: Session, node: str) -> None:
-    """Hand leadership over, to NODE or to the manager that has most of the log.
+    """Transfer leadership to NODE, or to the most up-to-date manager.
 
-    For before a leader's host is taken down; swarmnet-manager does it by itself when it is stopped (SIGTERM).
+    Use this before taking the leader's host down. swarmnet-manager does it automatically on SIGTERM.
 
     \b
     Example:
@@ -79,7 +82,7 @@ def transfer_leader(session: Session, node: str) -> None:
 
 
 def document(status: control_pb2.RaftStatus) -> dict[str, Any]:
-    """The status as templates and JSON see it. An index that is not known is null."""
+    """Return the Raft status for JSON and templates. Unknown indexes are None."""
     leader = next((each for each in status.members if each.node_id == status.leader_id), None)
     return {
         "Self": status.node_id,
@@ -100,7 +103,7 @@ def _member(member: control_pb2.RaftMemberStatus, status: control_pb2.RaftStatus
     role = (
         "Leader" if member.node_id == status.leader_id else "Reachable" if member.reachable else "Unreachable"
     )
-    ends = [one.match_index for one in status.members if one.HasField("match_index")]
+    match_indexes = [one.match_index for one in status.members if one.HasField("match_index")]
     return {
         "ID": member.node_id,
         "Hostname": member.hostname,
@@ -108,7 +111,7 @@ def _member(member: control_pb2.RaftMemberStatus, status: control_pb2.RaftStatus
         "Self": member.node_id == status.node_id,
         "Status": role,
         "Match": match,
-        "Lag": None if match is None else max(ends) - match,
+        "Lag": None if match is None else max(match_indexes) - match,
         "LastHeardSeconds": member.last_heard.ToMilliseconds() / 1000
         if member.HasField("last_heard")
         else None,
@@ -116,18 +119,18 @@ def _member(member: control_pb2.RaftMemberStatus, status: control_pb2.RaftStatus
 
 
 def _row(member: dict[str, Any]) -> Row:
-    heard_s = member["LastHeardSeconds"]
+    contact_s = member["LastHeardSeconds"]
     return {
         **{name: UNKNOWN if value is None else str(value) for name, value in member.items()},
         "Self": str(member["Self"]).lower(),
-        "LastHeard": UNKNOWN if heard_s is None else f"{heard_s:.1f} s ago",
+        "LastHeard": UNKNOWN if contact_s is None else f"{contact_s:.1f} s ago",
     }
 
 
 def _summary(shown: dict[str, Any]) -> list[tuple[str, object]]:
     managers, leader = shown["Managers"], shown["Leader"]
     up = sum(each["Status"] != "Unreachable" for each in managers)
-    none = f"none: {up} of {len(managers)} managers can be reached, {len(managers) // 2 + 1} are needed"
+    none = f"none: {up} of {len(managers)} managers are reachable, {len(managers) // 2 + 1} are needed"
     return [
         ("Term", shown["Term"]),
         ("Leader", f"{leader['Hostname']} ({leader['ID']})" if leader["ID"] else none),

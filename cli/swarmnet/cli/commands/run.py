@@ -1,4 +1,4 @@
-"""`swarmnet run`: a command on an attachable network, outside of any service."""
+"""`swarmnet run`: run a standalone command on an attachable network."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ from swarmnet.cli.parsing.groups import Verb
 from swarmnet.core.errors import Internal, InvalidArgument, Unavailable
 
 
-def _only(_: click.Context, __: click.Parameter, networks: tuple[str, ...]) -> str:
+def _single_network(_: click.Context, __: click.Parameter, networks: tuple[str, ...]) -> str:
     if len(networks) > 1:
         raise InvalidArgument(
-            f"a command has one network, not {' and '.join(networks)}",
-            hint="A service may have several: `swarmnet service create --network A --network B IMAGE`.",
+            f"`run` supports only one network, but got {' and '.join(networks)}",
+            hint="Use a service instead: `swarmnet service create --network A --network B IMAGE`.",
         )
     return networks[0]
 
 
 @click.command(cls=Verb, context_settings={"allow_interspersed_args": False})
-@click.option("--network", "--net", required=True, multiple=True, callback=_only, metavar="NETWORK",
-              shell_complete=names.networks, help="The network to join.")  # fmt: skip
-@click.option("--name", default="", metavar="NAME", help="Its name for others on the network.")
+@click.option("--network", "--net", required=True, multiple=True, callback=_single_network, metavar="NETWORK",
+              shell_complete=names.networks, help="Network to connect to.")  # fmt: skip
+@click.option("--name", default="", metavar="NAME", help="DNS name for others on the network.")
 @env_file_option
 @run_options
-@click.option("--rm", is_flag=True, help="Allowed, as for docker: nothing is left of it anyway.")
+@click.option("--rm", is_flag=True, help="Accepted as in docker; the task is always removed.")
 @click.argument("image")
 @click.argument("command", nargs=-1, callback=without_dashes)
 @click.pass_obj
 def run(
     session: Session, /, *, network: str, name: str, image: str, command: tuple[str, ...], **given: Any
 ) -> None:
-    """Run a command on this worker, on an attachable network, and show what it writes.
+    """Run a command on this worker, attached to a network, and show its output.
 
-    Its end is that of this program, and the other way round. Networks of a swarm refuse it that were not
+    `run` exits when the command does, and stopping `run` stops the command. A swarm network must have been
     created with --attachable.
 
     \b
@@ -60,14 +60,14 @@ def run(
         session.manager.AttachNetwork(request)
         raise Internal(f"the managers did not refuse an attachment to network {network}")
     daemon = find_daemon(session.run_dir, "worker")
-    wanted = local_pb2.AttachRequest(network=network, image=image, command=command, name=name)
+    attach_request = local_pb2.AttachRequest(network=network, image=image, command=command, name=name)
     if spec.ListFields():
-        wanted.spec.CopyFrom(spec)
-    for event in daemon.attach(wanted):
+        attach_request.spec.CopyFrom(spec)
+    for event in daemon.attach(attach_request):
         sys.stdout.buffer.write(event.output)
         sys.stdout.buffer.flush()
         if event.message:
-            say(event.message if event.ended else f"It waits: {event.message}", err=True)
+            say(event.message if event.ended else f"Waiting: {event.message}", err=True)
         if event.ended:
             sys.exit(event.exit_code or (1 if event.message else 0))
 

@@ -25,17 +25,21 @@ from swarmnet.cli.parsing.groups import Noun
 
 @click.group(cls=Noun)
 def secret() -> None:
-    """Manage secrets: what only the tasks that use them can read."""
+    """Manage secrets."""
 
 
 @secret.command()
 @click.argument("name")
 @click.argument("file", metavar="[FILE|-]", default="-", type=FILE)
-@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="A label of the secret.")
+@click.option(
+    "-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label on the secret."
+)
 @template_driver
 @click.pass_obj
 def create(session: Session, *, name: str, file: str, labels: tuple[str, ...], driver: str) -> None:
-    """Create a secret from a file, or from standard input (-), and print its id.
+    """Create a secret from a file or standard input (-), and print its ID.
+
+    Only the tasks that use a secret can read it.
 
     \b
     Example:
@@ -57,7 +61,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     Example:
       swarmnet secret ls --filter name=db
     """
-    del no_trunc  # ids of secrets are whole anyway, as docker has it
+    del no_trunc  # as in docker, secret IDs are never truncated
     matches = Filter(filters, FILTERS)
     request = control_pb2.ListRequest()
     answer = session.manager.ListSecrets(request)
@@ -67,11 +71,13 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 @secret.command()
 @click.argument("secrets", nargs=-1, required=True, metavar="SECRET...", shell_complete=names.secrets)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @pretty
 @click.pass_obj
 def inspect(session: Session, secrets: tuple[str, ...], pretty: bool, format_: str) -> None:
-    """Show secrets as JSON: all but what they hold.
+    """Display detailed information on one or more secrets, without their data.
 
     \b
     Example:
@@ -92,7 +98,7 @@ def inspect(session: Session, secrets: tuple[str, ...], pretty: bool, format_: s
 @click.argument("secrets", nargs=-1, required=True, metavar="SECRET...", shell_complete=names.secrets)
 @click.pass_obj
 def rm(session: Session, secrets: tuple[str, ...]) -> None:
-    """Remove secrets that no service uses.
+    """Remove one or more secrets that no service uses.
 
     \b
     Example:

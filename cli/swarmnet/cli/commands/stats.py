@@ -1,4 +1,4 @@
-"""`swarmnet stats`: what tasks use of their nodes, now and from then on."""
+"""`swarmnet stats`: live resource usage of tasks."""
 
 from __future__ import annotations
 
@@ -35,44 +35,46 @@ USAGES: Final = Listing(
     shown=("ID", "Name", "Node", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "PIDs"),
 )
 PERIOD_S: Final = 1.0
-"""How long use is measured for a share of CPU time."""
+"""Sampling interval for the CPU percentage."""
 _UNKNOWN: Final = "--"
-_SPARE: Final = ("ID", "MemPerc", "Node")
-"""Columns that a narrow terminal goes without, the first ones first: lines that are too long are cut."""
+_OPTIONAL_COLUMNS: Final = ("ID", "MemPerc", "Node")
+"""Columns to drop, in order, if the terminal is too narrow."""
 _SHORTEST_NAME: Final = 8
 
 
 @click.command(cls=Verb)
 @click.argument("tasks", nargs=-1, metavar="[TASK|SERVICE...]", shell_complete=names.services)
-@click.option("--no-stream", is_flag=True, help="Print it once, not every second.")
-@click.option("--no-trunc", is_flag=True, help="Do not shorten ids.")
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option("--no-stream", is_flag=True, help="Print one sample and exit.")
+@click.option("--no-trunc", is_flag=True, help="Do not truncate output.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def stats(session: Session, tasks: Sequence[str], *, no_stream: bool, no_trunc: bool, format_: str) -> None:
-    """Show the CPU time, memory, traffic and processes of running tasks, or of those named, every second.
+    """Display a live stream of the resource usage of tasks.
 
-    100% is one CPU. Memory is what the processes have for themselves, without pages of files.
-    With --no-stream the exit status is 2 if a node does not answer.
+    100% is one CPU. Memory excludes the page cache. With --no-stream, the exit status is 2 if a node does not
+    respond.
 
     \b
     Example:
       swarmnet stats --no-stream web
     """
     request = control_pb2.GetTaskUsageRequest(refs=tasks)
-    screen, before = Screen(sys.stdout), _ask(session, request)
+    screen, before = Screen(sys.stdout), _sample(session, request)
     while True:
         time.sleep(PERIOD_S)
-        now = _ask(session, request)
+        now = _sample(session, request)
         rows = [_row(each, before.get(each.task_id), no_trunc=no_trunc) for each in now.values()]
         if no_stream:
             break
         screen.show(Table(rows, format_))
         before = now
     USAGES.print(rows, format_=format_)
-    silent = {each.name: each.error for each in now.values() if each.error}
-    for name, error in silent.items():
-        say(f"Nothing is known of {name}: {error}", err=True)
-    if silent:
+    errors = {each.name: each.error for each in now.values() if each.error}
+    for name, error in errors.items():
+        say(f"No statistics for {name}: {error}", err=True)
+    if errors:
         raise SystemExit(DEGRADED)
 
 
@@ -87,26 +89,26 @@ class Table:
         import shutil
 
         width = shutil.get_terminal_size().columns
-        for count in range(len(_SPARE) + 1):
-            shown = [each for each in USAGES.shown if each not in _SPARE[:count]]
+        for count in range(len(_OPTIONAL_COLUMNS) + 1):
+            shown = [each for each in USAGES.shown if each not in _OPTIONAL_COLUMNS[:count]]
             listing = USAGES._replace(shown=shown)
             lines = listing.lines(self.rows, "", quiet=False)
             excess = max(map(len, lines)) - width + 1
             if excess <= 0:
                 return lines
         longest = max((len(row["Name"]) for row in self.rows), default=0)
-        rows = _named_briefly(self.rows, max(longest - excess, _SHORTEST_NAME))
+        rows = _truncate_names(self.rows, max(longest - excess, _SHORTEST_NAME))
         return listing.lines(rows, "", quiet=False)
 
 
-def _named_briefly(rows: Sequence[Row], length: int) -> list[Row]:
-    """Tasks of global services have the id of their node in their name."""
+def _truncate_names(rows: Sequence[Row], length: int) -> list[Row]:
+    """Truncate task names to `length`. Names of global tasks are long because they contain a node ID."""
     names = [row["Name"] for row in rows]
     short = [name if len(name) <= length else f"{name[: length - 1]}…" for name in names]
     return [{**row, "Name": name} for row, name in zip(rows, short, strict=True)]
 
 
-def _ask(session: Session, request: control_pb2.GetTaskUsageRequest) -> Mapping[str, usage_pb2.TaskUsage]:
+def _sample(session: Session, request: control_pb2.GetTaskUsageRequest) -> Mapping[str, usage_pb2.TaskUsage]:
     found = session.manager.GetTaskUsage(request)
     return {each.task_id: each for each in found.tasks}
 

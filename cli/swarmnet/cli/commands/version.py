@@ -1,4 +1,4 @@
-"""`swarmnet version`: of this command, and of the daemons on this host."""
+"""`swarmnet version`: the versions of the CLI and the local daemons."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from swarmnet.cli.parsing.groups import Verb
 
 
 @click.command(cls=Verb)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json, or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def version(session: Session, *, format_: str) -> None:
-    """Print the versions of this command and of this host's daemons.
+    """Show the versions of the CLI and of this host's daemons.
 
-    Other hosts are not asked, whatever -H or a context says: `swarmnet members` has the versions of all
-    workers. Exit status 1 if no daemon runs here and none elsewhere is named.
+    Remote hosts are never queried, even with -H or a context; `swarmnet members` shows the versions of all
+    workers. The exit status is 1 if no daemon runs here and no remote manager is configured.
 
     \b
     Example:
@@ -45,4 +47,4 @@ def version(session: Session, *, format_: str) -> None:
         client = {"Version": own, **({"Context": session.context} if session.context else {})}
         print_pairs([("Client", client), *([("Server", daemons)] if daemons else [])])
     if not daemons and session.asks_own_host:
-        find_daemon(session.run_dir)  # says why there is none
+        find_daemon(session.run_dir)  # raises an error that explains why none is reachable

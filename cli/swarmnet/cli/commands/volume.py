@@ -44,7 +44,7 @@ _FILTERS: Final[Mapping[str, Matcher[volumes_pb2.Volume]]] = {
     "dangling": lambda each, text: (not each.tasks) is parse_boolean(text, "dangling"),
 }
 _node = click.option(
-    "--node", default="", metavar="NODE", shell_complete=names.nodes, help="Only the one on this node."
+    "--node", default="", metavar="NODE", shell_complete=names.nodes, help="Only use the volume on this node."
 )
 
 
@@ -54,7 +54,7 @@ def _driver(volume: volumes_pb2.Volume) -> str:
 
 @click.group(cls=Noun)
 def volume() -> None:
-    """Manage what `--mount type=volume` leaves behind on nodes."""
+    """Manage volumes, which `--mount type=volume` creates on nodes."""
 
 
 @volume.command()
@@ -67,7 +67,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     Example:
       swarmnet volume ls --filter dangling=true
     """
-    del no_trunc  # names are whole anyway, as docker has it
+    del no_trunc  # as in docker, names are never truncated
     matches = Filter(filters, _FILTERS)
     answer = session.manager.ListVolumes(control_pb2.ListVolumesRequest())
     for warning in answer.warnings:
@@ -89,10 +89,12 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @volume.command()
 @click.argument("volumes", nargs=-1, required=True, metavar="VOLUME...")
 @_node
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def inspect(session: Session, volumes: tuple[str, ...], node: str, format_: str) -> None:
-    """Show volumes in full, as JSON: where they are and who uses them.
+    """Display detailed information on one or more volumes.
 
     \b
     Example:
@@ -102,7 +104,7 @@ def inspect(session: Session, volumes: tuple[str, ...], node: str, format_: str)
 
 
 def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any]:
-    """The volume of that name, on that node if one is named."""
+    """Return the `inspect` document of a volume, optionally restricted to one node."""
     volume = session.manager.GetVolume(control_pb2.VolumeRequest(ref=name, node=node))
     return {
         "Name": volume.name,
@@ -119,10 +121,10 @@ def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any
 @volume.command()
 @click.argument("volumes", nargs=-1, required=True, metavar="VOLUME...")
 @_node
-@click.option("-f", "--force", is_flag=True, help="Do not fail if there is none.")
+@click.option("-f", "--force", is_flag=True, help="Do not fail if the volume does not exist.")
 @click.pass_obj
 def rm(session: Session, volumes: tuple[str, ...], node: str, force: bool) -> None:
-    """Remove volumes, with all that is in them.
+    """Remove one or more volumes and their data.
 
     \b
     Example:

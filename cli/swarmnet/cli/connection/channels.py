@@ -1,6 +1,6 @@
-"""Channels to an endpoint, and what goes wrong with them.
+"""gRPC channels to daemons, and translation of their errors.
 
-grpc is imported when the first channel is made: `--help` and bad options are answered without it.
+grpc is imported with the first channel, so that `--help` and usage errors do not pay for it.
 """
 
 from __future__ import annotations
@@ -51,18 +51,17 @@ _KEEPALIVE: Final = (
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
 )
-"""A manager that hangs, or whose host died, does not say so: without these, whoever follows something there,
-or has a terminal in a task, would wait for ever."""
+"""Keepalive settings. Without them, streams would hang forever if a manager froze or its host died."""
 
 
 class Unary(Protocol[_Request_contra, _Response_co]):
-    """One rpc of a stub, ready to be called."""
+    """A unary method of a gRPC stub."""
 
     def __call__(self, request: _Request_contra, /, timeout: float | None = None) -> _Response_co: ...
 
 
 def refusal(endpoint: Endpoint) -> str:
-    """Why nobody can be reached there; empty when somebody accepts connections."""
+    """Try to connect to the endpoint. Return the error text, or an empty string on success."""
     try:
         if endpoint.path:
             with socket.socket(socket.AF_UNIX) as sock:
@@ -75,18 +74,20 @@ def refusal(endpoint: Endpoint) -> str:
 
 
 def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Channel:
-    """A channel to somebody who accepts connections; InvalidArgument for an unreadable certificate file."""
+    """Open a gRPC channel. Raise InvalidArgument if a TCP endpoint lacks readable credentials."""
     _load_grpc()
     import grpc
 
     if endpoint.path:
-        watched = () if endpoint.path.endswith("worker.sock") else _KEEPALIVE  # workers refuse so many pings
-        return grpc.insecure_channel(str(endpoint), (*_CHANNEL_OPTIONS, *watched))
+        keepalive = (
+            () if endpoint.path.endswith("worker.sock") else _KEEPALIVE
+        )  # workers reject frequent pings
+        return grpc.insecure_channel(str(endpoint), (*_CHANNEL_OPTIONS, *keepalive))
     if credentials is None:
         raise InvalidArgument(
             f"no client certificate for {endpoint}",
-            hint="Set SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY, or use a context that has them; "
-            "`swarmnet swarm credentials DIR` on a manager makes the three files.",
+            hint="Set SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY, or use a context with credentials. "
+            "To create the files, run `swarmnet swarm credentials DIR` on a manager.",
         )
     tls = grpc.ssl_channel_credentials(
         read_pem(credentials.root), read_pem(credentials.key), read_pem(credentials.certificate)
@@ -96,9 +97,8 @@ def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Ch
 
 
 def _load_grpc() -> None:
-    """Imports grpc without its modules for event loops, which few commands run, and for errors: they are a
-    good part of what a command costs."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its core would write warnings of its own to stderr
+    """Import grpc, deferring its slow asyncio and traceback imports, which few commands need."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep grpc's C core from logging to stderr
     with hollow("asyncio"), hollow("grpc.aio"), hollow("traceback"), hollow("pkgutil"), hollow("inspect"):
         import grpc  # noqa: F401
 
@@ -110,7 +110,7 @@ def invoke(
     endpoint: Endpoint,
     credentials: Credentials | None = None,
 ) -> ResponseT:
-    """Call an rpc of a stub whose channel goes to `endpoint`; every failure is a SwarmnetError."""
+    """Call a unary rpc on a channel to `endpoint`, and convert any failure to a SwarmnetError."""
     import grpc
 
     try:
@@ -120,55 +120,55 @@ def invoke(
 
 
 def to_error(error: grpc.RpcError, endpoint: Endpoint, credentials: Credentials | None) -> SwarmnetError:
-    """What the other side said, or what became of the connection."""
+    """Convert a gRPC error to the daemon's own error, or to one that describes the connection failure."""
     import grpc
 
     from swarmnet.client.failures import manager_error
 
-    call = cast("grpc.Call", error)  # every failed call is both
-    if (ours := manager_error(call)) is not None:
-        return ours
+    call = cast("grpc.Call", error)  # a failed call is both an RpcError and a Call
+    if (daemon_error := manager_error(call)) is not None:
+        return daemon_error
     code, details = call.code(), call.details() or ""
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return NotAManager(NOT_A_MANAGER if endpoint.path.endswith("worker.sock") else NOT_IN_A_SWARM)
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return OutcomeUnknown(
             f"{endpoint} did not answer in time",
-            hint="It may still do what it was asked to: look at the result before asking again.",
+            hint="The request may still take effect. Check the result before retrying.",
         )
     if code is grpc.StatusCode.UNAVAILABLE:
-        return _broken(endpoint, credentials, details)
+        return _connection_error(endpoint, credentials, details)
     return SwarmnetError(f"{endpoint}: {details or code}")
 
 
-def _broken(endpoint: Endpoint, credentials: Credentials | None, details: str) -> Unavailable:
+def _connection_error(endpoint: Endpoint, credentials: Credentials | None, details: str) -> Unavailable:
     if credentials is None:
-        return Unavailable(f"The connection to {endpoint} broke: {details}", hint="Try again.")
+        return Unavailable(f"The connection to {endpoint} was lost: {details}", hint="Try again.")
     from swarmnet.cli.connection.credentials import complaint
 
     why = complaint(credentials)
     if not why and "handshake failed" in details.lower():
         why = (
-            f"it is no manager of the cluster of {credentials.root}, or the root certificate was rotated "
-            f"since ({details})"
+            f"it is not a manager of the swarm in {credentials.root}, or the root certificate has been "
+            f"rotated ({details})"
         )
     elif not why and "socket closed" in details.lower():
         why = (
-            f"it does not accept {credentials.certificate}, if it did not just stop: "
-            f"was the root certificate rotated? ({details})"
+            f"the manager rejected {credentials.certificate}, or has just stopped; "
+            f"the root certificate may have been rotated ({details})"
         )
     return Unavailable(
         f"The connection to the swarmnet manager at {endpoint} failed: {why or details}",
-        hint="`swarmnet swarm credentials DIR` on a manager makes new certificate files for "
+        hint="Run `swarmnet swarm credentials DIR` on a manager to create new files for "
         "SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY.",
     )
 
 
 def unreachable(where: str, why: str, daemon: str = "manager") -> NotSent:
-    """The error for a daemon that accepts no connections."""
+    """Return the error for a daemon that does not accept connections."""
     hint = f"Reason: {why}."
     if why == "permission denied":
-        hint += " The socket is open to root only: run the command as root."
+        hint += " Only root can access the socket: run the command as root."
     from swarmnet.client.failures import NotSent
 
     return NotSent(

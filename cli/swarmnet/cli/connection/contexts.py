@@ -1,9 +1,9 @@
-"""Contexts: swarms by name, so that an operator of several says `-c prod` instead of addresses and files.
+"""Contexts: named connections to swarms, so that `-c prod` replaces addresses and certificate paths.
 
-    ~/.config/swarmnet/current-context      the one that counts unless another is asked for
+    ~/.config/swarmnet/current-context      the name of the current context
     ~/.config/swarmnet/contexts/NAME/       context.json, and the client's ca.pem, cert.pem and key.pem
 
-`default` is none of them: it stands for this host's own manager.
+The context `default` is not stored. It always means this host's manager.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.+-]{0,62}")
 
 
 class Context(NamedTuple):
-    """`host` is what -H takes; `credentials` is None for a unix socket, or where there are none yet."""
+    """A named connection. `host` has the format of -H; `credentials` is None if there is no certificate."""
 
     name: str
     host: str = ""
@@ -31,13 +31,13 @@ class Context(NamedTuple):
 
 
 class Contexts:
-    """The contexts in a folder."""
+    """The contexts stored in a directory."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
 
     def names(self) -> list[str]:
-        """The names of all contexts, sorted, `default` first."""
+        """Return the names of all contexts, sorted, with `default` first."""
         try:
             folders = os.listdir(f"{self._folder}/contexts")
         except FileNotFoundError:
@@ -45,18 +45,18 @@ class Contexts:
         return [DEFAULT, *sorted(name for name in folders if _NAME.fullmatch(name))]
 
     def get(self, name: str) -> Context:
-        """NotFound if there is no such context, InvalidArgument if its file is damaged."""
+        """Load a context. Raise NotFound if it does not exist, or InvalidArgument if its file is corrupt."""
         if name == DEFAULT:
             return Context(DEFAULT, description="This host's own manager.")
         import json
 
-        folder = self._place(name)
+        folder = self._directory(name)
         try:
             with open(f"{folder}/context.json", encoding="utf-8") as file:
-                kept = json.load(file)
-            host, description = str(kept["Host"]), str(kept["Description"])
+                stored = json.load(file)
+            host, description = str(stored["Host"]), str(stored["Description"])
         except (FileNotFoundError, NotADirectoryError):
-            hint = "`swarmnet context ls` lists them; `swarmnet context create` makes one."
+            hint = "List contexts with `swarmnet context ls`, or add one with `swarmnet context create`."
             raise NotFound(f"context {name!r} does not exist", hint=hint) from None
         except (OSError, ValueError, KeyError, TypeError) as error:
             hint = f"Remove it (`swarmnet context rm {name}`) and create it again."
@@ -65,28 +65,30 @@ class Contexts:
         return Context(name, host, description, files if os.path.exists(files.certificate) else None)
 
     def save(self, context: Context, *, replace: bool = False) -> None:
-        """Saves the context with a copy of the credentials, which is renewed here from then on. AlreadyExists
-        unless `replace`."""
+        """Save a context with its own copy of the credentials, which later renewals update.
+
+        Raise AlreadyExists if the context exists and `replace` is false.
+        """
         import json
 
-        folder = self._place(context.name)
+        folder = self._directory(context.name)
         if not replace and os.path.exists(folder):
             raise AlreadyExists(
-                f"context {context.name!r} already exists", hint="`swarmnet context update` changes it."
+                f"context {context.name!r} already exists", hint="Use `swarmnet context update` to change it."
             )
         contents = _contents(context.credentials, credentials_in(folder))
         os.makedirs(folder, mode=0o700, exist_ok=True)
         for path, content in contents.items():
             write_private(path, content)
-        kept = {"Host": context.host, "Description": context.description}
-        write_private(f"{folder}/context.json", json.dumps(kept).encode())
+        stored = {"Host": context.host, "Description": context.description}
+        write_private(f"{folder}/context.json", json.dumps(stored).encode())
 
     def remove(self, name: str) -> None:
-        """NotFound if there is no such context."""
+        """Delete a context. Raise NotFound if it does not exist."""
         import shutil
 
-        if not os.path.isdir(folder := self._place(name)):
-            raise NotFound(f"context {name!r} does not exist", hint="`swarmnet context ls` lists them.")
+        if not os.path.isdir(folder := self._directory(name)):
+            raise NotFound(f"context {name!r} does not exist", hint="Run `swarmnet context ls`.")
         shutil.rmtree(folder)
 
     def current(self) -> str:
@@ -99,25 +101,25 @@ class Contexts:
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {path}: {error.strerror}",
-                hint="-H or SWARMNET_HOST names managers without a context.",
+                hint="Use -H or SWARMNET_HOST to connect without a context.",
             ) from None
 
     def use(self, name: str) -> None:
-        """NotFound if there is no such context."""
+        """Make `name` the current context. Raise NotFound if it does not exist."""
         self.get(name)
         os.makedirs(self._folder, mode=0o700, exist_ok=True)
         write_private(f"{self._folder}/current-context", f"{name}\n".encode())
 
-    def _place(self, name: str) -> str:
+    def _directory(self, name: str) -> str:
         if name == DEFAULT or not _NAME.fullmatch(name):
-            why = "it always stands for this host's own manager" if name == DEFAULT else "it is no name"
+            why = "the name is reserved for this host's manager" if name == DEFAULT else "not a valid name"
             hint = "Use letters, digits and _.+-, beginning with a letter or digit."
             raise InvalidArgument(f"invalid context {name!r}: {why}", hint=hint)
         return f"{self._folder}/contexts/{name}"
 
 
 def _contents(source: Credentials | None, target: Credentials) -> Mapping[str, bytes]:
-    """What to write to which file; all of it is read before anything is written."""
+    """Read all `source` credential files, and return their contents by `target` path."""
     if source is None or source == target:
         return {}
     pairs = ((source.root, target.root), (source.certificate, target.certificate), (source.key, target.key))
@@ -129,21 +131,22 @@ def _contents(source: Credentials | None, target: Credentials) -> Mapping[str, b
         except OSError as error:
             raise InvalidArgument(
                 f"cannot read {path}: {error.strerror}",
-                hint="`swarmnet swarm credentials DIR` on a manager makes ca.pem, cert.pem and key.pem.",
+                hint="Run `swarmnet swarm credentials DIR` on a manager to create ca.pem, cert.pem and "
+                "key.pem.",
             ) from None
     return contents
 
 
 def create_private(path: str) -> BinaryIO:
-    """A new file that only its owner can read, from its first byte. FileExistsError if there is one."""
+    """Create and open a file with mode 0600. Raise FileExistsError if it exists."""
     return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
 
 
 def write_private(path: str, content: bytes) -> None:
-    """Replace a file by one that only its owner can read, whole or not at all."""
+    """Atomically replace a file with a new one of mode 0600."""
     temporary = f"{path}.{os.getpid()}.new"
     with suppress(FileNotFoundError):
-        os.unlink(temporary)  # of a process that was killed: others may have it open
+        os.unlink(temporary)  # left by a killed process; other users may have it open
     try:
         with create_private(temporary) as file:
             file.write(content)

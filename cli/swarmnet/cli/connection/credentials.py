@@ -1,4 +1,4 @@
-"""A client's certificate: asked for, kept in files, renewed, and looked at when a connection fails."""
+"""Client certificates: saving, renewal, and diagnosis after a failed connection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _READER_ROLE: Final = "swarmnet-reader"
 
 
 def save(folder: str, key: SecretBytes, certificate_pem: str, root_pem: str) -> Credentials:
-    """Write the three files, readable by their owner only; InvalidArgument when they cannot be written."""
+    """Write the root, certificate and key with mode 0600. Raise InvalidArgument if that fails."""
     files = credentials_in(folder)
     try:
         os.makedirs(folder, mode=0o700, exist_ok=True)
@@ -40,19 +40,19 @@ def save(folder: str, key: SecretBytes, certificate_pem: str, root_pem: str) -> 
     except OSError as error:
         raise InvalidArgument(
             f"cannot write credentials to {folder}: {error.strerror}",
-            hint="Name a folder that you can write.",
+            hint="Choose a writable directory.",
         ) from None
     return files
 
 
 def renew(certify: Callable[[str], IssueCertificateResponse], credentials: Credentials) -> None:
-    """A new certificate for the same key, in the same files. When that fails a warning says what to do.
+    """Renew the client certificate in place. Print a warning if that fails.
 
-    The key stays, so that certificate and key fit each other whenever another process reads them.
+    The key is kept, so that concurrent processes always read a matching certificate and key.
     """
     try:
-        with _locked(credentials.certificate) as mine:
-            if not mine:  # another process is renewing it
+        with _locked(credentials.certificate) as acquired:
+            if not acquired:  # another process is renewing it
                 return
             key = serialization.load_pem_private_key(Path(credentials.key).read_bytes(), None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
@@ -63,15 +63,15 @@ def renew(certify: Callable[[str], IssueCertificateResponse], credentials: Crede
     except (OSError, ValueError, TypeError, SwarmnetError) as error:
         why = error.message if isinstance(error, SwarmnetError) else str(error)
         say(
-            f"Warning: {credentials.certificate} should be renewed, and was not: {why}\n"
-            "`swarmnet swarm credentials DIR` on a manager makes new files.",
+            f"Warning: cannot renew {credentials.certificate}: {why}\n"
+            "Run `swarmnet swarm credentials DIR` on a manager to create new credentials.",
             err=True,
         )
 
 
 @contextmanager
 def _locked(file: str) -> Iterator[bool]:
-    """Whether this process alone changes the folder of the file, until the block ends."""
+    """Try to lock the file's directory for the block, and yield whether the lock was acquired."""
     descriptor = os.open(os.path.dirname(os.path.abspath(file)), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -83,7 +83,7 @@ def _locked(file: str) -> Iterator[bool]:
 
 
 def complaint(credentials: Credentials) -> str:
-    """What is wrong with the files, in the order a manager would find it; empty when nothing is."""
+    """Return why a manager would reject these credentials, or an empty string if they look valid."""
     try:
         certificate = x509.load_pem_x509_certificate(Path(credentials.certificate).read_bytes())
         roots = Path(credentials.root).read_bytes()
@@ -99,12 +99,12 @@ def complaint(credentials: Credentials) -> str:
         return f"{credentials.certificate} was not issued by the cluster of {credentials.root}"
     units = certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)
     if [unit.value for unit in units] not in ([CLIENT_ROLE], [_READER_ROLE]):
-        return f"{credentials.certificate} is not a certificate of the role {CLIENT_ROLE}"
+        return f"{credentials.certificate} does not have the role {CLIENT_ROLE}"
     return ""
 
 
 def reads_only(certificate_pem: str) -> bool:
-    """Whether the managers let its holder change nothing."""
+    """Report whether a client certificate grants only read access."""
     certificate = x509.load_pem_x509_certificate(certificate_pem.encode())
     units = certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)
     return [unit.value for unit in units] == [_READER_ROLE]

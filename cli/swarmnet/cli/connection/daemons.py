@@ -1,4 +1,4 @@
-"""The daemons of this host, asked over their unix sockets: what they are, and to init, join or leave."""
+"""Access to this host's daemons over their unix sockets."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ ResponseT = TypeVar("ResponseT")
 Kind: TypeAlias = Literal["manager", "worker"]
 KINDS: Final[tuple[Kind, ...]] = ("manager", "worker")
 
-# Joining asks other hosts and may wait for a leader; leaving stops tasks, each with its grace period.
+# Joining may wait for a leader, and leaving waits for each task's stop grace period.
 LOCAL_TIMEOUT_S: Final = 120.0
 
 
 class Daemon:
-    """One daemon that accepts connections."""
+    """A running manager or worker on this host."""
 
     def __init__(self, kind: Kind, endpoint: Endpoint) -> None:
         self.kind = kind
@@ -38,39 +38,42 @@ class Daemon:
             try:
                 return invoke(rpc(LocalStub(channel)), request, LOCAL_TIMEOUT_S, self._endpoint)
             except KeyboardInterrupt:
-                told = f"Interrupted: swarmnet-{self.kind} may still do it; `swarmnet info` tells."
-                say(f"\n{told}", err=True, nl=False)  # click ends the line
+                message = (
+                    f"Interrupted: swarmnet-{self.kind} may still complete the request. Check `swarmnet "
+                    "info`."
+                )
+                say(f"\n{message}", err=True, nl=False)  # click ends the line
                 raise
 
     def ask(self, rpc: Callable[[EndpointsStub], Unary[RequestT, ResponseT]], request: RequestT) -> ResponseT:
-        """Calls a worker's rpc about endpoints."""
+        """Call a method of the worker's Endpoints service."""
         from swarmnet.api.v1.local_pb2_grpc import EndpointsStub
 
         with open_channel(self._endpoint, None) as channel:
             return invoke(rpc(EndpointsStub(channel)), request, LOCAL_TIMEOUT_S, self._endpoint)
 
     def manage_images(self, question: ImagesQuestion) -> NodeImages:
-        """Asks the worker's own image store."""
+        """Send a request to the worker's image store."""
         from swarmnet.api.v1.local_pb2_grpc import ImageStoreStub
 
         with open_channel(self._endpoint, None) as channel:
             return invoke(ImageStoreStub(channel).Manage, question, LOCAL_TIMEOUT_S, self._endpoint)
 
     def make_place(self, request: local_pb2.MakePlaceRequest) -> local_pb2.MakePlaceResponse:
-        """Makes a place on an attachable network, for a container of this host's engine. Only workers do."""
+        """Have the worker create an attachment to an attachable network for a local Docker container."""
         from swarmnet.api.v1.local_pb2_grpc import PlacesStub
 
         with open_channel(self._endpoint, None) as channel:
             return invoke(PlacesStub(channel).Make, request, LOCAL_TIMEOUT_S, self._endpoint)
 
     def attach(self, request: local_pb2.AttachRequest) -> Generator[local_pb2.AttachEvent]:
-        """What the command says, until its end; SwarmnetError if the end is not heard of."""
+        """Run a command on a network and yield its events. Raise SwarmnetError if the stream breaks."""
         if request.HasField("spec"):
             return self._stream(lambda daemon: daemon.AttachWith(request))
         return self._stream(lambda daemon: daemon.Attach(request))
 
     def monitor(self, *, follow: bool) -> Generator[str]:
-        """The lines of the daemon's log; SwarmnetError when the daemon ends."""
+        """Yield the daemon's log lines. Raise SwarmnetError if the daemon exits."""
         from swarmnet.api.v1 import local_pb2
 
         request = local_pb2.MonitorRequest(follow=follow)
@@ -88,8 +91,9 @@ class Daemon:
             except grpc.RpcError as error:
                 if cast("grpc.Call", error).code() is grpc.StatusCode.UNIMPLEMENTED:
                     raise FailedPrecondition(
-                        f"swarmnet-{self.kind} on this host is older than this command, and cannot do this",
-                        hint="Restart it; tasks run on meanwhile.",
+                        f"swarmnet-{self.kind} on this host is older than the CLI and does not support "
+                        "this command",
+                        hint="Restart the daemon. Its tasks keep running.",
                     ) from None
                 raise to_error(error, self._endpoint, None) from None
             finally:
@@ -97,13 +101,15 @@ class Daemon:
 
 
 def running_daemons(run_dir: str) -> list[Kind]:
-    """The daemons that accept connections on this host."""
+    """Return the kinds of daemon that accept connections on this host."""
     return [kind for kind in KINDS if not refusal(Endpoint(path=f"{run_dir}/{kind}.sock"))]
 
 
 def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
-    """The daemon that runs on this host, or the one wanted. Unavailable if none runs, InvalidArgument if two
-    do."""
+    """Return the running daemon, of kind `wanted` if given.
+
+    Raise Unavailable if none is running, or InvalidArgument if both are and `wanted` is None.
+    """
     endpoints = {kind: Endpoint(path=f"{run_dir}/{kind}.sock") for kind in KINDS if wanted in {None, kind}}
     refusals = {kind: refusal(endpoint) for kind, endpoint in endpoints.items()}
     running = [kind for kind, why in refusals.items() if not why]
@@ -112,7 +118,7 @@ def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
     if running:
         raise InvalidArgument(
             "both swarmnet-manager and swarmnet-worker run on this host",
-            hint="Say which one is meant: --manager or --worker.",
+            hint="Select one with --manager or --worker.",
         )
     if wanted is not None:
         raise unreachable(str(endpoints[wanted]), refusals[wanted], wanted)
@@ -120,5 +126,5 @@ def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
         raise unreachable(run_dir, "permission denied")
     raise Unavailable(
         f"Cannot connect to a swarmnet daemon in {run_dir}. Is swarmnet-manager or swarmnet-worker running?",
-        hint="Start one of them; SWARMNET_RUN_DIR names the folder of their sockets.",
+        hint="Start one, or set SWARMNET_RUN_DIR to the directory of their sockets.",
     )

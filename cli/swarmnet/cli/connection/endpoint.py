@@ -1,6 +1,6 @@
-"""Whom a command asks, and the files that prove who asks.
+"""Daemon addresses and client credential paths.
 
-unix:///run/swarmnet/manager.sock    a daemon on this host, for root
+unix:///run/swarmnet/manager.sock    a daemon on this host, root only
 10.0.0.1:2377,10.0.0.2:2377          managers, over mutual TLS
 """
 
@@ -14,7 +14,7 @@ from swarmnet.core.text import hostport
 
 
 class Credentials(NamedTuple):
-    """Files of a client certificate (role swarmnet-client) and of the cluster's root, all PEM."""
+    """Paths of three PEM files: the swarm's root certificate, a client certificate and its key."""
 
     root: str
     certificate: str
@@ -22,17 +22,17 @@ class Credentials(NamedTuple):
 
 
 def credentials_in(folder: str) -> Credentials:
-    """The three files that `swarmnet swarm credentials` keeps in a folder."""
+    """Return the paths of the files that `swarmnet swarm credentials` writes to a directory."""
     return Credentials(f"{folder}/ca.pem", f"{folder}/cert.pem", f"{folder}/key.pem")
 
 
 def trusts_several(credentials: Credentials) -> bool:
-    """Whether there is more than one root in its file."""
+    """Report whether the root certificate file contains more than one certificate."""
     return read_pem(credentials.root).count(b"-----BEGIN CERTIFICATE-----") > 1
 
 
 class Endpoint(NamedTuple):
-    """A unix socket (`path`) or `host` and `port`."""
+    """A daemon's address: a unix socket `path`, or a `host` and `port`."""
 
     path: str = ""
     host: str = ""
@@ -45,7 +45,7 @@ class Endpoint(NamedTuple):
 
 
 def parse_endpoints(text: str) -> tuple[Endpoint, ...]:
-    """`unix:///path` or `host[:port][,host[:port]…]`; InvalidArgument for anything else."""
+    """Parse `unix:///path` or `host[:port][,host[:port]...]`. Raise InvalidArgument for anything else."""
     endpoints = tuple(parse_endpoint(each.strip()) for each in text.split(","))
     if len(endpoints) > 1 and any(each.path for each in endpoints):
         raise _bad_host(text)
@@ -69,7 +69,7 @@ def _bad_host(text: str) -> InvalidArgument:
     return InvalidArgument(
         f"invalid host {text!r}",
         hint="Give -H/--host or SWARMNET_HOST as unix:///run/swarmnet/manager.sock "
-        "or as HOST:2377, several of these separated by commas.",
+        "or as a comma-separated list of HOST:2377.",
     )
 
 

@@ -1,10 +1,10 @@
-"""The swarm's managers, as the command line asks them: `swarmnet.client`, in a hurry and with its own words.
+"""The CLI's connection to the managers: `swarmnet.client` with fast failure and CLI error messages.
 
     SWARMNET_HOST=unix:///run/swarmnet/manager.sock    the default: root on a manager's host
     SWARMNET_HOST=10.0.0.1:2377,10.0.0.2:2377          with SWARMNET_CACERT, SWARMNET_CERT and SWARMNET_KEY
 
-A manager that cannot be reached is passed over for the next one before anything is sent. Once a request is on
-its way it is repeated only if it may be: a read, or a change that is the same when made twice.
+Unreachable managers are skipped before anything is sent. A request that was sent is retried only if it is a
+read or is idempotent.
 """
 
 from __future__ import annotations
@@ -33,12 +33,11 @@ if TYPE_CHECKING:
     from swarmnet.api.v1 import ca_pb2, control_pb2
 
 CALL_TIMEOUT_S: Final = 30.0
-INTERRUPTED: Final = "Interrupted: it may still be done. Look at the result before asking again."
+INTERRUPTED: Final = "Interrupted: the request may still take effect. Check the result before retrying."
 
 
 class _Dial:
-    """Connects to the first endpoint that accepts connections; to this host's worker where that is the one to
-    ask."""
+    """A dialer that picks the first reachable manager, or the local worker in cluster-store mode."""
 
     def __init__(
         self, endpoints: Sequence[Endpoint], credentials: Credentials | None, worker_socket: str
@@ -48,7 +47,7 @@ class _Dial:
         self._worker_socket = worker_socket
 
     def open(self) -> grpc.Channel:
-        self._reach()
+        self._select_endpoint()
         return open_channel(self.endpoints[0], self._credentials)
 
     def move_on(self) -> None:
@@ -58,18 +57,21 @@ class _Dial:
         return to_error(error, self.endpoints[0], self._credentials)
 
     def pause_after(self, tries: Tries, error: SwarmnetError, _now: float) -> float:
-        """Tells who waits at a terminal at once that nobody can be reached, or leads: a manager has waited
-        for a leader before it says so. Only what got lost on its way is asked again."""
-        if isinstance(error, NotAManager) and self._turn_to_cluster_store():
+        """Return 0 to retry a failed call immediately, or raise the error.
+
+        Only repeatable requests lost in transit are retried. "Unreachable" and "no leader" are reported at
+        once: a user is waiting, and the manager has already waited for a leader.
+        """
+        if isinstance(error, NotAManager) and self._switch_to_cluster_store():
             return 0.0
         tries.failed += 1
-        most = max(2, len(self.endpoints)) if tries.rpc.repeatable else 1
-        if tries.failed >= most or isinstance(error, UNDONE) or not isinstance(error, PASSING):
+        max_attempts = max(2, len(self.endpoints)) if tries.rpc.repeatable else 1
+        if tries.failed >= max_attempts or isinstance(error, UNDONE) or not isinstance(error, PASSING):
             raise error
         return 0.0
 
-    def _reach(self) -> None:
-        """Puts an endpoint that accepts connections first."""
+    def _select_endpoint(self) -> None:
+        """Move a reachable endpoint to the front of the list. Raise an error if there is none."""
         if len(self.endpoints) == 1:
             if not (why := refusal(self.endpoints[0])):
                 return
@@ -82,13 +84,13 @@ class _Dial:
                 self.endpoints = self.endpoints[position:] + self.endpoints[:position]
                 return
         if self._worker_socket and not refusal(Endpoint(path=self._worker_socket)):
-            if self._turn_to_cluster_store():
+            if self._switch_to_cluster_store():
                 return
             raise NotAManager(NOT_A_MANAGER)
         raise unreachable(",".join(map(str, self.endpoints)), why)
 
-    def _turn_to_cluster_store(self) -> bool:
-        """Ask this host's worker from now on, if its networks are in a cluster store."""
+    def _switch_to_cluster_store(self) -> bool:
+        """Switch to the local worker if it uses a cluster store, and report whether it does."""
         from swarmnet.api.v1.local_pb2 import GetInfoRequest
         from swarmnet.cli.connection.daemons import Daemon
 
@@ -97,7 +99,7 @@ class _Dial:
             return False
         try:
             info = Daemon("worker", worker).call(lambda local: local.GetInfo, GetInfoRequest())
-        except SwarmnetError:  # what it is asked for next, it refuses as well
+        except SwarmnetError:  # the worker would refuse the next request too
             return False
         if info.cluster_store:
             self.endpoints = [worker]
@@ -105,7 +107,7 @@ class _Dial:
 
 
 class Manager(Control):
-    """Whoever answers for the swarm: connects on first use, changes to another manager when one is gone."""
+    """A client of the Control API that connects on first use and fails over between managers."""
 
     def __init__(
         self, endpoints: Sequence[Endpoint], credentials: Credentials | None = None, worker_socket: str = ""
@@ -135,8 +137,7 @@ class Manager(Control):
         return self._client.talk(rpc, requests)
 
     def certify(self, csr_pem: str, **another: Any) -> ca_pb2.IssueCertificateResponse:
-        """A certificate for this client again, for its signing request; or for another client, as the fields
-        of the request say."""
+        """Request a certificate for a CSR: a renewal, or one for a new client described by `another`."""
         from swarmnet.api.v1.ca_pb2 import RenewCertificateRequest
         from swarmnet.api.v1.ca_pb2_grpc import CertificateAuthorityStub
 
@@ -145,22 +146,25 @@ class Manager(Control):
         return invoke(rpc, request, CALL_TIMEOUT_S, self._dial.endpoints[0], self._credentials)
 
     def certificate_to_renew(self) -> Credentials | None:
-        """The client's certificate, if a manager has said in this session that it should be renewed; or if it
-        came while the root was being replaced, as it still trusts the old one."""
-        mine = self._credentials
-        if mine is None or not self._answered:
+        """Return the client's credentials if they need renewal, or None.
+
+        They do if a manager said so in this session, or if they were issued during a root rotation and still
+        trust the old root.
+        """
+        credentials = self._credentials
+        if credentials is None or not self._answered:
             return None
-        return mine if self._client.should_renew or trusts_several(mine) else None
+        return credentials if self._client.should_renew or trusts_several(credentials) else None
 
     def changes(self, kinds: Sequence[control_pb2.ObjectKind.ValueType]) -> Generator[control_pb2.WatchEvent]:
-        """Every change from now on, as one manager tells them; Unavailable once the connection breaks."""
+        """Start a watch and return its events. The stream raises Unavailable when the connection is lost."""
         from swarmnet.api.v1.control_pb2 import WatchRequest
 
         events = self.Watch(WatchRequest(kinds=kinds, bookmark=True))
-        next(events)  # tells that the watch has begun
+        next(events)  # the bookmark confirms that the watch has started
 
-        def told() -> Generator[control_pb2.WatchEvent]:
+        def stream_events() -> Generator[control_pb2.WatchEvent]:
             yield from events
             raise Unavailable("The manager ended the watch.", hint="Try again.")
 
-        return told()
+        return stream_events()

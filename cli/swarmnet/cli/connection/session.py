@@ -1,4 +1,4 @@
-"""What one run of `swarmnet` works with: the managers to ask, and the folder of this host's daemons."""
+"""The state of one `swarmnet` invocation: the selected managers and the local run directory."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ _VARIABLES = ("SWARMNET_CACERT", "SWARMNET_CERT", "SWARMNET_KEY")
 
 
 class Session:
-    """Reads SWARMNET_HOST, _CONTEXT, _CACERT, _CERT, _KEY and _RUN_DIR.
+    """Connection settings from options and SWARMNET_HOST, _CONTEXT, _CACERT, _CERT, _KEY and _RUN_DIR.
 
-    InvalidArgument for both a host and a context.
+    The constructor raises InvalidArgument if given both a host and a context.
     """
 
     def __init__(self, environment: Mapping[str, str], host: str = "", context: str = "") -> None:
         if host and context:
             raise InvalidArgument(
-                "conflicting options: --host and --context", hint="Give one of them: a context has its host."
+                "conflicting options: --host and --context", hint="Use only one: a context includes its host."
             )
         self._environment = environment
         self._context = context
@@ -44,54 +44,54 @@ class Session:
 
     @property
     def own_manager(self) -> str:
-        """The address of this host's own manager."""
+        """The address of this host's manager."""
         return f"unix://{self.run_dir}/manager.sock"
 
     @property
     def own_run_dir(self) -> str:
-        """The folder of this host's daemons, if its manager is the one asked; else empty."""
-        asked, _ = self._asked()
-        return self.run_dir if str(asked[0]) == self.own_manager else ""
+        """The local run directory if commands go to this host's manager, or else an empty string."""
+        endpoints, _ = self._resolve()
+        return self.run_dir if str(endpoints[0]) == self.own_manager else ""
 
     @cached_property
     def context(self) -> str:
-        """The name of the context that is asked; empty when a host was given instead."""
+        """The name of the selected context, or an empty string if a host was given instead."""
         if self._host:
             return ""
         return self._context or self._environment.get("SWARMNET_CONTEXT") or self.contexts.current()
 
     def overriding(self) -> str:
-        """The variable, if any, that comes before what `context use` chose."""
+        """Return the environment variable that overrides `context use`, or an empty string."""
         return next(
             (each for each in ("SWARMNET_HOST", "SWARMNET_CONTEXT") if self._environment.get(each)), ""
         )
 
     @cached_property
     def manager(self) -> Manager:
-        """The managers asked for, or this host's own. InvalidArgument when the settings make no sense."""
+        """The connection to the selected managers. Raises InvalidArgument if the settings are invalid."""
         from swarmnet.cli.connection.manager import Manager
 
-        endpoints, credentials = self._asked()
+        endpoints, credentials = self._resolve()
         worker_socket = f"{self.run_dir}/worker.sock" if self.asks_own_host else ""
         return Manager(endpoints, credentials, worker_socket=worker_socket)
 
     @property
     def asks_own_host(self) -> bool:
-        """Whether no manager was named anywhere."""
+        """True if no option, variable or context selects a manager, so that the local daemon is used."""
         return not self._host and not self.contexts.get(self.context).host
 
     def client(self) -> Client:
-        """A client of the same managers, for many calls at once, on an event loop."""
+        """Return an asyncio client for the selected managers."""
         from swarmnet.client.client import Client
         from swarmnet.client.managers import Identity
 
-        endpoints, credentials = self._asked()
+        endpoints, credentials = self._resolve()
         identity = None
         if credentials is not None:
             identity = Identity.in_files(credentials.root, credentials.certificate, credentials.key)
         return Client([str(each) for each in endpoints], identity)
 
-    def _asked(self) -> tuple[tuple[Endpoint, ...], Credentials | None]:
+    def _resolve(self) -> tuple[tuple[Endpoint, ...], Credentials | None]:
         if self._host:
             endpoints = parse_endpoints(self._host)
             return endpoints, None if endpoints[0].path else self._credentials()

@@ -1,4 +1,4 @@
-"""`swarmnet dashboard`: the swarm in a browser."""
+"""`swarmnet dashboard`: serve the web dashboard."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.loop import GrpcLoop
 
 PORT: Final = 8377
-_FROM_A_LAB: Final = "This address is for a browser on the machine that the lab runs on."
+_FROM_A_LAB: Final = "Open this address in a browser on the machine that runs the lab."
 
 
 @click.command(cls=Verb)
 @click.option("--port", type=click.IntRange(0, 65535), default=PORT, show_default=True, metavar="PORT",
-              help="Port on this machine's loopback; 0: any that is free.")  # fmt: skip
+              help="Loopback port to listen on; 0 picks a free one.")  # fmt: skip
 @click.pass_obj
 def dashboard(session: Session, port: int) -> None:
-    """Show the swarm in a browser, live: services, nodes, tunnels, keys, gossip, Raft, and what goes wrong.
+    """Serve a live web dashboard of services, nodes, tunnels, keys, gossip and Raft.
 
-    Prints the address to open, and runs until Ctrl-C. It changes nothing; whoever has the address can look.
+    Prints a URL and runs until Ctrl-C. The dashboard is read-only. Anyone who has the URL and can reach the
+    port can view it.
 
     \b
     Example:
       swarmnet dashboard
       ssh -t -L 8377:127.0.0.1:8377 m1 swarmnet dashboard    # from another machine
     """
-    session.manager.GetRaftStatus(control_pb2.GetRaftStatusRequest())  # whose errors say how to reach one
+    session.manager.GetRaftStatus(control_pb2.GetRaftStatusRequest())  # fail early if no manager is reachable
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
         runner.run(_serve(session, port))
 
@@ -48,18 +49,18 @@ def dashboard(session: Session, port: int) -> None:
 async def _serve(session: Session, port: int) -> None:
     loop, token = asyncio.get_running_loop(), secrets.token_urlsafe(24)
     async with session.client() as client:
-        stream = Stream(lambda anybody: loop.call_soon_threadsafe(reader.watched, anybody))
+        stream = Stream(lambda has_viewers: loop.call_soon_threadsafe(reader.watched, has_viewers))
         reader = Reader(client, stream.show)
 
         def tail(task: str) -> Tail | None:
             return asyncio.run_coroutine_threadsafe(reader.tail(task), loop).result()
 
         with outside():
-            made = Server(0 if has_own_kernel() else port, SecretBytes(token.encode()), stream, tail)
-        with made as server:
+            http_server = Server(0 if has_own_kernel() else port, SecretBytes(token.encode()), stream, tail)
+        with http_server as server:
             threading.Thread(target=server.serve_forever, name="dashboard", daemon=True).start()
-            reached = publish(server.server_port, port) if has_own_kernel() else server.server_port
-            click.echo(f"http://{ADDRESS}:{reached}/#{token}")
+            public_port = publish(server.server_port, port) if has_own_kernel() else server.server_port
+            click.echo(f"http://{ADDRESS}:{public_port}/#{token}")
             if is_lab():
                 say(_FROM_A_LAB, err=True)
             try:

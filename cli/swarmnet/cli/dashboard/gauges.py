@@ -1,4 +1,4 @@
-"""What goes wrong, over time: by how much counters grew from one reading to the next."""
+"""Time series of error counters for the dashboard: the increase between consecutive samples."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from swarmnet.cli.commands.network.encryption import dropped_plaintext
 from swarmnet.cli.dashboard.snapshot import Snapshot
 from swarmnet.core.network.tunnel_totals import sums_in
 
-KEPT: Final = 150
-"""The number of samples that are kept: ten minutes, where the nodes answer at once."""
+MAX_SAMPLES: Final = 150
+"""Number of samples kept. This covers ten minutes if the nodes respond promptly."""
 
 Counts: TypeAlias = Mapping[str, Mapping[Hashable, int]]
-"""The counters of each source, such as a node."""
+"""Counter values by source, such as a node ID."""
 
 
 class Gauge(TypedDict):
-    """`grown` is as long as the gauges' `at`: how much the gauge grew between that moment and the one
-    before."""
+    """One time series. `grown[i]` is the increase between the samples at `at[i - 1]` and `at[i]`."""
 
     name: str
     grown: list[int]
@@ -28,27 +27,27 @@ class Gauge(TypedDict):
 
 class Gauges(TypedDict):
     at: list[float]
-    """Seconds since 1970."""
+    """Unix times of the samples."""
     gauges: list[Gauge]
 
 
 class History:
-    """The growth of all gauges. What a source had counted when it was first read does not count."""
+    """Recent increases of all counters. The first sample of a source is its baseline."""
 
     def __init__(self) -> None:
-        self._at: deque[float] = deque(maxlen=KEPT)
+        self._at: deque[float] = deque(maxlen=MAX_SAMPLES)
         self._grown: dict[str, deque[int]] = {}
         self._known: dict[tuple[str, str], Mapping[Hashable, int]] = {}
 
     def add(self, at_s: float, read: Mapping[str, Counts]) -> None:
-        """Adds one reading of all gauges, by their names."""
+        """Record one sample of all counters, given by series name."""
         self._at.append(at_s)
         for name, counts in read.items():
             grown = sum(self._growth(name, source, counters) for source, counters in counts.items())
-            self._grown.setdefault(name, deque(maxlen=KEPT)).append(grown)
+            self._grown.setdefault(name, deque(maxlen=MAX_SAMPLES)).append(grown)
 
     def _growth(self, name: str, source: str, counters: Mapping[Hashable, int]) -> int:
-        """A counter goes with what it counts, and a new one began at 0."""
+        """Return the total increase since the source's last sample. Counters that are new started at 0."""
         known = self._known.get((name, source))
         self._known[name, source] = counters
         if known is None:
@@ -66,12 +65,14 @@ _FAILED: Final = (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED, types.TASK
 
 
 def read(snapshot: Snapshot, refused_calls: int) -> Mapping[str, Counts]:
-    """The counters by the names that people read. When a key is replaced, SAs go with their counts: what they
-    dropped after the last reading is not seen."""
+    """Return the current error counters by display name.
+
+    SAs are deleted with their counters at a key rotation, so drops after the last sample are missed.
+    """
     nodes = [] if snapshot.encryption is None else [n for n in snapshot.encryption.nodes if not n.error]
     sums = {node.node_id: {each.network_id: sums_in(each) for each in node.networks} for node in nodes}
     return {
-        "In clear, dropped": {node.node_id: {"": dropped_plaintext(node)} for node in nodes},
+        "Plaintext, dropped": {node.node_id: {"": dropped_plaintext(node)} for node in nodes},
         "Replayed, dropped": {
             id_: {n: each.replayed for n, each in found.items()} for id_, found in sums.items()
         },

@@ -1,4 +1,4 @@
-"""What the nodes' hosts have in use, as the dashboard's page is told of it."""
+"""CPU, memory and disk usage of each host, for the dashboard."""
 
 from __future__ import annotations
 
@@ -12,31 +12,32 @@ from swarmnet.core.text.timestamps import seconds
 
 
 class Host(TypedDict):
-    """Sizes in bytes."""
+    """Resource usage of a host. Sizes are in bytes."""
 
     cpu: float | None
-    """The share of CPU time that was used since the last reading; null: not known, or that reading is too
-    old."""
+    """Fraction of CPU time used since the previous sample, or null if there is no recent one."""
     memory: int
     memory_total: int
     disk: int
     disk_total: int
-    """The size of the disk with the state directory; 0: not told."""
+    """Size of the disk that holds the state directory, or 0 if not reported."""
 
 
-_LONGEST_S: Final = 60.0
+_MAX_SAMPLE_AGE_S: Final = 60.0
 
 
 @memoized
 def hosts(
     nodes: Sequence[control.NodeView],
-    told: control.GetHealthResponse | None,
+    current: control.GetHealthResponse | None,
     before: control.GetHealthResponse | None,
 ) -> Mapping[str, Host]:
-    """What each node's host has in use, by node id. A manager has the figures of the worker on its host.
-    Nodes that did not tell are left out."""
+    """Return each host's usage by node ID, omitting nodes that reported none.
+
+    A manager gets the figures of the worker on its host.
+    """
     earlier = {each.node_id: each for each in before.nodes} if before is not None else {}
-    answers = told.nodes if told is not None else ()
+    answers = current.nodes if current is not None else ()
     use = {each.node_id: _host(each, earlier.get(each.node_id)) for each in answers if each.HasField("use")}
     pairs = ((each.node.host_manager_id, each.node.meta.id) for each in nodes)
     return use | {manager: use[worker] for manager, worker in pairs if manager and worker in use}
@@ -44,7 +45,7 @@ def hosts(
 
 def _host(node: health.NodeHealth, before: health.NodeHealth | None) -> Host:
     return {
-        "cpu": None if before is None else _busy(node, before),
+        "cpu": None if before is None else _cpu_fraction(node, before),
         "memory": node.use.memory_bytes,
         "memory_total": node.use.memory_total_bytes,
         "disk": node.disk.total_bytes - node.disk.free_bytes,
@@ -52,11 +53,11 @@ def _host(node: health.NodeHealth, before: health.NodeHealth | None) -> Host:
     }
 
 
-def _busy(node: health.NodeHealth, before: health.NodeHealth) -> float | None:
-    """The share of CPU time since `before`. A host that was started anew counts from 0 again."""
+def _cpu_fraction(node: health.NodeHealth, before: health.NodeHealth) -> float | None:
+    """Return the fraction of CPU time used between two samples, or None after a reboot or a long gap."""
     busy = seconds(node.use.busy) - seconds(before.use.busy)
-    whole = busy + seconds(node.use.idle) - seconds(before.use.idle)
-    recent = seconds(node.clock) - seconds(before.clock) < _LONGEST_S
+    total = busy + seconds(node.use.idle) - seconds(before.use.idle)
+    recent = seconds(node.clock) - seconds(before.clock) < _MAX_SAMPLE_AGE_S
     return (
-        round(busy / whole, 3) if recent and before.HasField("use") and 0 <= busy <= whole and whole else None
+        round(busy / total, 3) if recent and before.HasField("use") and 0 <= busy <= total and total else None
     )

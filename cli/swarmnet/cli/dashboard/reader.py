@@ -1,7 +1,7 @@
-"""Keeps a snapshot of the swarm current, and asks for no more than it takes.
+"""Keeps the dashboard's snapshot of the swarm up to date with as few requests as possible.
 
-The watch says what changed, and that is listed again. How Raft and the nodes are no watch tells: they are
-asked now and then. What takes the managers long is asked less often, and nothing while nobody looks.
+A watch reports which kinds of objects changed, and those are listed again. Raft status and node health are
+polled. Slow requests are made less often, and none is made while no browser is connected.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ _RAFT_S: Final = 2.0
 _TUNNELS_S: Final = 4.0
 _CHANGES_S: Final = 0.2
 _ROTATION_S: Final = 0.5
-"""The pause while keys rotate: the watch does not tell which nodes a rotation waits for."""
+"""Polling interval during a key rotation. The watch does not report which nodes it is waiting for."""
 _IDLE: Final = 10
 _LONGEST_PAUSE_S: Final = 10.0
-"""The longest pause after an answer. Else the pause is _IDLE times as long as the answer took, but a node may
-just be gone."""
+"""Upper limit of the pause after a request, which is otherwise _IDLE times the request's duration. A request
+may be slow only because a node is down.
+"""
 _HEALTH_S: Final = 15.0
-"""Workers write to their disks to tell their health, so they are seldom asked."""
+"""Polling interval for health. It is long because each health check writes to the worker's disk."""
 
 _EVERYTHING: Final = frozenset({"cluster", "nodes", "networks", "services", "tasks", "keys"})
 _CHANGES: Final = {
@@ -47,11 +48,11 @@ _CHANGES: Final = {
     "key_scope": {"keys"},
     "event": set(),
 }
-"""What to list again after a change of each kind of object."""
+"""The lists to reload after a change to each kind of object."""
 
 
 class Reader:
-    """Event loop only."""
+    """Reads the swarm's state from the managers and passes views of it to `show`. Not thread-safe."""
 
     def __init__(
         self, client: Client, show: Callable[[View], object], clock: Callable[[], float] = now_s
@@ -69,32 +70,32 @@ class Reader:
         self._rotated = asyncio.Event()
         self._watched = asyncio.Event()
 
-    def watched(self, anybody: bool) -> None:
-        """Tells whether somebody looks: nothing is shown to nobody."""
-        if anybody:
+    def watched(self, has_viewers: bool) -> None:
+        """Record whether any browser is connected. Polling pauses while none is."""
+        if has_viewers:
             self._watched.set()
-            self._show_it()
+            self._publish()
         else:
             self._watched.clear()
 
     async def tail(self, task: str) -> Tail | None:
-        """What the task whose id begins with `task` wrote last; None unless the snapshot has exactly one."""
+        """Return the last log lines of the task with this ID prefix, or None unless exactly one matches."""
         ids = [each.meta.id for each in self._snapshot.tasks if each.meta.id.startswith(task)]
         return await tail(self._client, ids[0]) if task and len(ids) == 1 else None
 
     async def run(self) -> None:
-        """Keeps the snapshot current. Never returns."""
+        """Keep the snapshot up to date until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._follow())
             group.create_task(self._list_changed())
-            group.create_task(self._look_at_raft())
-            group.create_task(self._look_at_tunnels())
-            group.create_task(self._look_at_health())
+            group.create_task(self._poll_raft())
+            group.create_task(self._poll_tunnels())
+            group.create_task(self._poll_health())
 
     async def _follow(self) -> None:
         while True:
-            await self._try("watch", self._watch())
-            self._change(_EVERYTHING)
+            await self._record_outcome("watch", self._watch())
+            self._invalidate(_EVERYTHING)
             await asyncio.sleep(_CHANGES_S)
 
     async def _watch(self) -> None:
@@ -104,12 +105,12 @@ class Reader:
                 kind = event.WhichOneof("object")
                 if kind == "event" and event.event.action == "refuse":
                     self._refused_calls += event.event.count
-                self._change(_CHANGES[kind] if kind else _EVERYTHING)
+                self._invalidate(_CHANGES[kind] if kind else _EVERYTHING)
                 self._errors.pop("watch", None)
         except MissedChanges:
             return
 
-    def _change(self, parts: frozenset[str] | set[str]) -> None:
+    def _invalidate(self, parts: frozenset[str] | set[str]) -> None:
         if parts:
             self._stale |= parts
             self._changed.set()
@@ -125,14 +126,14 @@ class Reader:
             except TimeoutError:
                 self._stale.add("keys")
             self._changed.clear()
-            await self._ask("lists", self._list, _CHANGES_S)
+            await self._poll_once("lists", self._list, _CHANGES_S)
 
     async def _list(self) -> None:
         parts, self._stale = self._stale, set()
         try:
-            answers = await asyncio.gather(*map(self._listed, parts))
+            answers = await asyncio.gather(*map(self._fetch_list, parts))
         except SwarmnetError:
-            self._change(parts)
+            self._invalidate(parts)
             raise
         listed: dict[str, Any] = dict(zip(parts, answers, strict=True))
         if "keys" in listed:
@@ -143,7 +144,7 @@ class Reader:
         swarm = replace(self._snapshot.swarm, **listed)
         self._snapshot = replace(self._snapshot, swarm=swarm, tasks=tasks)
 
-    async def _listed(self, part: str) -> object:
+    async def _fetch_list(self, part: str) -> object:
         ask, every = self._client, control.ListRequest()
         match part:
             case "cluster":
@@ -159,62 +160,63 @@ class Reader:
             case _:
                 return (await ask.ListKeys(control.ListKeysRequest())).keys
 
-    async def _look_at_raft(self) -> None:
+    async def _poll_raft(self) -> None:
         while True:
-            await self._ask("raft", self._ask_raft, _RAFT_S)
+            await self._poll_once("raft", self._fetch_raft, _RAFT_S)
 
-    async def _ask_raft(self) -> None:
+    async def _fetch_raft(self) -> None:
         raft = await self._client.GetRaftStatus(control.GetRaftStatusRequest())
         self._snapshot = replace(self._snapshot, swarm=replace(self._snapshot.swarm, raft=raft))
 
-    async def _look_at_tunnels(self) -> None:
+    async def _poll_tunnels(self) -> None:
         while True:
             self._rotated.clear()
-            await self._ask("encryption", self._ask_encryption, _ROTATION_S)
+            await self._poll_once("encryption", self._fetch_encryption, _ROTATION_S)
             try:
                 async with asyncio.timeout(_TUNNELS_S):
                     await self._rotated.wait()
             except TimeoutError:
                 pass
 
-    async def _look_at_health(self) -> None:
-        """It takes two readings to know how busy a host's CPUs are, so the second one follows soon."""
+    async def _poll_health(self) -> None:
+        """Poll node health. CPU usage needs two samples, so the second is taken soon after the first."""
         while True:
-            await self._ask("health", self._ask_health, _HEALTH_S if self._snapshot.health else _RAFT_S)
+            await self._poll_once(
+                "health", self._fetch_health, _HEALTH_S if self._snapshot.health else _RAFT_S
+            )
 
-    async def _ask_encryption(self) -> None:
-        """Asks for the sums of all networks, and for the single tunnels only where the sums are not as they
-        should be."""
+    async def _fetch_encryption(self) -> None:
+        """Fetch tunnel totals for all networks, and individual tunnels only where the totals show gaps."""
         encryption = await self._client.GetEncryption(control.GetEncryptionRequest(summed=True))
-        if unclear := incomplete_networks(self._snapshot.swarm.keys, encryption):
-            details = await self._client.GetEncryption(control.GetEncryptionRequest(networks=unclear))
-            encryption = with_details(encryption, details, unclear)
+        if incomplete := incomplete_networks(self._snapshot.swarm.keys, encryption):
+            details = await self._client.GetEncryption(control.GetEncryptionRequest(networks=incomplete))
+            encryption = with_details(encryption, details, incomplete)
         self._snapshot = replace(self._snapshot, encryption=encryption)
         self._history.add(self._clock(), gauges.read(self._snapshot, self._refused_calls))
 
-    async def _ask_health(self) -> None:
+    async def _fetch_health(self) -> None:
         found = await self._client.GetHealth(control.GetHealthRequest())
         self._snapshot = replace(self._snapshot, health=found, health_before=self._snapshot.health)
-        self._change({"services"})  # no watch tells their hints
+        self._invalidate({"services"})  # the watch does not report changes to service hints
 
-    async def _try(self, what: str, asked: Awaitable[None]) -> None:
-        """Waits for an answer, and shows what came of it, be it an error."""
+    async def _record_outcome(self, what: str, request: Awaitable[None]) -> None:
+        """Await a request, record or clear its error under `what`, and publish the view."""
         try:
-            await asked
+            await request
             self._errors.pop(what, None)
         except SwarmnetError as error:
             self._errors[what] = error
         self._snapshot = replace(self._snapshot, errors=tuple(self._errors.values()))
-        self._show_it()
+        self._publish()
 
-    def _show_it(self) -> None:
+    def _publish(self) -> None:
         if self._watched.is_set():
             self._show(view(self._snapshot, self._history.gauges(), self._restarts, self._clock()))
 
-    async def _ask(self, what: str, ask: Callable[[], Awaitable[None]], pause_s: float) -> None:
-        """Asks once somebody looks, and then rests."""
+    async def _poll_once(self, what: str, ask: Callable[[], Awaitable[None]], pause_s: float) -> None:
+        """Wait for a viewer, make the request, and then pause for at least `pause_s`."""
         await self._watched.wait()
         began_s = time.monotonic()
-        await self._try(what, ask())
+        await self._record_outcome(what, ask())
         idle_s = min(_IDLE * (time.monotonic() - began_s), _LONGEST_PAUSE_S)
         await asyncio.sleep(max(pause_s, idle_s))

@@ -1,4 +1,4 @@
-"""How often the tasks of each service had to be started anew, of late."""
+"""Recent task restarts of each service, for the dashboard."""
 
 from __future__ import annotations
 
@@ -21,19 +21,18 @@ ENDED: Final = frozenset(
         types.TASK_STATE_ORPHANED,
     }
 )
-"""The states of tasks that ended by themselves, and not because somebody stopped them."""
+"""States of tasks that ended without being asked to stop."""
 
 
 class Restarts:
-    """Counts the restarts. Managers keep the last ended tasks of each place only: what they forget was
-    counted here by then."""
+    """A restart counter per service. It outlives the managers' limited task history."""
 
     def __init__(self) -> None:
         self._known: frozenset[str] = frozenset()
         self._counts: defaultdict[str, Counter[int]] = defaultdict(Counter)
 
     def add(self, tasks: Iterable[types.Task]) -> None:
-        """Counts what is new among all tasks that there are now."""
+        """Count the restarts among `tasks` that were not counted before."""
         ended = {each.meta.id: each for each in tasks if each.state in ENDED and _was_replaced(each)}
         for id_ in ended.keys() - self._known:
             task = ended[id_]
@@ -41,14 +40,16 @@ class Restarts:
         self._known = frozenset(ended)
 
     def counts(self, now_s: float) -> Mapping[str, Sequence[int]]:
-        """The restarts by service, in each part of the last hour, the present one last. Services without any
-        are left out."""
+        """Return the restarts per service in each two-minute bucket of the last hour, oldest first.
+
+        Services without restarts are omitted.
+        """
         last = int(now_s // PART_S)
-        parts = range(last - PARTS + 1, last + 1)
+        buckets = range(last - PARTS + 1, last + 1)
         for id_, counts in list(self._counts.items()):
-            if max(counts) < parts[0]:
+            if max(counts) < buckets[0]:
                 del self._counts[id_]
-        return {id_: [counts[part] for part in parts] for id_, counts in self._counts.items()}
+        return {id_: [counts[bucket] for bucket in buckets] for id_, counts in self._counts.items()}
 
 
 def _was_replaced(task: types.Task) -> bool:

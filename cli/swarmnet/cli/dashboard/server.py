@@ -1,15 +1,12 @@
-"""The page and its stream, on this machine's loopback.
+"""The dashboard's HTTP server, on the loopback interface.
 
-    GET /               the page: the same for everybody, nothing of the swarm in it
+    GET /               the static page, which contains no data about the swarm
+    GET /stream         text/event-stream: an event for each part of the view that changed (needs the token)
+    GET /log?task=ID    JSON: a task's last log lines (needs the token)
 
-and for who shows the token:
-
-    GET /stream         text/event-stream: an event for each part of the view that changed
-    GET /log?task=ID    JSON: what a task wrote last
-
-Other users of this machine can connect as well, and so can other web sites, by way of the browser. The token
-is in the part of the address that browsers send to nobody; the page shows it in a header, as no page of
-another site can. A site whose name was pointed here later is known by that name, in `Host`.
+Other local users can connect, and so can other web sites through the browser. The token is therefore in the
+URL fragment, which browsers never send, and the page passes it in a header, which other origins cannot set.
+Checking `Host` defeats DNS rebinding.
 """
 
 from __future__ import annotations
@@ -38,7 +35,7 @@ _TYPES: Final = {
     "svg": "image/svg+xml",
     "json": "application/json",
 }
-_NAMES: Final = ("127.0.0.1", "localhost")
+_ALLOWED_HOSTS: Final = ("127.0.0.1", "localhost")
 _HEADERS: Final = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; "
     "img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -48,21 +45,20 @@ _HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-_SIGN_OF_LIFE_S: Final = 10.0
-"""A line is sent at least so often, by which either side notices that the other one has gone."""
+_HEARTBEAT_S: Final = 10.0
+"""Maximum interval between messages on the stream, so that either side notices a dead connection."""
 _TIMEOUT_S: Final = 20.0
 
 
 class Server(ThreadingHTTPServer):
-    """Listens from its creation on, with a thread for each connection. FailedPrecondition for a port in
-    use."""
+    """A threaded HTTP server that listens once created. Raises FailedPrecondition if the port is in use."""
 
     daemon_threads = True
 
     def __init__(
         self, port: int, token: SecretBytes, stream: Stream, tail: Callable[[str], Tail | None]
     ) -> None:
-        """`port` 0 takes any free port. `tail` is called by several threads."""
+        """Listen on `port`, or on a free port if it is 0. `tail` must be thread-safe."""
         self.token = token
         self.stream = stream
         self.tail = tail
@@ -71,12 +67,12 @@ class Server(ThreadingHTTPServer):
             super().__init__((ADDRESS, port), _Handler)
         except OSError as error:
             raise FailedPrecondition(
-                f"cannot listen at {ADDRESS}:{port}: {error.strerror}",
-                hint="Give another port, or any that is free: --port 0.",
+                f"cannot listen on {ADDRESS}:{port}: {error.strerror}",
+                hint="Choose another port, or use --port 0 to pick a free one.",
             ) from None
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A browser that left in the middle of an answer is no news."""
+        """Ignore errors, which come from browsers that disconnect during a response."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -88,20 +84,22 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         path, _, query = self.path.partition("?")
         name = "/index.html" if path == "/" else path
-        if self.headers.get("Host", "").rpartition(":")[0] not in _NAMES:
-            self._answer(421, _TYPES["html"], b"This is not the host that you asked for.")
-        elif path in ("/stream", "/log") and not self._may_look():
-            self._answer(403, _TYPES["html"], b"`swarmnet dashboard` prints another address.")
+        if self.headers.get("Host", "").rpartition(":")[0] not in _ALLOWED_HOSTS:
+            self._respond(421, _TYPES["html"], b"Invalid Host header.")
+        elif path in ("/stream", "/log") and not self._is_authorized():
+            self._respond(
+                403, _TYPES["html"], b"Invalid token. Open the URL that `swarmnet dashboard` printed."
+            )
         elif path == "/stream":
             self._stream()
         elif path == "/log":
             self._log(query)
         elif name in self.server.page:
-            self._answer(200, _TYPES[name.rpartition(".")[2]], self.server.page[name])
+            self._respond(200, _TYPES[name.rpartition(".")[2]], self.server.page[name])
         else:
-            self._answer(404, _TYPES["html"], b"There is no such page.")
+            self._respond(404, _TYPES["html"], b"Page not found.")
 
-    def _answer(self, status: int, type_: str, body: bytes) -> None:
+    def _respond(self, status: int, type_: str, body: bytes) -> None:
         self._begin(status, {"Content-Type": type_, "Content-Length": str(len(body))})
         self.wfile.write(body)
 
@@ -111,16 +109,16 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
 
-    def _may_look(self) -> bool:
-        shown = self.headers.get("Authorization", "").removeprefix("Bearer ").encode()
-        return hmac.compare_digest(shown, self.server.token.reveal())
+    def _is_authorized(self) -> bool:
+        token_given = self.headers.get("Authorization", "").removeprefix("Bearer ").encode()
+        return hmac.compare_digest(token_given, self.server.token.reveal())
 
     def _log(self, query: str) -> None:
         tail = self.server.tail(parse_qs(query).get("task", [""])[0])
         if tail is None:
-            self._answer(404, _TYPES["html"], b"The managers have forgotten this task.")
+            self._respond(404, _TYPES["html"], b"This task no longer exists.")
         else:
-            self._answer(200, _TYPES["json"], json.dumps(tail).encode())
+            self._respond(200, _TYPES["json"], json.dumps(tail).encode())
 
     def _stream(self) -> None:
         self._begin(200, {"Content-Type": "text/event-stream"})
@@ -128,9 +126,9 @@ class _Handler(BaseHTTPRequestHandler):
         with self.server.stream as stream:
             while True:
                 self.wfile.write(f"event: now\ndata: {now_s()}\n\n".encode())
-                version, parts = stream.after(version, _SIGN_OF_LIFE_S)
+                version, parts = stream.after(version, _HEARTBEAT_S)
                 for name, raw in parts.items():
                     self.wfile.write(b"event: %b\ndata: %b\n\n" % (name.encode(), raw))
 
     def log_message(self, *arguments: object) -> None:
-        """Logs nothing: the terminal is for the address."""
+        """Log nothing, so that the URL stays visible on the terminal."""

@@ -1,4 +1,4 @@
-"""The services as the dashboard's page is told of them, those that are not well first."""
+"""The dashboard's list of services, with unhealthy ones first."""
 
 from __future__ import annotations
 
@@ -19,25 +19,29 @@ from swarmnet.core.text.plain import plain
 from swarmnet.core.text.timestamps import seconds
 
 
-class Trouble(TypedDict):
-    """A task that ended badly, or that something keeps from running."""
+class TaskProblem(TypedDict):
+    """A task that failed or is blocked from running."""
 
     task: str
-    """The beginning of its id."""
+    """The short task ID."""
     slot: int
     node: str
-    """The node's hostname; empty: the task has none."""
+    """The node's hostname, or empty if the task is unassigned."""
     state: str
     ended: bool
-    """Whether the task ended by itself."""
+    """True if the task ended without being asked to stop."""
     message: str
     at: float
-    """Seconds since 1970."""
+    """Unix time of the task's last state change."""
 
 
 ServiceState: TypeAlias = Literal["ok", "changing", "warning", "broken"]
-"""broken: too few tasks run, and it is known why. changing: they are starting, or being updated.
-warning: enough run, but one failed of late, or an update has stopped half-way."""
+"""The health of a service.
+
+- broken: too few tasks are running, for a known reason.
+- changing: tasks are starting or being updated.
+- warning: enough tasks are running, but one failed recently or an update is paused.
+"""
 
 
 class Service(TypedDict):
@@ -45,31 +49,30 @@ class Service(TypedDict):
     name: str
     mode: str
     replicas: str
-    """The number of tasks, as `swarmnet service ls` writes it."""
+    """The REPLICAS column of `swarmnet service ls`."""
     image: str
     ports: list[str]
     networks: list[str]
-    """The networks' ids."""
+    """The network IDs."""
     state: ServiceState
     update: str
-    """What is to be said of the last update; empty: nothing."""
+    """The status of the last update, or empty if it needs no attention."""
     hints: list[str]
-    """Why tasks that run may not answer, as `swarmnet service ps` says it."""
-    troubles: list[Trouble]
-    """The last ones first."""
+    """Reasons why running tasks may not respond, as in `swarmnet service ps`."""
+    problems: list[TaskProblem]
+    """Blocked and failed tasks, newest first."""
     restarts: Sequence[int]
-    """The restarts in each part of the last hour; empty: none."""
+    """Restart counts in each bucket of the last hour, or empty if there were none."""
 
 
-_SHOWN: Final = 3
-"""The most troubles that are shown of a service."""
+_MAX_PROBLEMS: Final = 3
+"""Maximum number of problem tasks shown per service."""
 _RECENT_S: Final = 600.0
-_USUAL_S: Final = 10.0
-"""How long a task may wait before that is a trouble: each task waits for something before it runs."""
+_WAIT_GRACE_S: Final = 10.0
+"""How long a task may wait before it counts as a problem. Every task waits briefly."""
 _RANKS: Final = {"broken": 0, "warning": 0, "changing": 1, "ok": 1}
-"""The order of the list. A task that fails again and again makes its service broken and not, by turns, so
-both have the same rank and the service keeps its place."""
-_MOVING: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
+"""Sort order. A crash-looping service alternates between broken and warning, so both rank the same."""
+_IN_PROGRESS: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
 _PAUSED: Final = (types.UPDATE_STATE_PAUSED, types.UPDATE_STATE_ROLLBACK_PAUSED)
 
 
@@ -81,10 +84,10 @@ def services(
     now_s: float,
 ) -> list[Service]:
     listed = []
-    for view, lasting in _described(views, tasks, nodes):
-        service = lasting.copy()
+    for view, entry in _described(views, tasks, nodes):
+        service = entry.copy()
         service["restarts"] = restarts.get(service["id"], ())
-        service["state"] = _state(view, service["troubles"], now_s)
+        service["state"] = _state(view, service["problems"], now_s)
         listed.append(service)
     return sorted(listed, key=lambda each: _RANKS[each["state"]])
 
@@ -93,35 +96,35 @@ def services(
 def _described(
     views: Sequence[control.ServiceView], tasks: Sequence[types.Task], nodes: Sequence[control.NodeView]
 ) -> list[tuple[control.ServiceView, Service]]:
-    """What stays while the objects do, sorted by name; the managers' own service comes last."""
+    """Return the time-independent part of each service's entry, sorted by name, the routing mesh last."""
     hostnames = {each.node.meta.id: each.node.hostname for each in nodes}
-    troubled = _troubled(tasks)
+    affected = _problem_tasks(tasks)
     pairs = []
     for view in sorted(views, key=lambda each: (each.service.spec.mesh, each.service.spec.name)):
-        troubles = [_trouble(each, hostnames) for each in troubled.get(view.service.meta.id, ())]
-        pairs.append((view, _service(view, troubles)))
+        problems = [_problem(each, hostnames) for each in affected.get(view.service.meta.id, ())]
+        pairs.append((view, _service(view, problems)))
     return pairs
 
 
-def _troubled(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]]:
-    """The last few tasks of each service that failed, or that something keeps from running."""
-    troubled: defaultdict[str, list[types.Task]] = defaultdict(list)
+def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]]:
+    """Return the most recent blocked or failed tasks of each service."""
+    affected: defaultdict[str, list[types.Task]] = defaultdict(list)
     for task in tasks:
-        badly = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
+        failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
         waiting = (
             task.state <= types.TASK_STATE_RUNNING and not task.after and task.message not in ("", WAITS)
         )
-        if badly or waiting:
-            troubled[task.service_id].append(task)
-    return {id_: sorted(each, key=_age)[:_SHOWN] for id_, each in troubled.items()}
+        if failed or waiting:
+            affected[task.service_id].append(task)
+    return {id_: sorted(each, key=_age)[:_MAX_PROBLEMS] for id_, each in affected.items()}
 
 
 def _age(task: types.Task) -> tuple[bool, float]:
-    """The order of tasks: what is still to run comes before what has ended."""
+    """Return a sort key that puts live tasks before ended ones, and newest first."""
     return task.state > types.TASK_STATE_RUNNING, -seconds(task.state_at)
 
 
-def _trouble(task: types.Task, hostnames: Mapping[str, str]) -> Trouble:
+def _problem(task: types.Task, hostnames: Mapping[str, str]) -> TaskProblem:
     return {
         "task": task.meta.id[:SHORT_ID_LENGTH],
         "slot": task.slot,
@@ -133,7 +136,7 @@ def _trouble(task: types.Task, hostnames: Mapping[str, str]) -> Trouble:
     }
 
 
-def _service(view: control.ServiceView, troubles: list[Trouble]) -> Service:
+def _service(view: control.ServiceView, problems: list[TaskProblem]) -> Service:
     spec, update = view.service.spec, view.service.update_status
     return {
         "id": view.service.meta.id,
@@ -146,13 +149,13 @@ def _service(view: control.ServiceView, troubles: list[Trouble]) -> Service:
         "state": "ok",
         "update": _update(update),
         "hints": [plain(each) for each in view.hints],
-        "troubles": troubles,
+        "problems": problems,
         "restarts": (),
     }
 
 
 def _port(port: types.PublishedPort) -> str:
-    """`8080→80`, with `/udp` behind it where that is so."""
+    """Format a published port as `8080→80` or `8080→80/udp`."""
     protocol = "/udp" if port.protocol == types.PORT_PROTOCOL_UDP else ""
     return f"{port.published or ''}→{port.target}{protocol}"
 
@@ -161,19 +164,19 @@ def _update(status: types.UpdateStatus) -> str:
     if status.state in _PAUSED:
         return plain(status.message)
     if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
-        return "goes back to the spec before"
-    return "is being updated" if status.state == types.UPDATE_STATE_UPDATING else ""
+        return "rolling back"
+    return "updating" if status.state == types.UPDATE_STATE_UPDATING else ""
 
 
-def _state(view: control.ServiceView, troubles: Sequence[Trouble], now_s: float) -> ServiceState:
+def _state(view: control.ServiceView, problems: Sequence[TaskProblem], now_s: float) -> ServiceState:
     update = view.service.update_status.state
-    troubled = any(_counts(each, now_s - each["at"]) for each in troubles)
+    affected = any(_is_relevant(each, now_s - each["at"]) for each in problems)
     if view.running < view.desired:
-        return "broken" if troubled else "changing"
-    if troubled or update in _PAUSED:
+        return "broken" if affected else "changing"
+    if affected or update in _PAUSED:
         return "warning"
-    return "changing" if update in _MOVING else "ok"
+    return "changing" if update in _IN_PROGRESS else "ok"
 
 
-def _counts(trouble: Trouble, ago_s: float) -> bool:
-    return ago_s < _RECENT_S if trouble["ended"] else ago_s > _USUAL_S
+def _is_relevant(problem: TaskProblem, ago_s: float) -> bool:
+    return ago_s < _RECENT_S if problem["ended"] else ago_s > _WAIT_GRACE_S

@@ -1,4 +1,4 @@
-"""All that the dashboard knows of the swarm at one moment: the API's objects and answers as they came."""
+"""The dashboard's copy of the swarm's state, as the API returned it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The parts of a snapshot are replaced, never changed. `encryption` and `health` are None until nodes
-    were asked."""
+    """An immutable copy of the swarm's state. `encryption` and `health` are None until first fetched."""
 
     swarm: Swarm = field(default_factory=lambda: Swarm(control.RaftStatus()))
     tasks: Sequence[types.Task] = ()
@@ -26,17 +25,17 @@ class Snapshot:
     health: control.GetHealthResponse | None = None
     health_before: control.GetHealthResponse | None = None
     errors: Sequence[SwarmnetError] = ()
-    """Why parts of the snapshot are not up to date."""
+    """Errors that kept parts of the snapshot from being updated."""
 
 
 def memoized(function: Callable[..., R]) -> Callable[..., R]:
-    """A pure function of a snapshot's parts that gives its last result again for the very same ones."""
+    """Cache a pure function's last result, and reuse it while the arguments are the identical objects."""
     last: list[tuple[tuple[object, ...], R]] = []
 
     @wraps(function)
-    def known(*parts: object) -> R:
+    def cached(*parts: object) -> R:
         if not last or any(a is not b for a, b in zip(last[0][0], parts, strict=True)):
             last[:] = [(parts, function(*parts))]
         return last[0][1]
 
-    return known
+    return cached

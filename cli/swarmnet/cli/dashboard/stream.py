@@ -1,4 +1,4 @@
-"""What the page shows now, kept for every browser that looks: each gets what changed since it last did."""
+"""The current dashboard view, versioned so that each browser receives only the parts that changed."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from swarmnet.cli.dashboard.view import View
 
 
 class Stream:
-    """Written by one thread, read by any. A slow reader misses states in between, never the last one."""
+    """The latest view, written by one thread and read by many. Slow readers skip intermediate states."""
 
     def __init__(self, watched: Callable[[bool], object]) -> None:
-        """`watched` is told, under a lock, whether there is a reader."""
+        """`watched` is called, under a lock, with whether there are any readers."""
         self._watched = watched
         self._changed = threading.Condition()
         self._parts: dict[str, tuple[int, bytes]] = {}
@@ -33,14 +33,14 @@ class Stream:
         return self._parts.get(name, (0, b""))[1]
 
     def after(self, version: int, timeout_s: float) -> tuple[int, Mapping[str, bytes]]:
-        """The parts that are newer than `version`, none after the timeout; and the version that has them."""
+        """Wait for changes after `version`. Return the new version and the changed parts, none on timeout."""
         with self._changed:
             self._changed.wait_for(lambda: self._version > version, timeout_s)
             newer = {name: raw for name, (changed, raw) in self._parts.items() if changed > version}
             return self._version, newer
 
     def __enter__(self) -> Self:
-        """Counts one more reader."""
+        """Register a reader."""
         self._count(1)
         return self
 

@@ -1,4 +1,4 @@
-"""The last lines that a task wrote, for the dashboard's page."""
+"""The last log lines of a task, for the dashboard."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.text.plain import plain
 
 _LINES: Final = 40
-_LONGEST: Final = 2000
-"""The most characters of a line."""
+_MAX_LINE_LENGTH: Final = 2000
+"""Maximum line length in characters."""
 _TIMEOUT_S: Final = 15.0
 _COLOURS: Final = re.compile("\x1b\\[[0-9;:]*m")
 
@@ -23,30 +23,30 @@ _COLOURS: Final = re.compile("\x1b\\[[0-9;:]*m")
 class Tail(TypedDict):
     lines: list[str]
     why: str
-    """Why there are no lines, or not the last ones."""
+    """The reason why lines are missing, if any are."""
 
 
 async def tail(client: Client, task_id: str) -> Tail:
-    """The last lines of a task. Whatever goes wrong is in the answer."""
-    reading = _Reading()
+    """Return a task's last log lines. Errors are reported in the result's `why`, not raised."""
+    buffer = _LineBuffer()
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             async for piece in client.ServiceLogs(control.ServiceLogsRequest(ref=task_id, tail=_LINES)):
-                reading.take(piece)
+                buffer.take(piece)
     except SwarmnetError as error:
-        reading.why.append(error.message)
+        buffer.why.append(error.message)
     except TimeoutError:
-        reading.why.append(f"no answer within {_TIMEOUT_S:.0f} s")
-    return {"lines": reading.lines(), "why": "; ".join(reading.why)}
+        buffer.why.append(f"no answer within {_TIMEOUT_S:.0f} s")
+    return {"lines": buffer.lines(), "why": "; ".join(buffer.why)}
 
 
-class _Reading:
-    """Puts lines together: long ones come in parts, of both streams at once."""
+class _LineBuffer:
+    """Reassembles log lines, which arrive in fragments interleaved between stdout and stderr."""
 
     def __init__(self) -> None:
         self.why: list[str] = []
-        self._whole: deque[str] = deque(maxlen=_LINES)
-        self._begun: defaultdict[bool, bytes] = defaultdict(bytes)
+        self._complete: deque[str] = deque(maxlen=_LINES)
+        self._partial: defaultdict[bool, bytes] = defaultdict(bytes)
 
     def take(self, piece: control.ServiceLogsPiece) -> None:
         self.why += piece.warnings
@@ -54,18 +54,18 @@ class _Reading:
             self._add(line)
 
     def _add(self, line: types.LogLine) -> None:
-        begun = self._begun.pop(line.error, b"")
-        begun += line.data if len(begun) < 4 * _LONGEST else b""
+        buffered = self._partial.pop(line.error, b"")
+        buffered += line.data if len(buffered) < 4 * _MAX_LINE_LENGTH else b""
         if line.continued:
-            self._begun[line.error] = begun
+            self._partial[line.error] = buffered
         else:
-            self._whole.append(_shown(begun))
+            self._complete.append(_display_text(buffered))
 
     def lines(self) -> list[str]:
-        return [*self._whole, *map(_shown, self._begun.values())][-_LINES:]
+        return [*self._complete, *map(_display_text, self._partial.values())][-_LINES:]
 
 
-def _shown(data: bytes) -> str:
-    """The line without colours. What would move a terminal's cursor is text here."""
+def _display_text(data: bytes) -> str:
+    """Decode and truncate a line, removing colours and escaping other control characters."""
     text = _COLOURS.sub("", data.decode(errors="replace").removesuffix("\r"))
-    return plain(text[:_LONGEST], kept="\t") + "…" * (len(text) > _LONGEST)
+    return plain(text[:_MAX_LINE_LENGTH], kept="\t") + "…" * (len(text) > _MAX_LINE_LENGTH)

@@ -1,6 +1,6 @@
-"""The tunnels of each network, in the fewest words: all pairs of its nodes have one, alike but for some.
+"""A compact summary of each network's tunnel mesh: the common state, plus the exceptions.
 
-Three hundred nodes have 44,850 tunnels on each network, and nearly always the same is true of all of them.
+Three hundred nodes have 44,850 tunnels per network, and nearly always all are in the same state.
 """
 
 from __future__ import annotations
@@ -16,23 +16,29 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard.snapshot import memoized
 
 TunnelState: TypeAlias = Literal["ok", "changing", "broken", "unknown", "clear"]
-"""ok: each end decrypts what the other one sends. changing: it does, and the epoch is being replaced.
-broken: it does not. unknown: an end did not answer. clear: the network is not encrypted."""
+"""The state of a tunnel.
+
+- ok: each end can decrypt what the other sends.
+- changing: the same, during a key rotation.
+- broken: one end cannot decrypt what the other sends.
+- unknown: one end did not respond.
+- clear: the network is not encrypted.
+"""
 
 Other: TypeAlias = tuple[int, int, int, TunnelState]
 
 
 class Mesh(TypedDict):
     network: str
-    """The network's id."""
+    """The network ID."""
     nodes: list[str]
-    """Ids of the nodes with tasks on it; each has a tunnel with every other one."""
+    """IDs of the nodes with tasks on the network. Each pair of them has a tunnel."""
     epoch: int
-    """The epoch of the key that most tunnels send with; 0: none."""
+    """The key epoch that most tunnels send with, or 0."""
     state: TunnelState
     """The state of most tunnels."""
     others: list[Other]
-    """Tunnels of which something else is true: two positions in `nodes`, epoch, state."""
+    """The tunnels that differ from the majority: two indexes into `nodes`, the epoch and the state."""
 
 
 class _Tunnel(NamedTuple):
@@ -41,12 +47,12 @@ class _Tunnel(NamedTuple):
 
 
 class _End(NamedTuple):
-    """A network as the kernel of one of its nodes has it."""
+    """The IPsec state of one network on one node."""
 
     sending: int
     guarded: bool
     epochs: frozenset[int]
-    """The epochs in which the node has all SAs with all peers, if that is known without a look at each."""
+    """Epochs for which the node's totals show that it has all SAs with all peers."""
     outbound: frozenset[tuple[str, int]]
     """(peer, epoch) of each SA that is not in `epochs`."""
     inbound: frozenset[tuple[str, int]]
@@ -58,7 +64,7 @@ class _End(NamedTuple):
         return epoch in self.epochs or (peer, epoch) in self.inbound
 
 
-_MOVING: Final = (types.ROTATION_PHASE_PREPARE, types.ROTATION_PHASE_SWITCH)
+_ROTATING: Final = (types.ROTATION_PHASE_PREPARE, types.ROTATION_PHASE_SWITCH)
 
 
 @memoized
@@ -68,9 +74,8 @@ def meshes(
     tasks: Sequence[types.Task],
     answer: control.GetEncryptionResponse | None,
 ) -> list[Mesh]:
-    """One mesh for each network that has nodes, in the order of `networks`. Without an `answer`, nobody was
-    asked yet."""
-    ends, silent = _ends(answer)
+    """Return a mesh for each network that has nodes, in order. `answer` is None before the first poll."""
+    ends, unresponsive = _ends(answer)
     keys = {each.scope.meta.id: each for each in scopes}
     holders = _holders(tasks)
     result = []
@@ -81,15 +86,15 @@ def meshes(
             nodes, usual, others = sorted(holders[id_]), _Tunnel(0, "clear"), []
         else:
             nodes = sorted(keys[id_].entitled) if id_ in keys else []
-            moving = id_ in keys and keys[id_].scope.phase in _MOVING
-            usual, others = _tunnels(nodes, ends.get(id_, {}), silent, moving=moving)
+            rotating = id_ in keys and keys[id_].scope.phase in _ROTATING
+            usual, others = _tunnels(nodes, ends.get(id_, {}), unresponsive, rotating=rotating)
         if nodes:
             result.append(Mesh(network=id_, nodes=nodes, epoch=usual.epoch, state=usual.state, others=others))
     return result
 
 
 def _holders(tasks: Iterable[types.Task]) -> Mapping[str, set[str]]:
-    """The nodes with tasks on each network."""
+    """Return the IDs of the nodes with live tasks on each network."""
     holders: dict[str, set[str]] = defaultdict(set)
     for task in tasks:
         if task.node_id and task.state <= types.TASK_STATE_RUNNING:
@@ -102,7 +107,7 @@ def _holders(tasks: Iterable[types.Task]) -> Mapping[str, set[str]]:
 def _ends(
     answer: control.GetEncryptionResponse | None,
 ) -> tuple[Mapping[str, Mapping[str, _End]], frozenset[str] | None]:
-    """The ends by network and node; and the nodes that did not answer, or None if nobody was asked yet."""
+    """Return the IPsec state by network and node, and the unresponsive nodes (None before the first poll)."""
     if answer is None:
         return {}, None
     ends: dict[str, dict[str, _End]] = defaultdict(dict)
@@ -113,7 +118,7 @@ def _ends(
 
 
 def incomplete_networks(scopes: Sequence[control.KeyView], sums: control.GetEncryptionResponse) -> list[str]:
-    """Ids of the networks whose nodes lack an SA, or know of other peers than the managers do."""
+    """Return the IDs of networks on which a node lacks SAs, or has more or fewer peers than expected."""
     peers = {each.scope.meta.id: len(each.entitled) - 1 for each in scopes}
     network_ids = {
         network.network_id
@@ -127,8 +132,10 @@ def incomplete_networks(scopes: Sequence[control.KeyView], sums: control.GetEncr
 def with_details(
     sums: control.GetEncryptionResponse, details: control.GetEncryptionResponse, of: Collection[str]
 ) -> control.GetEncryptionResponse:
-    """The sums with the details. Networks `of` which there are to be details lose their sums of epochs, which
-    alone prove nothing."""
+    """Merge per-tunnel `details` into `sums` for the networks in `of`, and return `sums`.
+
+    The summed epochs of those networks are cleared, because they are unreliable there.
+    """
     known = {(node.node_id, each.network_id): each for node in details.nodes for each in node.networks}
     for node in sums.nodes:
         for network in node.networks:
@@ -151,25 +158,25 @@ def _end(network: encryption.NetworkEncryption) -> _End:
 
 
 def _tunnels(
-    nodes: Sequence[str], ends: Mapping[str, _End], silent: frozenset[str] | None, *, moving: bool
+    nodes: Sequence[str], ends: Mapping[str, _End], unresponsive: frozenset[str] | None, *, rotating: bool
 ) -> tuple[_Tunnel, list[Other]]:
-    """What is true of most tunnels, and the tunnels of which it is not."""
-    if len(nodes) > 1 and _all_arrives(nodes, ends):
-        return _Tunnel(ends[nodes[0]].sending, "changing" if moving else "ok"), []
+    """Return the most common tunnel state, and the tunnels that differ from it."""
+    if len(nodes) > 1 and _is_fully_meshed(nodes, ends):
+        return _Tunnel(ends[nodes[0]].sending, "changing" if rotating else "ok"), []
     all_ = {
-        (i, j): _tunnel(nodes[i], nodes[j], ends, silent, moving=moving)
+        (i, j): _tunnel(nodes[i], nodes[j], ends, unresponsive, rotating=rotating)
         for i, j in combinations(range(len(nodes)), 2)
     }
     sending = Counter(each.sending for each in ends.values())
-    alone = _Tunnel(max(sending, default=0), "unknown" if silent is None else "ok")
+    alone = _Tunnel(max(sending, default=0), "unknown" if unresponsive is None else "ok")
     usual = Counter(all_.values()).most_common(1)[0][0] if all_ else alone
     return usual, [(i, j, *each) for (i, j), each in all_.items() if each != usual]
 
 
-def _all_arrives(nodes: Sequence[str], ends: Mapping[str, _End]) -> bool:
-    """Whether every node sends with the same epoch to all others, and decrypts what comes.
+def _is_fully_meshed(nodes: Sequence[str], ends: Mapping[str, _End]) -> bool:
+    """Report whether all nodes send with the same epoch and have SAs with each other in both directions.
 
-    Nearly always that is so, and nobody has to look at each pair.
+    This is the usual case, and avoids classifying every pair.
     """
     if not ends.keys() >= set(nodes) or len({ends[each].sending for each in nodes}) > 1:
         return False
@@ -183,19 +190,21 @@ def _all_arrives(nodes: Sequence[str], ends: Mapping[str, _End]) -> bool:
 
 
 def _tunnel(
-    a: str, b: str, ends: Mapping[str, _End], silent: frozenset[str] | None, *, moving: bool
+    a: str, b: str, ends: Mapping[str, _End], unresponsive: frozenset[str] | None, *, rotating: bool
 ) -> _Tunnel:
     here, there = ends.get(a), ends.get(b)
     if here is None or there is None:
         known = here or there
-        unheard = silent is None or a in silent or b in silent
-        return _Tunnel(known.sending if known else 0, "unknown" if unheard else "broken")
+        no_data = unresponsive is None or a in unresponsive or b in unresponsive
+        return _Tunnel(known.sending if known else 0, "unknown" if no_data else "broken")
     epoch = min(here.sending, there.sending)
-    if not (_arrives(a, here, b, there) and _arrives(b, there, a, here)):
+    if not (_can_deliver(a, here, b, there) and _can_deliver(b, there, a, here)):
         return _Tunnel(epoch, "broken")
-    return _Tunnel(epoch, "changing" if moving or here.sending != there.sending else "ok")
+    return _Tunnel(epoch, "changing" if rotating or here.sending != there.sending else "ok")
 
 
-def _arrives(source: str, here: _End, destination: str, there: _End) -> bool:
-    """Whether the source's packets leave encrypted, and the destination decrypts them."""
+def _can_deliver(source: str, here: _End, destination: str, there: _End) -> bool:
+    """Report whether the source encrypts its packets to the destination, and the destination can decrypt
+    them.
+    """
     return here.sends_to(destination) and there.decrypts(source, here.sending)

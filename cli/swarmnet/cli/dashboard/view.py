@@ -1,7 +1,7 @@
-"""The swarm as the dashboard's page is told of it: a pure function of the API's objects.
+"""The data sent to the dashboard page, as a pure function of the API's objects.
 
-Each part of `View` is one event of the page's stream, as JSON. Nothing else is sent, so that what is not
-named here reaches no browser: no environment, command, secret, config, certificate or key.
+Each part of `View` is one JSON event on the page's stream. Nothing else is sent, so no environment, command,
+secret, config, certificate or key reaches a browser.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from swarmnet.core.text.timestamps import seconds
 
 
 class Remark(TypedDict):
-    """A line of `swarmnet status` or `doctor`, or an error."""
+    """A finding of `swarmnet status` or `doctor`, or an error."""
 
     subject: str
     state: Literal["ok", "warning", "problem"]
@@ -41,13 +41,12 @@ class Remark(TypedDict):
 
 class Task(TypedDict):
     id: str
-    """The beginning of the task's id."""
+    """The short task ID."""
     service: str
-    """The service's name."""
     slot: int
-    """The task's slot; 0: its service has one task on each node."""
+    """The task's slot, or 0 in a global service."""
     state: str
-    """The state, as `swarmnet service ps` says it."""
+    """The state, as in `swarmnet service ps`."""
 
 
 class Node(TypedDict):
@@ -57,7 +56,7 @@ class Node(TypedDict):
     leads: bool
     state: Literal["ready", "down", "fenced", "unknown"]
     why: str
-    """Why the node is not ready."""
+    """The reason why the node is not ready."""
     availability: Literal["active", "pause", "drain"]
     address: str
     tasks: list[Task]
@@ -72,29 +71,29 @@ class Network(TypedDict):
 
 
 class Rotation(TypedDict):
-    """A scope's keys. Times are seconds since 1970."""
+    """The key rotation status of one scope. Times are Unix times."""
 
     id: str
     name: str
     epoch: int
-    """The epoch that is sent with."""
+    """The epoch used for sending."""
     coming: int
-    """The epoch that is being installed; 0: none."""
+    """The epoch being installed, or 0."""
     phase: Literal["stable", "prepare", "switch", "retire"]
     reason: str
     due_at: float
-    """When the next rotation by time begins."""
+    """Time of the next scheduled rotation."""
     started_at: float
-    """When the present phase began."""
+    """Start time of the current phase."""
     fenced_at: float
-    """When nodes that have not done the present step lose their keys; 0: nobody is waited for."""
+    """Time at which nodes that have not completed this phase are fenced, or 0 if none is awaited."""
     holders: int
     waiting_for: list[str]
-    """Names of nodes that have not done the present step."""
+    """Hostnames of the nodes that have not completed this phase."""
 
 
 class Member(TypedDict):
-    """A worker that not all others hold for alive, or that did not answer."""
+    """A worker that did not respond, or that some workers do not consider alive."""
 
     id: str
     name: str
@@ -106,7 +105,7 @@ class Member(TypedDict):
 class Gossip(TypedDict):
     workers: int
     alive: int
-    """The number of workers that all others hold for alive."""
+    """The number of workers that all others consider alive."""
     others: list[Member]
 
 
@@ -115,13 +114,13 @@ class Manager(TypedDict):
     name: str
     status: Literal["leader", "reachable", "unreachable"]
     lag: int | None
-    """The number of entries that the manager does not have yet; null: not known."""
+    """The number of log entries that the manager lacks, or null if unknown."""
 
 
 class Raft(TypedDict):
     term: int
     leader: str
-    """The leader's name; empty: nobody leads."""
+    """The leader's hostname, or empty if there is no leader."""
     applied: int
     managers: list[Manager]
 
@@ -139,8 +138,8 @@ class View(TypedDict):
     gauges: Gauges
 
 
-_USUAL_S: Final = 10.0
-"""How long a rotation may wait without a remark: every step waits for somebody."""
+_WAIT_GRACE_S: Final = 10.0
+"""How long a rotation phase may wait before it is reported. Every phase waits briefly."""
 
 
 def view(snapshot: Snapshot, gauges: Gauges, restarts: Restarts, now_s: float) -> View:
@@ -163,7 +162,9 @@ def _remarks(snapshot: Snapshot, now_s: float) -> list[Remark]:
     swarm = snapshot.swarm
     known = swarm.nodes or (swarm.raft.node_id and not swarm.raft.leader_id)
     findings = list(swarm_health.findings(swarm, now_s)) if known else []
-    if all(now_s - seconds(key.scope.phase_started_at) < _USUAL_S for key in swarm.keys if key.waiting_for):
+    if all(
+        now_s - seconds(key.scope.phase_started_at) < _WAIT_GRACE_S for key in swarm.keys if key.waiting_for
+    ):
         findings = [each for each in findings if each.subject != "keys"]
     if snapshot.health is not None:
         findings += swarm_health.host_findings(snapshot.health)
@@ -181,12 +182,12 @@ def _nodes(snapshot: Snapshot) -> list[Node]:
     nodes = [
         _node(each.node, tasks.get(each.node.meta.id, []), raft, leader) for each in snapshot.swarm.nodes
     ]
-    return sorted(nodes, key=lambda node: (node["role"], _counted(node["name"]), node["id"]))
+    return sorted(nodes, key=lambda node: (node["role"], _natural_key(node["name"]), node["id"]))
 
 
 @memoized
 def _tasks(tasks: Sequence[types.Task]) -> Mapping[str, list[Task]]:
-    """The tasks that run or are to run, by node."""
+    """Return the running and starting tasks by node ID."""
     by_node: dict[str, list[Task]] = defaultdict(list)
     live = (each for each in tasks if each.state <= types.TASK_STATE_RUNNING)
     for task in sorted(live, key=lambda each: (each.spec.name, each.slot)):
@@ -197,13 +198,13 @@ def _tasks(tasks: Sequence[types.Task]) -> Mapping[str, list[Task]]:
     return by_node
 
 
-def _counted(name: str) -> list[tuple[int, str]]:
-    """The key that sorts w10 after w9."""
+def _natural_key(name: str) -> list[tuple[int, str]]:
+    """Return a natural sort key, which puts w10 after w9."""
     return [(int(each), "") if each.isdecimal() else (-1, each) for each in re.split(r"(\d+)", name)]
 
 
 def _node(node: types.Node, tasks: list[Task], raft: Mapping[str, bool], leader: str) -> Node:
-    """A manager is up if Raft reaches it, a worker if the managers hear of it."""
+    """Return a node's entry. A manager's state comes from Raft, a worker's from its heartbeats."""
     id_ = node.meta.id
     state: Literal["ready", "down", "fenced", "unknown"] = "unknown"
     if node.role == types.ROLE_MANAGER:
@@ -218,7 +219,7 @@ def _node(node: types.Node, tasks: list[Task], raft: Mapping[str, bool], leader:
         "role": "manager" if node.role == types.ROLE_MANAGER else "worker",
         "leads": id_ == leader,
         "state": state,
-        "why": "" if state == "ready" else _why(node),
+        "why": "" if state == "ready" else _not_ready_reason(node),
         "availability": _AVAILABILITY[node.availability],
         "address": node.address,
         "tasks": tasks,
@@ -232,10 +233,10 @@ _AVAILABILITY: Mapping[int, Literal["active", "pause", "drain"]] = {
 }
 
 
-def _why(node: types.Node) -> str:
+def _not_ready_reason(node: types.Node) -> str:
     if node.role == types.ROLE_MANAGER:
-        return "the other managers do not reach it"
-    return "too late with a key: it has none, and no tasks" if node.fenced else node.message
+        return "unreachable from the other managers"
+    return "missed a key rotation deadline; it has no keys and no tasks" if node.fenced else node.message
 
 
 def _networks(snapshot: Snapshot) -> list[Network]:
@@ -266,7 +267,7 @@ _PHASES: Mapping[int, Literal["stable", "prepare", "switch", "retire"]] = {
 
 
 def _rotations(snapshot: Snapshot) -> list[Rotation]:
-    """The rotations in progress first, then the others by when they are due."""
+    """Return the rotations in progress first, then the others by due time."""
     deadline_s = seconds(snapshot.swarm.cluster.rotation_deadline) or ROTATION_DEADLINE_S
     names = {each.node.meta.id: each.node.hostname for each in snapshot.swarm.nodes}
     found = [_rotation(each, names, deadline_s) for each in snapshot.swarm.keys]
@@ -293,7 +294,7 @@ def _rotation(key: control.KeyView, names: Mapping[str, str], deadline_s: float)
 
 @memoized
 def _gossip(nodes: Sequence[control.NodeView], health: control.GetHealthResponse | None) -> Gossip:
-    """How the workers see each other, as `swarmnet members` has it."""
+    """Summarize the workers' gossip membership, as `swarmnet members` reports it."""
     if health is None:
         return {"workers": 0, "alive": 0, "others": []}
     rows = member_rows([view for view in nodes if view.node.role == types.ROLE_WORKER], health)

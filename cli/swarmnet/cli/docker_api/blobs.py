@@ -1,4 +1,4 @@
-"""/secrets and /configs"""
+"""The Engine API's /secrets and /configs endpoints."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarmnet.core.docker.filters import select
 
 ROUTES: Final = web.RouteTableDef()
 _SECRETS: Final = "secrets"
-_EVERY: Final = control.ListRequest()
+_LIST_ALL: Final = control.ListRequest()
 
 
 def _kind(request: web.Request) -> str:
@@ -35,9 +35,9 @@ async def list_blobs(request: web.Request) -> web.Response:
     filters, swarm = filters_of(request), gateway_of(request).swarm
     blobs: list[types.Secret | types.Config] = []
     if _kind(request) == _SECRETS:
-        blobs += (await swarm.ListSecrets(_EVERY)).secrets
+        blobs += (await swarm.ListSecrets(_LIST_ALL)).secrets
     else:
-        blobs += (await swarm.ListConfigs(_EVERY)).configs
+        blobs += (await swarm.ListConfigs(_LIST_ALL)).configs
     return answer(select(map(blob_document, blobs), filters, TESTS))
 
 
@@ -48,24 +48,24 @@ async def get_blob(request: web.Request) -> web.Response:
 
 @ROUTES.post("/{kind:secrets|configs}/create")
 async def create_blob(request: web.Request) -> web.Response:
-    said, swarm = blob_request(await body_of(request), _kind(request))._asdict(), gateway_of(request).swarm
+    fields, swarm = blob_request(await body_of(request), _kind(request))._asdict(), gateway_of(request).swarm
     if _kind(request) == _SECRETS:
-        id_ = (await swarm.CreateSecret(control.CreateSecretRequest(**said))).id
+        id_ = (await swarm.CreateSecret(control.CreateSecretRequest(**fields))).id
     else:
-        id_ = (await swarm.CreateConfig(control.CreateConfigRequest(**said))).id
+        id_ = (await swarm.CreateConfig(control.CreateConfigRequest(**fields))).id
     return answer({"ID": id_}, 201)
 
 
 @ROUTES.post("/{kind:secrets|configs}/{ref}/update")
 async def update_blob(request: web.Request) -> web.Response:
-    """`docker stack deploy` sends the data each time, and it never changes."""
+    """Update a secret's or config's labels. `docker stack deploy` also resends the unchanged data."""
     kind, swarm = _kind(request), gateway_of(request).swarm
     version = version_of(request, kind.removesuffix("s"))
-    said = blob_request(await body_of(request), kind)
-    if isinstance(now := await _find(request), types.Secret):
-        await swarm.UpdateSecret(secret_update(said, now, version))
+    fields = blob_request(await body_of(request), kind)
+    if isinstance(current := await _find(request), types.Secret):
+        await swarm.UpdateSecret(secret_update(fields, current, version))
     else:
-        await swarm.UpdateConfig(config_update(said, now, version))
+        await swarm.UpdateConfig(config_update(fields, current, version))
     return web.Response()
 
 

@@ -1,4 +1,4 @@
-"""`swarmnet docker-api`: docker's own tools on this swarm."""
+"""`swarmnet docker-api`: serve the Docker Engine API for this swarm."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ _FILE: Final = click.Path(dir_okay=False)
 
 @click.command("docker-api", cls=Verb)
 @click.option("--listen", multiple=True, metavar="ADDRESS",
-              help="unix:///PATH, or tcp://HOST:2376 with TLS; several times for several places.  "
+              help="Address to listen on: unix:///PATH, or tcp://HOST:2376 with TLS. Repeatable.  "
                    "[default: unix:///run/swarmnet/docker.sock]")  # fmt: skip
 @click.option("--engine", default=_ENGINE, show_default=True, metavar="unix:///PATH",
-              help="The host's own engine, for containers, images and builds; '': none.")  # fmt: skip
+              help="Local Docker engine for containers, images and builds; '' for none.")  # fmt: skip
 @click.option("--read-only", is_flag=True,
-              help="For dashboards: change nothing, tell no secret, ask no engine.")  # fmt: skip
+              help="Refuse changes, hide secrets and use no engine (for dashboards).")  # fmt: skip
 @click.option(
-    "--tlscacert", default="", type=_FILE, metavar="FILE", help="Certificate authority of the clients."
+    "--tlscacert", default="", type=_FILE, metavar="FILE", help="Trust client certificates signed by this CA."
 )
-@click.option("--tlscert", default="", type=_FILE, metavar="FILE", help="The server's certificate.")
-@click.option("--tlskey", default="", type=_FILE, metavar="FILE", help="Its key.")
+@click.option("--tlscert", default="", type=_FILE, metavar="FILE", help="Path to the TLS certificate file.")
+@click.option("--tlskey", default="", type=_FILE, metavar="FILE", help="Path to the TLS key file.")
 @click.pass_obj
 def docker_api(
     session: Session,
@@ -50,10 +50,10 @@ def docker_api(
     tlscert: str,
     tlskey: str,
 ) -> None:
-    """Serve docker's Engine API, so that docker's own tools work on this swarm.
+    """Serve the Docker Engine API, so that docker's tools work with this swarm.
 
-    Runs until Ctrl-C. The socket is open to its owner alone: whoever can open it can do all that an operator
-    can. What is about containers, images and volumes goes on to the host's own engine.
+    Runs until Ctrl-C. Only its owner can access the socket, because access gives full control of the swarm.
+    Requests about containers, images and volumes are forwarded to the local Docker engine.
 
     \b
     Example:
@@ -70,23 +70,25 @@ def docker_api(
         ) from None
     from swarmnet.cli.docker_api.listening import Tls, handed_over, parse_place
 
-    handed = handed_over()
+    inherited = handed_over()
     named = listen or (f"unix://{session.run_dir}/docker.sock",)
-    places = [parse_place(each) for each in dict.fromkeys((*named, *(f"unix://{path}" for path in handed)))]
-    tls = _tls(Tls(tlscacert, tlscert, tlskey), places)
-    engine_path = "" if read_only or not engine else _engine(engine, places)
+    addresses = [
+        parse_place(each) for each in dict.fromkeys((*named, *(f"unix://{path}" for path in inherited)))
+    ]
+    tls = _tls(Tls(tlscacert, tlscert, tlskey), addresses)
+    engine_path = "" if read_only or not engine else _engine(engine, addresses)
     with asyncio.Runner(loop_factory=GrpcLoop) as runner:
-        runner.run(_serve(session, places, handed, tls, engine_path, read_only=read_only))
+        runner.run(_serve(session, addresses, inherited, tls, engine_path, read_only=read_only))
 
 
 def _tls(files: Tls, endpoints: list[Endpoint]) -> Tls | None:
-    """The files for TLS; None where nobody comes by TCP. InvalidArgument for TCP without certificates."""
+    """Return the TLS files, or None without a TCP listener. Raise InvalidArgument if a file is missing."""
     if all(each.path for each in endpoints):
         return None
     if not all(files):
         raise InvalidArgument(
-            "whoever comes by TCP has to show a certificate",
-            hint="Give --tlscacert, --tlscert and --tlskey, as to dockerd.",
+            "listening on TCP requires TLS with client certificates",
+            hint="Give --tlscacert, --tlscert and --tlskey, as for dockerd.",
         )
     return files
 
@@ -96,12 +98,10 @@ def _engine(address: str, endpoints: list[Endpoint]) -> str:
 
     path = parse_place(address).path
     if not path:
-        raise InvalidArgument(
-            "the engine is one of this host: its address is a socket", hint=f"See {_ENGINE}."
-        )
+        raise InvalidArgument("--engine must be a unix socket on this host", hint=f"For example: {_ENGINE}.")
     if os.path.realpath(path) in {os.path.realpath(each.path) for each in endpoints if each.path}:
         raise InvalidArgument(
-            f"{path} is both --listen and --engine", hint="Name another path for one of them."
+            f"{path} is both --listen and --engine", hint="Choose another path for one of them."
         )
     return path
 
@@ -109,7 +109,7 @@ def _engine(address: str, endpoints: list[Endpoint]) -> str:
 async def _serve(
     session: Session,
     endpoints: list[Endpoint],
-    handed: Mapping[str, socket],
+    inherited: Mapping[str, socket],
     tls: Tls | None,
     engine: str,
     *,
@@ -126,10 +126,10 @@ async def _serve(
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(session.client())
         gateway = Gateway(client, Engine(engine), session.own_run_dir, read_only, session.run_dir)
-        for place in endpoints:
-            listening = handed.get(place.path) or stack.enter_context(listening_at(place))
-            secured = None if place.path else context
+        for address in endpoints:
+            listening = inherited.get(address.path) or stack.enter_context(listening_at(address))
+            secured = None if address.path else context
             await stack.enter_async_context(serving(gateway, listening, secured))
-            click.echo(address_of(place))
+            click.echo(address_of(address))
         notify("READY=1")
         await ended.wait()

@@ -1,4 +1,4 @@
-"""/containers/create: the engine's, but for networks that are the swarm's"""
+"""The Engine API's /containers/create: forwarded to the engine, with support for swarm networks."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ async def create_container(request: web.Request) -> web.Response:
 
 
 async def swarm_network(gateway: Gateway, ref: str) -> types.Network | None:
-    """The swarm's network that the engine would not find. None also while no manager answers: a host runs
-    containers then, too."""
+    """Return the swarm network named `ref`, unless the engine has its own network of that name.
+
+    Also return None if no manager is reachable, so that the host can still run containers.
+    """
     if await gateway.engine.has_network(ref):
         return None
     try:
@@ -48,8 +50,7 @@ def _has_worker(gateway: Gateway) -> bool:
 
 
 async def _create_on(request: web.Request, network: types.Network, asked: Asked) -> web.Response:
-    """Creates the container on a place that the worker makes, and takes back when the container is
-    removed."""
+    """Create a container in a network attachment that the worker sets up, and removes along with it."""
     gateway = gateway_of(request)
     wanted = local.MakePlaceRequest(network=network.meta.id, name=asked.hostname)
     daemon = find_daemon(gateway.worker_dir, "worker")
@@ -60,7 +61,7 @@ async def _create_on(request: web.Request, network: types.Network, asked: Asked)
     holder = await _holder(gateway, place)
     body = json.dumps(asked.placed(place, holder)).encode()
     response = await gateway.engine.relay(request, body)
-    if response.status != HTTPStatus.CREATED:  # as for an image that the client has to pull first
+    if response.status != HTTPStatus.CREATED:  # for example, the client must pull the image first
         await gateway.engine.ask("DELETE", f"/containers/{holder}", {"force": "1"})
         return response
     document = json.loads(response.text or "{}")
@@ -69,12 +70,12 @@ async def _create_on(request: web.Request, network: types.Network, asked: Asked)
 
 
 async def _holder(gateway: Gateway, task_id: str) -> str:
-    """The container whose network the new one joins."""
+    """Return the ID of the placeholder container whose network namespace the new container joins."""
     filters = json.dumps({"label": [f"{TASK_LABEL}={task_id}"]})
     containers = (await gateway.engine.ask("GET", "/containers/json", {"filters": filters})).document
     if not containers:
         raise FailedPrecondition(
-            "swarmnet-worker has another Docker engine than `swarmnet docker-api`",
-            hint="Give both the same: swarmnet-worker --docker-host, swarmnet docker-api --engine.",
+            "swarmnet-worker and `swarmnet docker-api` use different Docker engines",
+            hint="Give the same socket to swarmnet-worker --docker-host and swarmnet docker-api --engine.",
         )
     return str(containers[0]["Id"])

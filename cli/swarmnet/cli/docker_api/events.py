@@ -1,4 +1,4 @@
-"""/events"""
+"""The Engine API's /events endpoint, which merges the swarm's and the engine's events."""
 
 from __future__ import annotations
 
@@ -20,47 +20,48 @@ ROUTES: Final = web.RouteTableDef()
 
 @ROUTES.get("/events")
 async def show_events(request: web.Request) -> web.StreamResponse:
-    """Sends events from now on, unless `since` says from when; until the client goes, unless `until` says
-    when."""
+    """Stream events from `since` (default: now) until `until` or until the client disconnects."""
     filters = filters_of(request)
-    select((), filters, EVENT_TESTS)  # is refused before anything is sent
-    asked = control.EventsRequest(follow=True)
-    asked.since.FromNanoseconds(time.time_ns())
-    for name, into in (("since", asked.since), ("until", asked.until)):
+    select((), filters, EVENT_TESTS)  # validate the filters before sending the headers
+    events_request = control.EventsRequest(follow=True)
+    events_request.since.FromNanoseconds(time.time_ns())
+    for name, into in (("since", events_request.since), ("until", events_request.until)):
         if text := request.query.get(name):
             into.CopyFrom(parse_moment(text, name))
     gateway = gateway_of(request)
-    await gateway.swarm.GetCluster(control.GetClusterRequest())  # whose errors are told before anything else
+    await gateway.swarm.GetCluster(control.GetClusterRequest())  # fail before sending the headers
     response = web.StreamResponse(headers={"Content-Type": "application/json"})
     await response.prepare(request)
 
-    async def tell_swarms() -> None:
-        async for event in gateway.swarm.Events(asked):
+    async def send_swarm_events() -> None:
+        async for event in gateway.swarm.Events(events_request):
             for each in select(event_documents(event), filters, EVENT_TESTS):
                 await response.write(json.dumps(each).encode() + b"\n")
 
-    async def tell_engines() -> None:
+    async def send_engine_events() -> None:
         async for line in gateway.engine.lines("/events", request.query):
             await response.write(line)
 
-    telling = [asyncio.create_task(tell_swarms()), asyncio.create_task(tell_engines())]
+    senders = [asyncio.create_task(send_swarm_events()), asyncio.create_task(send_engine_events())]
     try:
         with following(request):
-            await _told(telling)
+            await _wait_for_senders(senders)
     except Unauthenticated as error:
         await response.write(json.dumps(removal_document(str(error), time.time_ns())).encode() + b"\n")
     finally:
-        for each in telling:
+        for each in senders:
             each.cancel()
     return response
 
 
-async def _told(telling: list[asyncio.Task[None]]) -> None:
-    """Waits until both tasks are over. Without an engine, the swarm's events come alone; when the managers
-    are lost the answer ends, and clients ask again."""
-    swarms, engines = telling
+async def _wait_for_senders(senders: list[asyncio.Task[None]]) -> None:
+    """Wait for the swarm's and the engine's event streams to end.
+
+    A missing engine is ignored. If the managers become unreachable, the response ends and clients reconnect.
+    """
+    swarm_sender, engine_sender = senders
     try:
-        await swarms
-        await engines
+        await swarm_sender
+        await engine_sender
     except SwarmnetError:
         return

@@ -1,4 +1,4 @@
-"""What every handler works with, and the form of its answers."""
+"""Shared state and request and response helpers of the Engine API handlers."""
 
 from __future__ import annotations
 
@@ -20,23 +20,22 @@ from swarmnet.core.errors import InvalidArgument
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """Keeps nothing of the swarm that could change: whatever is asked is asked of the managers."""
+    """The handlers' access to the swarm and the local engine, with two small caches."""
 
     swarm: Client
     engine: Engine
     run_dir: str = ""
-    """The folder of this host's daemons, if the managers that are asked are its own; else empty."""
+    """The local run directory if the gateway uses this host's manager, or else empty."""
     read_only: bool = False
     worker_dir: str = ""
-    """The folder with the socket of this host's worker, whatever managers are asked."""
+    """The directory of the local worker's socket, regardless of which managers are used."""
     network_names: dict[str, str] = field(default_factory=dict)
-    """The names by id, as far as somebody asked: they never change, and clients that wait ask five times a
-    second."""
+    """Cache of network names by ID. Names never change, and waiting clients poll five times a second."""
     roots: dict[str, float] = field(default_factory=dict)
-    """The swarm's root certificate, and until when it need not be asked for again."""
+    """Cache of the swarm's root certificate, mapped to the entry's expiry time."""
 
     def __post_init__(self) -> None:
-        if self.read_only:  # no handler can then get at a secret
+        if self.read_only:  # keeps every handler away from secrets
             object.__setattr__(self, "swarm", ReadOnlyClient(self.swarm))
 
 
@@ -49,13 +48,12 @@ def gateway_of(request: web.Request) -> Gateway:
 
 
 def following(request: web.Request) -> AbstractContextManager[None]:
-    """Goes around an answer without an end: Unauthenticated once the client that gets it is removed."""
+    """Return a context for a streaming response that raises Unauthenticated if the client is revoked."""
     return request.app[CLIENTS].following(client_of(request.transport))
 
 
 def answer(body: object, status: int = 200) -> web.Response:
-    """An answer in JSON. Go's client takes an error for one only if its type is exactly this, without a
-    charset."""
+    """Return a JSON response. The content type has no charset, or Go's client would not parse errors."""
     headers = {"Content-Type": "application/json"}
     return web.Response(body=json.dumps(body).encode() + b"\n", status=status, headers=headers)
 
@@ -73,16 +71,18 @@ def filters_of(request: web.Request) -> Filters:
 
 
 def version_of(request: web.Request, what: str) -> int:
-    """The version that an update is of. InvalidArgument without one: an update would undo what others
-    changed."""
+    """Return the `version` parameter of an update. Raise InvalidArgument if it is missing or invalid.
+
+    Without a version, an update could overwrite concurrent changes.
+    """
     text = request.query.get("version", "")
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 63):
         raise InvalidArgument(
-            f"invalid {what} version '{text}'", hint="It is Version.Index of what was read before."
+            f"invalid {what} version '{text}'", hint="Use the Version.Index from the last inspect."
         )
     return int(text)
 
 
 def is_true(request: web.Request, name: str) -> bool:
-    """Whether a parameter is true, as the engine reads it."""
+    """Report whether a query parameter is true, by the engine's rules."""
     return request.query.get(name, "").strip().lower() not in ("", "0", "no", "false", "none")

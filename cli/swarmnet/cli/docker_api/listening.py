@@ -1,6 +1,6 @@
-"""Where clients come in: a socket that is open to its owner alone, or TCP for who shows a certificate.
+"""Listeners of the Engine API: a unix socket for its owner only, or TCP with client certificates.
 
-Whoever comes in can do all that an operator can.
+Any client that can connect has full control of the swarm.
 """
 
 from __future__ import annotations
@@ -27,15 +27,14 @@ _TCP: Final = "tcp://"
 
 
 class Tls(NamedTuple):
-    """Three files in PEM: the root of the clients' certificates, the server's own certificate, and its
-    key."""
+    """Paths of three PEM files: the clients' CA, the server's certificate and its key."""
 
     root: str
     certificate: str
     key: str
 
     def context(self) -> ssl.SSLContext:
-        """A context that takes no client without a certificate. InvalidArgument for files that are none."""
+        """Return a TLS context that requires client certificates. Raise InvalidArgument for bad files."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.verify_mode = ssl.CERT_REQUIRED
@@ -45,14 +44,16 @@ class Tls(NamedTuple):
         except (OSError, ValueError) as error:
             raise InvalidArgument(
                 f"cannot use the certificates {', '.join(self)}: {error}",
-                hint="They are the files that dockerd takes with options of the same names.",
+                hint="Give the same files as for dockerd's options of these names.",
             ) from None
         return context
 
 
 class ReloadingContext:
-    """Returns the context of the files as they are now, so that a new root needs no restart. Files that
-    cannot be used, as in the middle of an update, leave the previous context in place."""
+    """A callable that returns a TLS context for the files' current contents, so a new CA needs no restart.
+
+    If the files are unusable, as in the middle of an update, the previous context stays in use.
+    """
 
     def __init__(self, files: Tls) -> None:
         self._files = files
@@ -65,7 +66,7 @@ class ReloadingContext:
             try:
                 self._context = self._files.context()
             except InvalidArgument as error:
-                say(f"Warning: {error.message}; the previous ones stay in use.", err=True)
+                say(f"Warning: {error.message}; keeping the previous certificates.", err=True)
         return self._context
 
     def _read_stamps(self) -> list[tuple[int, int, int]]:
@@ -80,26 +81,28 @@ def _no_password() -> str:
 
 
 def parse_place(text: str) -> Endpoint:
-    """The place to listen at. InvalidArgument for anything but unix:///PATH and tcp://HOST[:PORT]."""
+    """Parse unix:///PATH or tcp://HOST[:PORT]. Raise InvalidArgument for anything else."""
     try:
         if not text.startswith((_UNIX, _TCP)):
             raise InvalidArgument(text)
         return parse_endpoint(text, TLS_PORT)
     except InvalidArgument:
         raise InvalidArgument(
-            f"{text!r} is no place to listen at",
+            f"invalid socket address {text!r}",
             hint="Write unix:///run/swarmnet/docker.sock, or tcp://HOST:2376 with TLS.",
         ) from None
 
 
-def address_of(place: Endpoint) -> str:
-    """The address as clients are told it."""
-    return str(place) if place.path else f"{_TCP}{place}"
+def address_of(address: Endpoint) -> str:
+    """Format a listen address as clients use it in DOCKER_HOST."""
+    return str(address) if address.path else f"{_TCP}{address}"
 
 
 def handed_over() -> dict[str, socket.socket]:
-    """The sockets, by their paths, at which systemd listens for this process. They stay when it ends: tasks
-    that have such a socket mounted would not see a new one."""
+    """Return the sockets passed by systemd socket activation, by path.
+
+    They outlive this process, which matters because tasks that mount a socket would not see a new one.
+    """
     descriptors = [each for held in inherited(os.environ).values() for each in held]
     sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     for listener in sockets:
@@ -108,22 +111,22 @@ def handed_over() -> dict[str, socket.socket]:
 
 
 @contextmanager
-def listening_at(place: Endpoint) -> Iterator[socket.socket]:
-    """Listens until the block ends. FailedPrecondition for a place that is in use."""
-    if place.path:
-        with unix_socket(place.path) as listening:
+def listening_at(address: Endpoint) -> Iterator[socket.socket]:
+    """Listen on the address until the block ends. Raise FailedPrecondition if it is in use."""
+    if address.path:
+        with unix_socket(address.path) as listening:
             yield listening
         return
     try:
-        family = socket.AF_INET6 if ":" in place.host else socket.AF_INET
-        listening = socket.create_server((place.host, place.port), family=family, backlog=_BACKLOG)
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        listening = socket.create_server((address.host, address.port), family=family, backlog=_BACKLOG)
     except OSError as error:
         raise FailedPrecondition(
-            f"cannot listen at {address_of(place)}: {error.strerror or error}",
-            hint="Name another place with --listen.",
+            f"cannot listen on {address_of(address)}: {error.strerror or error}",
+            hint="Choose another address with --listen.",
         ) from None
     with listening:
-        # Connections inherit it: hosts vanish.
+        # Accepted connections inherit keepalive, which detects dead clients.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S)
@@ -133,16 +136,19 @@ def listening_at(place: Endpoint) -> Iterator[socket.socket]:
 
 @contextmanager
 def unix_socket(path: str) -> Iterator[socket.socket]:
-    """Listens at a path, where it replaces what a killed process left. FailedPrecondition for a path that is
-    in use; InvalidArgument for one that no socket can have."""
-    _clear(path)
+    """Listen on a unix socket with mode 0600, replacing a stale socket file.
+
+    Raise FailedPrecondition if the path is in use, or InvalidArgument if it cannot be bound.
+    """
+    _remove_stale_socket(path)
     with socket.socket(socket.AF_UNIX) as listening:
         before = os.umask(0o177)
         try:
             listening.bind(path)
         except OSError as error:
             raise InvalidArgument(
-                f"cannot listen at {path}: {error.strerror or error}", hint="Name another path with --listen."
+                f"cannot listen on {path}: {error.strerror or error}",
+                hint="Choose another path with --listen.",
             ) from None
         finally:
             os.umask(before)
@@ -152,20 +158,23 @@ def unix_socket(path: str) -> Iterator[socket.socket]:
         try:
             yield listening
         finally:
-            if _inode(path) == inode:  # else it is another process's by now
+            if _inode(path) == inode:  # otherwise another process has replaced it
                 os.unlink(path)
 
 
-def _clear(path: str) -> None:
+def _remove_stale_socket(path: str) -> None:
     try:
         if not stat.S_ISSOCK(os.stat(path).st_mode):
-            raise FailedPrecondition(f"{path} is there already, and no socket", hint="Name another path.")
+            raise FailedPrecondition(
+                f"{path} already exists and is not a socket", hint="Choose another path."
+            )
     except OSError:
         return
-    with socket.socket(socket.AF_UNIX) as trying:
-        if trying.connect_ex(path) != errno.ECONNREFUSED:
+    with socket.socket(socket.AF_UNIX) as probe:
+        if probe.connect_ex(path) != errno.ECONNREFUSED:
             raise FailedPrecondition(
-                f"another process listens at {path}", hint="Stop it, or name another path with --listen."
+                f"another process is listening on {path}",
+                hint="Stop it, or choose another path with --listen.",
             )
     os.unlink(path)
 

@@ -1,4 +1,4 @@
-"""/networks"""
+"""The Engine API's /networks endpoints, covering both swarm and local networks."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ ROUTES: Final = web.RouteTableDef()
 
 @ROUTES.get("/networks")
 async def list_networks(request: web.Request) -> web.Response:
-    """The swarm's networks, and those that the engine has for itself. The engine's come alone while there is
-    no swarm to ask, if there is an engine."""
+    """List the swarm's and the engine's networks. If no manager is reachable, list only the engine's."""
     filters, gateway = filters_of(request), gateway_of(request)
     local = await _local(gateway, request)
     try:
@@ -63,7 +62,7 @@ async def _local(gateway: Gateway, request: web.Request) -> list[Document]:
 async def get_network(request: web.Request) -> web.Response:
     gateway, ref = gateway_of(request), request.match_info["ref"]
     network = await _find(gateway, ref)
-    for_service = request.query.get("scope") == "swarm"  # asked for its id alone, before each service
+    for_service = request.query.get("scope") == "swarm"  # docker resolves the ID before creating a service
     if network is None and for_service and ref in BUILT_IN:
         raise not_for_services(ref)
     if network is None:
@@ -74,8 +73,7 @@ async def get_network(request: web.Request) -> web.Response:
 
 
 async def _find(gateway: Gateway, ref: str) -> types.Network | None:
-    """Finds a network by its id or name; by the beginning of its id only if the engine has none of that
-    name."""
+    """Return a swarm network by name or ID, or None. Engine network names override ID prefixes."""
     try:
         network = await gateway.swarm.GetNetwork(control.GetRequest(ref=ref))
     except NotFound:
@@ -89,7 +87,7 @@ async def _find(gateway: Gateway, ref: str) -> types.Network | None:
 
 
 async def _relay(request: web.Request, ref: str) -> web.Response:
-    """Passes the request to the engine. Where there is no engine, there is no such network."""
+    """Forward a network request to the engine. Raise NotFound if there is no engine."""
     try:
         return await gateway_of(request).engine.relay(request)
     except Unavailable:
@@ -112,8 +110,8 @@ async def create_network(request: web.Request) -> web.Response:
     gateway, body = gateway_of(request), await body_of(request)
     if is_local(body):
         return await gateway.engine.relay(request)
-    made = await gateway.swarm.CreateNetwork(network_request(body))
-    return answer({"Id": made.id, "Warning": ""}, 201)
+    created = await gateway.swarm.CreateNetwork(network_request(body))
+    return answer({"Id": created.id, "Warning": ""}, 201)
 
 
 @ROUTES.delete("/networks/{ref}")
@@ -122,15 +120,17 @@ async def remove_network(request: web.Request) -> web.Response:
     if (network := await _find(gateway, ref)) is None:
         return await _relay(request, ref)
     if network.ingress:
-        await _end_mesh(gateway, network)
-    # docker removes it while its last tasks end; here they have its keys until then, and the answer waits
+        await _remove_mesh_service(gateway, network)
+    # Unlike docker, wait for the network's last tasks to stop: they need its keys until then.
     await gateway.swarm.RemoveNetwork(control.GetRequest(ref=network.meta.id), timeout_s=NETWORK_REMOVAL_S)
     return web.Response(status=204)
 
 
-async def _end_mesh(gateway: Gateway, network: types.Network) -> None:
-    """Removes the service of the routing mesh, which docker's clients do not see, and so cannot remove. InUse
-    if another service publishes ports there."""
+async def _remove_mesh_service(gateway: Gateway, network: types.Network) -> None:
+    """Remove the routing mesh's service, which is hidden from docker clients.
+
+    Raise InUse if another service publishes ports on the network.
+    """
     services = [each.service for each in (await gateway.swarm.ListServices(control.ListRequest())).services]
     users = [each for each in services if network.meta.id in each.spec.networks]
     if others := [each.spec.name for each in users if not each.spec.mesh]:
@@ -144,8 +144,10 @@ async def _end_mesh(gateway: Gateway, network: types.Network) -> None:
 
 @ROUTES.post("/networks/prune")
 async def prune_networks(request: web.Request) -> web.Response:
-    """Removes the swarm's networks that no service uses, and the engine's unused networks. An error of one of
-    them keeps no other. The engine's go alone while there is no swarm to ask, if there is an engine."""
+    """Remove unused swarm and engine networks, continuing after errors.
+
+    If no manager is reachable, prune only the engine's networks.
+    """
     gateway, wanted = gateway_of(request), prunable(filters_of(request), time.time())
     local = await _prune_local(gateway, request)
     try:
@@ -157,27 +159,29 @@ async def prune_networks(request: web.Request) -> web.Response:
     unused = list(filter(wanted, networks))
     ended = await asyncio.gather(*(_prune(gateway, each) for each in unused), return_exceptions=True)
     for error in ended:
-        if isinstance(error, BaseException):  # it is told once the others are gone
+        if isinstance(error, BaseException):  # reported after the other removals have finished
             raise error
     gone = [network.name for network, is_gone in zip(unused, ended, strict=True) if is_gone]
     return answer({"NetworksDeleted": [*gone, *(local or [])] or None})
 
 
 async def _prune_local(gateway: Gateway, request: web.Request) -> list[str] | None:
-    """The names of the engine's networks that are gone; None if no engine answers. The engine takes away the
-    swarm's networks that a worker shows there, too: the swarm still has them, and the worker shows them
-    again."""
+    """Prune the engine's networks and return their names, or None if the engine does not respond.
+
+    The engine also prunes the worker's mirrors of swarm networks. These are not reported, because the swarm
+    still has the networks and the worker recreates the mirrors.
+    """
     try:
         before = (await gateway.engine.ask("GET", "/networks")).document or []
-        shown = {each["Name"] for each in before if not is_engines(each)}
+        mirrors = {each["Name"] for each in before if not is_engines(each)}
         reply = await gateway.engine.ask("POST", "/networks/prune", request.query)
     except Unavailable:
         return None
-    return [name for name in (reply.document or {}).get("NetworksDeleted") or () if name not in shown]
+    return [name for name in (reply.document or {}).get("NetworksDeleted") or () if name not in mirrors]
 
 
 async def _prune(gateway: Gateway, network: types.Network) -> bool:
-    """Whether the network is gone: if a service uses it, it stays."""
+    """Remove a network unless it is in use, and report whether it was removed."""
     try:
         await gateway.swarm.RemoveNetwork(control.GetRequest(ref=network.meta.id))
     except (InUse, NotFound):

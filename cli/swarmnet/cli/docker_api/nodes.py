@@ -1,4 +1,4 @@
-"""/nodes"""
+"""The Engine API's /nodes endpoints."""
 
 from __future__ import annotations
 
@@ -27,16 +27,14 @@ _ROOT_S: Final = 1.0
 
 @ROUTES.get("/nodes")
 async def list_nodes(request: web.Request) -> web.Response:
-    """Lists each node with the root that it trusts: `docker swarm ca --rotate` waits until that is the
-    swarm's."""
+    """List nodes with their trusted root, which `docker swarm ca --rotate` polls to detect completion."""
     filters, gateway = filters_of(request), gateway_of(request)
     found, root = await asyncio.gather(gateway.swarm.ListNodes(control.ListNodesRequest()), _root(gateway))
     return answer(select((node_document(each, root) for each in found.nodes), filters, TESTS, CHOICES))
 
 
 async def _root(gateway: Gateway) -> str:
-    """The swarm's root, kept for a while: clients that wait for a service want the nodes five times a second,
-    and care for no root."""
+    """Return the swarm's root certificate, cached briefly because waiting clients poll /nodes rapidly."""
     now = time.monotonic()
     if known := [root for root, until in gateway.roots.items() if now < until]:
         return known[0]
@@ -58,13 +56,13 @@ async def get_node(request: web.Request) -> web.Response:
 async def update_node(request: web.Request) -> web.Response:
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "node")
     body = await body_of(request)
-    now = await swarm.GetNode(control.GetRequest(ref=ref))
-    await swarm.UpdateNode(node_update(now.node.meta.id, version, body, now.node))
+    current = await swarm.GetNode(control.GetRequest(ref=ref))
+    await swarm.UpdateNode(node_update(current.node.meta.id, version, body, current.node))
     return web.Response()
 
 
 @ROUTES.delete("/nodes/{ref}")
 async def remove_node(request: web.Request) -> web.Response:
-    asked = control.RemoveNodeRequest(ref=request.match_info["ref"], force=is_true(request, "force"))
-    await gateway_of(request).swarm.RemoveNode(asked)
+    removal = control.RemoveNodeRequest(ref=request.match_info["ref"], force=is_true(request, "force"))
+    await gateway_of(request).swarm.RemoveNode(removal)
     return web.Response()

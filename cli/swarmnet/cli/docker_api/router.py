@@ -1,7 +1,7 @@
-"""Each connection has one request. Its head says whose that is, and who gets the connection.
+"""Routing of each connection, by its one request's head, to swarmnet's handlers or to the engine.
 
-So whatever `docker exec`, `attach` and `build` make of a connection needs no code here: bytes go both ways,
-and the end of each way is passed on by itself.
+Connections to the engine are proxied byte for byte, including half-closes, so `docker exec`, `attach` and
+`build` need no special handling.
 """
 
 from __future__ import annotations
@@ -22,113 +22,112 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
 _PIECE_BYTES: Final = 1 << 16
 _ROLES: Final = "swarmnet-"
 _TIMEOUT_S: Final = 60.0
-"""The longest wait for the head of a request."""
+"""Maximum time to wait for the request head."""
 
 
 class Doors:
-    """Makes a protocol for each connection; event loop only. `handlers` makes aiohttp's."""
+    """A protocol factory that routes incoming connections. `handlers` creates aiohttp's protocol."""
 
     def __init__(self, handlers: Callable[[], asyncio.Protocol], engine: Engine, clients: Clients) -> None:
         self.handlers = handlers
         self.engine = engine
         self.clients = clients
-        self._under_way: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     def __call__(self) -> asyncio.Protocol:
-        return _Door(self)
+        return _Connection(self)
 
-    def hand_on(self, transport: asyncio.Transport, begun: bytes) -> None:
-        self.begin(_hand_on(transport, begun, self))
+    def proxy(self, transport: asyncio.Transport, prefix: bytes) -> None:
+        self.begin(_proxy(transport, prefix, self))
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Starts work that ends by itself, or when the doors close."""
+        """Run a coroutine in the background until it ends or the router is closed."""
         task = asyncio.get_running_loop().create_task(work)
-        self._under_way.add(task)
-        task.add_done_callback(self._under_way.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in self._under_way:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._under_way, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-class _Door(asyncio.Protocol):
-    def __init__(self, doors: Doors) -> None:
-        self._doors = doors
-        self._read = b""
+class _Connection(asyncio.Protocol):
+    def __init__(self, router: Doors) -> None:
+        self._router = router
+        self._buffer = b""
         self._client: Peer | None = None
         self._is_lost = False
         self._transport: asyncio.Transport | None = None
-        self._waiting: asyncio.TimerHandle | None = None
+        self._timeout: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._waiting = asyncio.get_running_loop().call_later(_TIMEOUT_S, transport.abort)
+        self._timeout = asyncio.get_running_loop().call_later(_TIMEOUT_S, transport.abort)
         certificate = transport.get_extra_info("peercert")
-        if not _may_enter(certificate):
+        if not _is_allowed(certificate):
             transport.abort()
         self._client = client_of(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_lost = True
-        self._is_read()
+        self._cancel_timeout()
 
     def data_received(self, data: bytes) -> None:
         assert self._transport is not None
-        self._read += data
+        self._buffer += data
         try:
-            head = read_head(self._read)
+            head = read_head(self._buffer)
         except ValueError as error:
-            self._is_read()
+            self._cancel_timeout()
             refuse(self._transport, InvalidArgument(str(error)))
             return
         if head is None:
             return
-        self._is_read()
+        self._cancel_timeout()
         if self._client is not None:
             self._transport.pause_reading()
-            self._doors.begin(self._ask(self._transport, head, self._client))
+            self._router.begin(self._authorize(self._transport, head, self._client))
         else:
-            self._enter(self._transport, head)
+            self._route(self._transport, head)
 
-    async def _ask(self, transport: asyncio.Transport, head: Head, client: Peer) -> None:
-        """Ask the managers whether they accept the certificate."""
+    async def _authorize(self, transport: asyncio.Transport, head: Head, client: Peer) -> None:
+        """Check the client's certificate with the managers, and then route or refuse the connection."""
         try:
-            await self._doors.clients.check(client)
+            await self._router.clients.check(client)
         except SwarmnetError as error:
             refuse(transport, error)
             return
         if not self._is_lost:
-            transport.resume_reading()  # what comes goes to whoever gets the connection now
-            self._enter(transport, head)
+            transport.resume_reading()  # further data goes to the next protocol
+            self._route(transport, head)
 
-    def _enter(self, transport: asyncio.Transport, head: Head) -> None:
+    def _route(self, transport: asyncio.Transport, head: Head) -> None:
         if not head.is_ours:
             transport.pause_reading()
-            self._doors.hand_on(transport, head.passed_on)
+            self._router.proxy(transport, head.passed_on)
             return
-        handler = self._doors.handlers()
+        handler = self._router.handlers()
         transport.set_protocol(handler)
         handler.connection_made(transport)
-        handler.data_received(self._read)
+        handler.data_received(self._buffer)
 
-    def _is_read(self) -> None:
-        if self._waiting is not None:
-            self._waiting.cancel()
+    def _cancel_timeout(self) -> None:
+        if self._timeout is not None:
+            self._timeout.cancel()
 
 
-def _may_enter(certificate: dict[str, Any] | None) -> bool:
-    """Whether this may be a client: where the swarm's own root vouches for clients, certificates of nodes say
-    so and are refused."""
+def _is_allowed(certificate: dict[str, Any] | None) -> bool:
+    """Report whether the certificate may use this API. Node certificates of the swarm's CA may not."""
     units = said_of(certificate, "organizationalUnitName")
     return all(unit == CLIENT_ROLE or not unit.startswith(_ROLES) for unit in units)
 
 
-async def _hand_on(transport: asyncio.Transport, begun: bytes, doors: Doors) -> None:
+async def _proxy(transport: asyncio.Transport, prefix: bytes, router: Doors) -> None:
     loop = asyncio.get_running_loop()
     try:
-        from_engine, to_engine = await doors.engine.connect()
+        from_engine, to_engine = await router.engine.connect()
     except SwarmnetError as error:
         refuse(transport, error)
         return
@@ -137,42 +136,46 @@ async def _hand_on(transport: asyncio.Transport, begun: bytes, doors: Doors) -> 
     transport.set_protocol(protocol)
     protocol.connection_made(transport)
     to_client = asyncio.StreamWriter(transport, protocol, from_client, loop)
-    to_engine.write(begun)
+    to_engine.write(prefix)
     transport.resume_reading()
-    asking, said = asyncio.create_task(_pass(from_client, to_engine)), bytearray()
+    upload, response_prefix = asyncio.create_task(_copy(from_client, to_engine)), bytearray()
     try:
-        with doors.clients.following(client_of(transport)):
-            await _pass(from_engine, to_client, said)  # the engine has the last word
+        with router.clients.following(client_of(transport)):
+            await _copy(
+                from_engine, to_client, response_prefix
+            )  # the connection ends when the engine's response does
     except Unauthenticated as error:
-        if said:
-            to_client.write(last_words(bytes(said), in_dockers_words(str(error))))
+        if response_prefix:
+            to_client.write(last_words(bytes(response_prefix), in_dockers_words(str(error))))
         else:
             refuse(transport, error)
     finally:
-        asking.cancel()
+        upload.cancel()
         to_engine.close()
         to_client.close()
 
 
-async def _pass(
-    source: asyncio.StreamReader, to: asyncio.StreamWriter, begun: bytearray | None = None
+async def _copy(
+    source: asyncio.StreamReader, to: asyncio.StreamWriter, prefix: bytearray | None = None
 ) -> None:
-    """Passes on what comes, and then its end: `docker exec -i` and `docker load` end their input, and wait
-    for the answer. `begun` gets what is said first."""
+    """Copy data from `source` to `to`, then forward the EOF. `prefix` collects the first bytes.
+
+    `docker exec -i` and `docker load` close their input and then wait for the response.
+    """
     try:
         while data := await source.read(_PIECE_BYTES):
-            if begun is not None and len(begun) < MAX_HEAD_BYTES:
-                begun += data
+            if prefix is not None and len(prefix) < MAX_HEAD_BYTES:
+                prefix += data
             to.write(data)
             await to.drain()
         if to.can_write_eof():
             to.write_eof()
-    except OSError:  # one side is gone: the other one may be silent for ever, and never notice
+    except OSError:  # one side is gone; close the other, which might never notice
         to.close()
 
 
 def refuse(transport: asyncio.Transport, error: SwarmnetError) -> None:
-    """An answer without aiohttp, which never saw the request."""
+    """Write an HTTP error response directly to the transport, and close it."""
     body = json.dumps({"message": in_dockers_words(str(error))}).encode() + b"\n"
     head = (
         f"HTTP/1.1 {status_of(error)} Refused\r\nContent-Type: application/json\r\n"

@@ -1,6 +1,6 @@
-"""The routes together, and what is the same for all: versions, errors, headers.
+"""The Engine API application: routes, API version checks, error responses and common headers.
 
-Paths begin with the version that the client speaks, or not: /v1.41/services, /services.
+Every route is served with and without a version prefix: /v1.41/services and /services.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from swarmnet.core.docker.versions import NEWEST, complaint, split_path
 from swarmnet.core.errors import NotAManager, NotFound, SwarmnetError
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
 
-_NOUNS: Final = (system, swarm, events, nodes, services, tasks, blobs, networks, containers)
+_MODULES: Final = (system, swarm, events, nodes, services, tasks, blobs, networks, containers)
 
 
 def application(gateway: Gateway, clients: Clients) -> web.Application:
-    app = web.Application(middlewares=[_refusals], client_max_size=MAX_MESSAGE_BYTES)
+    app = web.Application(middlewares=[_error_middleware], client_max_size=MAX_MESSAGE_BYTES)
     app[GATEWAY], app[CLIENTS] = gateway, clients
     app.add_routes(_routes())
-    app.on_response_prepare.append(_complete)
+    app.on_response_prepare.append(_finish_response)
     return app
 
 
@@ -42,62 +42,63 @@ def application(gateway: Gateway, clients: Clients) -> web.Application:
 async def serving(
     gateway: Gateway, listening: socket, tls: Callable[[], SSLContext] | None = None
 ) -> AsyncIterator[None]:
-    """Answers on a socket that listens already, until the block ends."""
+    """Serve the API on a listening socket until the block ends."""
     clients = Clients(gateway.swarm)
     runner = web.AppRunner(application(gateway, clients), access_log=None, handler_cancellation=True)
     await runner.setup()
     assert runner.server is not None
-    doors = Doors(runner.server, gateway.engine, clients)
-    entrance = doors if tls is None else partial(Secured, tls, doors)
-    server = await asyncio.get_running_loop().create_server(entrance, sock=listening)
+    router = Doors(runner.server, gateway.engine, clients)
+    protocol_factory = router if tls is None else partial(Secured, tls, router)
+    server = await asyncio.get_running_loop().create_server(protocol_factory, sock=listening)
     if tls is not None:
-        doors.begin(clients.run())
+        router.begin(clients.run())
     try:
         yield
     finally:
         server.close()
-        await doors.close()
+        await router.close()
         await runner.cleanup()
 
 
 def _routes() -> Iterator[web.RouteDef]:
-    for noun in _NOUNS:
-        for route in noun.ROUTES:
+    for resource in _MODULES:
+        for route in resource.ROUTES:
             assert isinstance(route, web.RouteDef)
             for prefix in ("", r"/{api:v\d+\.\d+}"):
                 yield web.RouteDef(route.method, prefix + route.path, route.handler, route.kwargs)
 
 
 @web.middleware
-async def _refusals(request: web.Request, handler: Handler) -> web.StreamResponse:
-    asked, _ = split_path(request.path)
-    if asked is not None and (why := complaint(asked, NEWEST)):
+async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
+    version, _ = split_path(request.path)
+    if version is not None and (why := complaint(version, NEWEST)):
         return refusal(400, why)
     if gateway_of(request).read_only and (why := forbidden(request.method, request.path)):
         return refusal(403, why)
     try:
         return await handler(request)
     except SwarmnetError as error:
-        return refusal(status_of(error), _sentence(request, error))
+        return refusal(status_of(error), _error_message(request, error))
     except web.HTTPRequestEntityTooLarge:
         return refusal(413, f"the request is larger than {MAX_MESSAGE_BYTES} bytes")
     except web.HTTPException as error:
         return refusal(404 if error.status == 405 else error.status, NO_PAGE)
 
 
-def _sentence(request: web.Request, error: SwarmnetError) -> str:
-    """The error, in the engine's words where clients look for them."""
+def _error_message(request: web.Request, error: SwarmnetError) -> str:
+    """Return the error's message, in the engine's wording where clients match on it."""
     if isinstance(error, NotAManager):
         return NOT_A_MANAGER
     ref = request.match_info.get("ref")
-    if isinstance(error, NotFound) and ref and ref in error.message:  # else it is about what the body names
-        noun = split_path(request.path)[1].split("/")[1].removesuffix("s")
-        return f"{noun} {ref} not found"
+    # otherwise an object in the body is missing
+    if isinstance(error, NotFound) and ref and ref in error.message:
+        resource = split_path(request.path)[1].split("/")[1].removesuffix("s")
+        return f"{resource} {ref} not found"
     return in_dockers_words(str(error))
 
 
-async def _complete(request: web.Request, response: web.StreamResponse) -> None:
-    """Adds the engine's headers, and ends the connection: the next request may be for somebody else."""
+async def _finish_response(request: web.Request, response: web.StreamResponse) -> None:
+    """Add the engine's headers and close the connection, because its next request may be for the engine."""
     response.headers.setdefault("Api-Version", str(NEWEST))
     response.headers.update(
         {

@@ -1,4 +1,4 @@
-"""/services"""
+"""The Engine API's /services endpoints."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ ROUTES: Final = web.RouteTableDef()
 
 @ROUTES.get("/services")
 async def list_services(request: web.Request) -> web.Response:
-    """Lists all services but the routing mesh's, which is no service in docker."""
+    """List all services except the routing mesh, which is not a service in docker."""
     filters, status = filters_of(request), is_true(request, "status")
     found = (await gateway_of(request).swarm.ListServices(control.ListRequest())).services
     chosen = select((each for each in found if not each.service.spec.mesh), filters, TESTS)
-    return answer([_shown(request, service_document(each, status=status)) for each in chosen])
+    return answer([_filtered(request, service_document(each, status=status)) for each in chosen])
 
 
 @ROUTES.get("/services/{ref}")
 async def get_service(request: web.Request) -> web.Response:
     found = await _find(request)
-    return answer(_shown(request, service_document(found, defaults=is_true(request, "insertDefaults"))))
+    return answer(_filtered(request, service_document(found, defaults=is_true(request, "insertDefaults"))))
 
 
 async def _find(request: web.Request) -> control.ServiceView:
-    """NotFound also for the routing mesh's service, which lists leave out."""
+    """Return the requested service. Raise NotFound for the hidden routing-mesh service."""
     ref = request.match_info["ref"]
     view = await gateway_of(request).swarm.GetService(control.GetRequest(ref=ref))
     if view.service.spec.mesh:
@@ -48,40 +48,42 @@ async def _find(request: web.Request) -> control.ServiceView:
     return view
 
 
-def _shown(request: web.Request, document: Document) -> Document:
+def _filtered(request: web.Request, document: Document) -> Document:
     return without_placeholders(document) if gateway_of(request).read_only else document
 
 
 @ROUTES.post("/services/create")
 async def create_service(request: web.Request) -> web.Response:
-    asked, auth = service_request(await body_of(request)), _auth(request)
-    wanted = control.CreateServiceRequest(spec=asked.spec, as_given=asked.as_given, registry_auth=auth)
+    parsed, auth = service_request(await body_of(request)), _auth(request)
+    wanted = control.CreateServiceRequest(spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth)
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
-    warnings = [*map(in_dockers_words, created.warnings), *asked.warnings]
+    warnings = [*map(in_dockers_words, created.warnings), *parsed.warnings]
     return answer({"ID": created.id} | ({"Warnings": warnings} if warnings else {}), 201)
 
 
 @ROUTES.post("/services/{ref}/update")
 async def update_service(request: web.Request) -> web.Response:
-    """Without new credentials the former ones stay, whatever `registryAuthFrom` says: they are kept for the
-    image's registry."""
+    """Update or roll back a service.
+
+    Without new registry credentials the stored ones are kept, regardless of `registryAuthFrom`.
+    """
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "service")
     if request.query.get("rollback") == "previous":
         await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
         return answer({"Warnings": None})
-    asked, auth = service_request(await body_of(request)), _auth(request)
+    parsed, auth = service_request(await body_of(request)), _auth(request)
     wanted = control.UpdateServiceRequest(
-        ref=ref, spec=asked.spec, as_given=asked.as_given, version=version, registry_auth=auth
+        ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
     )
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
-    return answer({"Warnings": [*map(in_dockers_words, done.warnings), *asked.warnings] or None})
+    return answer({"Warnings": [*map(in_dockers_words, done.warnings), *parsed.warnings] or None})
 
 
 @contextmanager
 def _only_swarm_networks() -> Iterator[None]:
-    """Stacks name a host's own network without asking for it first, and the managers know of none."""
+    """Translate NotFound for an engine's built-in network, which stacks may name, into docker's error."""
     try:
         yield
     except NotFound as error:

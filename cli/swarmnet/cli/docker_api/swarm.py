@@ -1,4 +1,4 @@
-"""/swarm: its settings and tokens, of the managers; to make, join and leave one, of this host's daemons"""
+"""The Engine API's /swarm endpoints. Init, join, leave and unlock go to the local daemons."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def get_swarm(request: web.Request) -> web.Response:
 
 @ROUTES.get("/swarm/unlockkey")
 async def get_unlock_key(request: web.Request) -> web.Response:
-    """The key is empty if managers are not locked."""
+    """Return the unlock key, which is empty if autolock is off."""
     swarm = gateway_of(request).swarm
     if not (await swarm.GetCluster(control.GetClusterRequest())).cluster.autolock:
         return answer({"UnlockKey": ""})
@@ -50,12 +50,12 @@ async def get_unlock_key(request: web.Request) -> web.Response:
 @ROUTES.post("/swarm/update")
 async def update_swarm(request: web.Request) -> web.Response:
     swarm, version = gateway_of(request).swarm, version_of(request, "swarm")
-    now = (await swarm.GetCluster(control.GetClusterRequest())).cluster
+    current = (await swarm.GetCluster(control.GetClusterRequest())).cluster
     body = await body_of(request)
-    asked, root = cluster_update(body, version, now), root_request(body)
-    asked.rotate_unlock_key = is_true(request, "rotateManagerUnlockKey")
-    if asked != control.UpdateClusterRequest(version=version):
-        await swarm.UpdateCluster(asked)
+    message, root = cluster_update(body, version, current), root_request(body)
+    message.rotate_unlock_key = is_true(request, "rotateManagerUnlockKey")
+    if message != control.UpdateClusterRequest(version=version):
+        await swarm.UpdateCluster(message)
     for name, role in _TOKENS.items():
         if is_true(request, name):
             await swarm.RotateJoinToken(control.RotateJoinTokenRequest(role=role))
@@ -65,16 +65,18 @@ async def update_swarm(request: web.Request) -> web.Response:
 
 
 @ROUTES.post("/swarm/init")
-async def make_swarm(request: web.Request) -> web.Response:
+async def init_swarm(request: web.Request) -> web.Response:
     body = await body_of(request)
-    asked = init_request(body, _addresses_of(await _info(request, "manager")))
-    made = await _call(request, "manager", lambda daemon: daemon.Init, asked)
-    return answer(made.node_id)
+    message = init_request(body, _addresses_of(await _info(request, "manager")))
+    response = await _call(request, "manager", lambda daemon: daemon.Init, message)
+    return answer(response.node_id)
 
 
 def _addresses_of(daemon: local.LocalInfo) -> Addresses:
-    """What clients may say for the addresses of a daemon of this host: themselves, or their interfaces. A
-    manager has no tunnels."""
+    """Return the values that clients may give for a local daemon's addresses: an IP or its interface name.
+
+    A manager has no data path address, so its advertised address stands in.
+    """
     interfaces = by_interface()
 
     def names_of(address: str) -> list[str]:
@@ -85,13 +87,13 @@ def _addresses_of(daemon: local.LocalInfo) -> Addresses:
 
 @ROUTES.post("/swarm/join")
 async def join_swarm(request: web.Request) -> web.Response:
-    """Joins with the daemon of this host that is in no swarm yet."""
+    """Join a swarm with the local daemon that is not in one yet."""
     body, infos = await body_of(request), await _infos(request)
     free = [kind for kind, info in infos.items() if info.state == "inactive"]
     if len(free) > 1:
         raise InvalidArgument(
             "both swarmnet-manager and swarmnet-worker of this host could join",
-            hint="`swarmnet swarm join --worker`, or --manager, does it.",
+            hint="Run `swarmnet swarm join --worker` or `swarmnet swarm join --manager` instead.",
         )
     kind = next(iter(free or infos), None)
     own = _addresses_of(infos[kind]) if kind is not None else Addresses()
@@ -101,13 +103,13 @@ async def join_swarm(request: web.Request) -> web.Response:
 
 @ROUTES.post("/swarm/leave")
 async def leave_swarm(request: web.Request) -> web.Response:
-    """The manager leaves first: without force it may refuse, and then nothing has happened."""
-    asked = local.LeaveRequest(force=is_true(request, "force"))
+    """Leave the swarm with all local daemons. The manager goes first, so its refusal changes nothing."""
+    message = local.LeaveRequest(force=is_true(request, "force"))
     members = [kind for kind, info in (await _infos(request)).items() if info.state != "inactive"]
     if not members:
         raise Unavailable("This node is not part of a swarm")
     for kind in members:
-        await _call(request, kind, lambda daemon: daemon.Leave, asked)
+        await _call(request, kind, lambda daemon: daemon.Leave, message)
     return web.Response()
 
 
@@ -119,8 +121,8 @@ async def unlock_swarm(request: web.Request) -> web.Response:
 
 
 async def _infos(request: web.Request) -> dict[Kind, local.LocalInfo]:
-    """What each daemon that runs here says of itself."""
-    kinds = await asyncio.to_thread(running_daemons, _folder(request))
+    """Return the info of each running local daemon."""
+    kinds = await asyncio.to_thread(running_daemons, _run_dir(request))
     return {kind: await _info(request, kind) for kind in kinds}
 
 
@@ -130,15 +132,15 @@ async def _info(request: web.Request, kind: Kind) -> local.LocalInfo:
 
 
 async def _call(
-    request: web.Request, kind: Kind | None, rpc: Callable[[Any], Callable[..., Any]], asked: object
+    request: web.Request, kind: Kind | None, rpc: Callable[[Any], Callable[..., Any]], message: object
 ) -> Any:
-    """Calls a daemon of this host."""
-    folder = _folder(request)
-    return await asyncio.to_thread(lambda: find_daemon(folder, kind).call(rpc, asked))
+    """Call an rpc of a local daemon in a thread."""
+    folder = _run_dir(request)
+    return await asyncio.to_thread(lambda: find_daemon(folder, kind).call(rpc, message))
 
 
-def _folder(request: web.Request) -> str:
-    """The folder of the daemons' sockets. NotAManager where the managers are another host's."""
+def _run_dir(request: web.Request) -> str:
+    """Return the directory of the local daemons' sockets. Raise NotAManager if remote managers are in use."""
     if not (folder := gateway_of(request).run_dir):
-        raise NotAManager("the managers that are asked are not on this host")
+        raise NotAManager("this request needs a local daemon, but docker-api is connected to remote managers")
     return folder

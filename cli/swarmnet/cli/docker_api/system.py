@@ -1,4 +1,4 @@
-"""What clients ask first: is somebody there, of which version, and in which swarm."""
+"""The Engine API's /_ping, /version, /info and /distribution endpoints."""
 
 from __future__ import annotations
 
@@ -26,17 +26,16 @@ from swarmnet.core.docker.objects import Document
 from swarmnet.core.errors import SwarmnetError, Unavailable
 
 ROUTES: Final = web.RouteTableDef()
-_FRESH: Final = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
+_NO_CACHE: Final = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
 _TIMEOUT_S: Final = 3.0
-"""How long managers have time to answer, as they may be electing a leader. Nobody waits longer to hear that
-there is none."""
+"""How long /info waits for the managers, which may be electing a leader."""
 
 
 @ROUTES.get("/_ping")
 async def ping(request: web.Request) -> web.Response:
-    """Asks no manager: clients do this before each of their own questions. They take over the version."""
+    """Respond without contacting a manager. Clients ping before every command to get the API version."""
     api, builder = await gateway_of(request).engine.greeting()
-    headers = {"Api-Version": str(api), "Swarm": "active/manager", **_FRESH}
+    headers = {"Api-Version": str(api), "Swarm": "active/manager", **_NO_CACHE}
     if builder:
         headers["Builder-Version"] = builder
     return web.Response(text="OK", headers=headers)
@@ -45,14 +44,14 @@ async def ping(request: web.Request) -> web.Response:
 @ROUTES.get("/version")
 async def show_version(request: web.Request) -> web.Response:
     host, engine = os.uname(), gateway_of(request).engine
-    (api, _), theirs = await engine.greeting(), await _of_engine(engine, "/version")
-    return answer(version_document(theirs, api, host.release, host.machine, version("swarmnet")))
+    (api, _), engine_version = await engine.greeting(), await _get_from_engine(engine, "/version")
+    return answer(version_document(engine_version, api, host.release, host.machine, version("swarmnet")))
 
 
 @ROUTES.get("/info")
 async def info(request: web.Request) -> web.Response:
     host, gateway = os.uname(), gateway_of(request)
-    engine_info = await _of_engine(gateway.engine, "/info") or engineless_info(
+    engine_info = await _get_from_engine(gateway.engine, "/info") or engineless_info(
         host.nodename, host.release, host.machine, version("swarmnet")
     )
     return answer(engine_info | {"Swarm": await _swarm(gateway)})
@@ -60,11 +59,13 @@ async def info(request: web.Request) -> web.Response:
 
 @ROUTES.get("/distribution/{image:host(:latest)?}/json")
 async def find_image(request: web.Request) -> web.Response:
-    """Clients want an image's digest before they make a service: a host's own files have none."""
+    """Return an empty descriptor for the `host` image, whose digest clients request before creating a
+    service.
+    """
     return answer({"Descriptor": {"mediaType": "", "digest": "", "size": 0}, "Platforms": []})
 
 
-async def _of_engine(engine: Engine, path: str) -> Document | None:
+async def _get_from_engine(engine: Engine, path: str) -> Document | None:
     try:
         reply = await engine.ask("GET", path)
     except Unavailable:
@@ -73,8 +74,7 @@ async def _of_engine(engine: Engine, path: str) -> Document | None:
 
 
 async def _swarm(gateway: Gateway) -> Document:
-    """The swarm's part of `info`; without a swarm to see, the reason: the rest of `info` is true all the
-    same."""
+    """Return the Swarm section of /info. Errors go into the section, so that /info still works."""
     try:
         if (worker := await asyncio.to_thread(_only_worker, gateway.run_dir)) is not None:
             return worker_info(worker)
@@ -88,7 +88,7 @@ async def _swarm(gateway: Gateway) -> Document:
 
 
 def _only_worker(run_dir: str) -> local.LocalInfo | None:
-    """What this host's worker says of itself, if the host has no manager that could be asked."""
+    """Return the local worker's info if this host runs a worker and no manager, or else None."""
     if not run_dir or running_daemons(run_dir) != ["worker"]:
         return None
     return find_daemon(run_dir, "worker").call(lambda daemon: daemon.GetInfo, local.GetInfoRequest())

@@ -1,4 +1,4 @@
-"""/tasks, and what they write"""
+"""The Engine API's /tasks and log endpoints."""
 
 from __future__ import annotations
 
@@ -28,13 +28,16 @@ _STREAM: Final = "application/vnd.docker.{}-stream"
 
 @ROUTES.get("/tasks")
 async def list_tasks(request: web.Request) -> web.Response:
-    """Clients that wait for a service ask for its tasks alone: no more than these are read. They pause for
-    0.2 s and ask again, for as long as it takes; the answer's own pause halves what it costs managers."""
+    """List tasks, fetching only those of the filtered services and nodes.
+
+    Clients that wait for a service poll every 0.2 s. Delaying their responses by as much halves the load on
+    the managers.
+    """
     filters, swarm = filters_of(request), gateway_of(request).swarm
     if _WAITING in filters:
         await asyncio.sleep(_PAUSE_S)
     services, nodes = filters.get("service", []), filters.get("node", [])
-    known, listed = await asyncio.gather(  # in one message
+    known, listed = await asyncio.gather(  # sent as one batch
         swarm.ListServices(control.ListRequest(names=services)),
         swarm.ListTasks(control.ListTasksRequest(services=services, nodes=nodes)),
     )
@@ -51,7 +54,7 @@ async def _documents(gateway: Gateway, tasks: list[types.Task], *, awaited: bool
 
 
 async def _network_names(gateway: Gateway, tasks: list[types.Task]) -> dict[str, str]:
-    """The networks' names by id."""
+    """Return network names by ID, refreshing the cache if a task is on an unknown network."""
     known = gateway.network_names
     if any(each.network_id not in known for task in tasks for each in task.attachments):
         networks = (await gateway.swarm.ListNetworks(control.ListRequest())).networks
@@ -73,7 +76,7 @@ async def _find(gateway: Gateway, ref: str) -> types.Task:
     if not matches:
         raise not_found("task", ref)
     if len(matches) > 1:
-        raise InvalidArgument(f"several tasks begin with {ref}", hint="Give more of the id.")
+        raise InvalidArgument(f"ambiguous task ID prefix {ref}", hint="Use a longer prefix.")
     return matches[0]
 
 
@@ -81,14 +84,14 @@ async def _find(gateway: Gateway, ref: str) -> types.Task:
 async def show_logs(request: web.Request) -> web.StreamResponse:
     if not is_true(request, "stdout") and not is_true(request, "stderr"):
         raise InvalidArgument("Bad parameters: you must choose at least one stream")
-    asked, origins = _logs_request(request), await _origins(gateway_of(request), request)
-    spoken = split_path(request.path)[0] or NEWEST
-    kind = _STREAM.format("multiplexed" if spoken >= _FRAMED_SINCE else "raw")
+    logs_request, origins = _logs_request(request), await _origins(gateway_of(request), request)
+    api_version = split_path(request.path)[0] or NEWEST
+    kind = _STREAM.format("multiplexed" if api_version >= _FRAMED_SINCE else "raw")
     response = web.StreamResponse(headers={"Content-Type": kind})
     await response.prepare(request)
     try:
         with following(request):
-            await _write_logs(request, response, asked, origins)
+            await _write_logs(request, response, logs_request, origins)
     except SwarmnetError as failure:
         await response.write(error_frame(in_dockers_words(str(failure))))
     return response
@@ -97,14 +100,15 @@ async def show_logs(request: web.Request) -> web.StreamResponse:
 async def _write_logs(
     request: web.Request,
     response: web.StreamResponse,
-    asked: control.ServiceLogsRequest,
+    logs_request: control.ServiceLogsRequest,
     origins: dict[str, types.Task],
 ) -> None:
-    """SwarmnetError when the logs end too soon."""
+    """Write log frames to the response. Raise SwarmnetError if the log stream breaks."""
     wanted = {False: is_true(request, "stdout"), True: is_true(request, "stderr")}
     timestamps, details = is_true(request, "timestamps"), is_true(request, "details")
-    async for piece in gateway_of(request).swarm.ServiceLogs(asked):
-        if details and any(line.task_id not in origins for line in piece.lines):  # newer than the request
+    async for piece in gateway_of(request).swarm.ServiceLogs(logs_request):
+        # a task started after the request
+        if details and any(line.task_id not in origins for line in piece.lines):
             origins |= await _origins(gateway_of(request), request)
         for line in piece.lines:
             if wanted[line.error]:
@@ -113,8 +117,7 @@ async def _write_logs(
 
 
 async def _origins(gateway: Gateway, request: web.Request) -> dict[str, types.Task]:
-    """The tasks that may have written what is asked for, by id. NotFound if there is no such task or
-    service."""
+    """Return the requested task, or the requested service's tasks, by ID. Raise NotFound if it is missing."""
     ref = request.match_info["ref"]
     if request.match_info["kind"] == "tasks":
         return {each.meta.id: each for each in [await _find(gateway, ref)]}
@@ -123,12 +126,14 @@ async def _origins(gateway: Gateway, request: web.Request) -> dict[str, types.Ta
 
 
 def _logs_request(request: web.Request) -> control.ServiceLogsRequest:
-    asked = control.ServiceLogsRequest(ref=request.match_info["ref"], follow=is_true(request, "follow"))
+    logs_request = control.ServiceLogsRequest(
+        ref=request.match_info["ref"], follow=is_true(request, "follow")
+    )
     tail, since = request.query.get("tail", "all"), request.query.get("since", "")
     if tail not in ("", "all"):
         if not (tail.isascii() and tail.isdecimal()) or int(tail) >= 1 << 63:
             raise InvalidArgument(f"invalid tail {tail!r}", hint="Give a number of lines, or all.")
-        asked.tail = int(tail)
+        logs_request.tail = int(tail)
     if since not in ("", "0"):
-        asked.since.CopyFrom(parse_moment(since, "since"))
-    return asked
+        logs_request.since.CopyFrom(parse_moment(since, "since"))
+    return logs_request

@@ -1,7 +1,7 @@
-"""TLS whose two ways end one by one.
+"""A TLS server transport that supports half-close.
 
-`docker exec -i` and `docker load` end their input, and then read the answer. asyncio's own closes a
-connection when the other side has said all.
+`docker exec -i` and `docker load` close their input and then read the response. asyncio's TLS transport would
+close the whole connection at that point.
 """
 
 from __future__ import annotations
@@ -17,86 +17,85 @@ _HANDSHAKE_S: Final = 60.0
 
 
 class Secured(asyncio.Protocol):
-    """The protocol of the TCP connection. `make` makes the protocol inside, once the client has shown its
-    certificate."""
+    """Terminates TLS on a TCP connection. `make` creates the inner protocol after the handshake."""
 
     def __init__(self, context: Callable[[], SSLContext], make: Callable[[], asyncio.BaseProtocol]) -> None:
         self._make = make
         self._received, self._to_send = MemoryBIO(), MemoryBIO()
         self._tls = context().wrap_bio(self._received, self._to_send, server_side=True)
         self._raw = asyncio.Transport()
-        self._inside: _Inside | None = None
-        self._patience: asyncio.TimerHandle | None = None
-        self._has_ended = False
+        self._inner: _PlaintextTransport | None = None
+        self._handshake_timeout: asyncio.TimerHandle | None = None
+        self._eof_received = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._raw = transport
-        self._patience = asyncio.get_running_loop().call_later(_HANDSHAKE_S, transport.abort)
+        self._handshake_timeout = asyncio.get_running_loop().call_later(_HANDSHAKE_S, transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._received.write(data)
         self.read()
 
     def eof_received(self) -> bool:
-        """Closes the connection: without TLS's word that all was said, somebody may have cut it off."""
+        """Close the connection, because an EOF without close_notify may be a truncation attack."""
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-        if self._inside is not None:
-            self._inside.get_protocol().connection_lost(exc)
+        if self._handshake_timeout is not None:
+            self._handshake_timeout.cancel()
+        if self._inner is not None:
+            self._inner.get_protocol().connection_lost(exc)
 
     def pause_writing(self) -> None:
-        if self._inside is not None:
-            self._inside.get_protocol().pause_writing()
+        if self._inner is not None:
+            self._inner.get_protocol().pause_writing()
 
     def resume_writing(self) -> None:
-        if self._inside is not None:
-            self._inside.get_protocol().resume_writing()
+        if self._inner is not None:
+            self._inner.get_protocol().resume_writing()
 
     def read(self) -> None:
-        """Passes on what there is, for as long as somebody takes it."""
+        """Advance the handshake, and deliver decrypted data while the inner protocol is reading."""
         try:
-            if self._inside is None:
-                self._begin()
-            while self._inside is not None and self._inside.is_reading() and not self._has_ended:
-                self._pass_on(self._inside, self._tls.read(_PIECE_BYTES))
+            if self._inner is None:
+                self._handshake()
+            while self._inner is not None and self._inner.is_reading() and not self._eof_received:
+                self._deliver(self._inner, self._tls.read(_PIECE_BYTES))
         except SSLWantReadError:
             pass
         except SSLError:
-            self.send()  # why it is refused
+            self.send()  # the TLS alert
             self._raw.close()
             return
         self.send()
 
-    def _begin(self) -> None:
+    def _handshake(self) -> None:
         self._tls.do_handshake()
-        assert self._patience is not None
-        self._patience.cancel()
+        assert self._handshake_timeout is not None
+        self._handshake_timeout.cancel()
         protocol = self._make()
         extra = {"peercert": self._tls.getpeercert(), "peercert_der": self._tls.getpeercert(binary_form=True)}
-        self._inside = _Inside(self, self._raw, protocol, extra)
-        protocol.connection_made(self._inside)
+        self._inner = _PlaintextTransport(self, self._raw, protocol, extra)
+        protocol.connection_made(self._inner)
 
-    def _pass_on(self, inside: _Inside, data: bytes) -> None:
-        protocol = inside.get_protocol()
+    def _deliver(self, inner: _PlaintextTransport, data: bytes) -> None:
+        protocol = inner.get_protocol()
         assert isinstance(protocol, asyncio.Protocol)
         if data:
             protocol.data_received(data)
             return
-        self._has_ended = True
+        self._eof_received = True
         if not protocol.eof_received():
-            inside.close()
+            inner.close()
 
     def write(self, data: bytes) -> None:
         self._tls.write(data)
         self.send()
 
     def end(self) -> None:
-        """Says that this was all."""
-        with suppress(SSLError):  # the other side has not said so, or is gone
+        """Send close_notify."""
+        with suppress(SSLError):  # the peer has not sent its own yet, or is gone
             self._tls.unwrap()
         self.send()
 
@@ -105,16 +104,18 @@ class Secured(asyncio.Protocol):
             self._raw.write(data)
 
 
-class _Inside(asyncio.Transport):
-    """What the protocol inside writes to. It does not seem to be TLS, on which streams would not end one by
-    one."""
+class _PlaintextTransport(asyncio.Transport):
+    """The plaintext transport of the inner protocol.
+
+    It does not identify itself as TLS, because asyncio streams would then refuse to half-close.
+    """
 
     def __init__(
         self, tls: Secured, raw: asyncio.Transport, protocol: asyncio.BaseProtocol, extra: dict[str, Any]
     ) -> None:
         super().__init__()
         self._tls, self._raw, self._protocol, self._peer = tls, raw, protocol, extra
-        self._is_reading, self._is_over = True, False
+        self._is_reading, self._eof_sent = True, False
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self._peer[name] if name in self._peer else self._raw.get_extra_info(name, default)
@@ -135,18 +136,18 @@ class _Inside(asyncio.Transport):
     def resume_reading(self) -> None:
         self._is_reading = True
         self._raw.resume_reading()
-        asyncio.get_running_loop().call_soon(self._tls.read)  # what came before
+        asyncio.get_running_loop().call_soon(self._tls.read)  # deliver buffered data
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if data and not self._is_over and not self._raw.is_closing():
+        if data and not self._eof_sent and not self._raw.is_closing():
             self._tls.write(bytes(data))
 
     def can_write_eof(self) -> bool:
         return True
 
     def write_eof(self) -> None:
-        if not self._is_over and not self._raw.is_closing():
-            self._is_over = True
+        if not self._eof_sent and not self._raw.is_closing():
+            self._eof_sent = True
             self._tls.end()
 
     def is_closing(self) -> bool:

@@ -1,4 +1,4 @@
-"""`swarmnet doctor`: what is wrong with this host, and with the swarm, and how to mend it."""
+"""`swarmnet doctor`: diagnose this host and the swarm, and suggest fixes."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ STATE_DIR = "/var/lib/swarmnet"
 
 
 @click.command(cls=Verb)
-@click.option("--host-only", is_flag=True, help="Look at this host only, not at the swarm.")
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option("--host-only", is_flag=True, help="Only check this host, not the swarm.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def doctor(session: Session, *, host_only: bool, format_: str) -> None:
-    """Find what is wrong with this host, and with the swarm as far as a manager can be asked.
+    """Diagnose problems with this host and, if a manager is reachable, with the swarm.
 
-    Each thing is tried: the kernel's tunnels and encryption, capabilities, ports, MTU, clocks, disks,
-    certificates, gossip. Exit status 0 if all is well, 2 if not.
+    Tests the kernel's tunnels and encryption, capabilities, ports, MTU, clocks, disks, certificates and
+    gossip. The exit status is 0 if all checks pass, and 2 otherwise.
 
     \b
     Example:
@@ -46,12 +48,12 @@ def _swarm(session: Session) -> Iterator[Finding]:
         yield Finding("swarm", "this manager is locked", "problem", error.hint or "`swarmnet swarm unlock`")
         return
     except (FailedPrecondition, Unavailable) as error:
-        yield Finding("swarm", f"not looked at: {error.message}", "ok")
+        yield Finding("swarm", f"not checked: {error.message}", "ok")
         return
     yield from swarm_health.findings(swarm, now_s())
     if swarm.raft.leader_id:
         yield swarm_health.versions(swarm)
-        yield swarm_health.way_out(swarm)
+        yield swarm_health.egress(swarm)
         yield swarm_health.key_exchange(swarm)
         request = control_pb2.GetHealthRequest()
         health = session.manager.GetHealth(request)

@@ -1,4 +1,4 @@
-"""What is well and what is not, each with its remedy: for `status` and `doctor`."""
+"""Health findings of `status` and `doctor`, each with a suggested fix."""
 
 from __future__ import annotations
 
@@ -12,29 +12,35 @@ from swarmnet.cli.output.output import Listing, say
 from swarmnet.core.text.plain import plain
 
 DEGRADED: Final = 2
-"""Exit status when something is not well; 1 is for a command that failed."""
+"""Exit status if there is a warning or problem. Status 1 means that the command itself failed."""
 State: TypeAlias = Literal["ok", "warning", "problem"]
 _COLOURS: Final = {"ok": "green", "hint": "cyan", "warning": "yellow", "problem": "red"}
 _LISTING: Final = Listing(
-    {"Subject": "SUBJECT", "State": "STATE", "Message": "MESSAGE", "Fix": "FIX"},
+    {"Subject": "SUBJECT", "State": "STATE", "Message": "MESSAGE", "Fix": "FIX", "Name": "NAME"},
     shown=("Subject", "State", "Message", "Fix"),
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """`fix` is what the operator does next; empty only if all is well.
+    """The result of one health check. `fix` is the operator's next step, required unless the state is "ok".
 
-    Where all is well, but may not be what somebody wants, it makes a hint for people: to programs it is "ok".
+    An "ok" finding with a fix is displayed as a hint. Programs see it as "ok".
     """
 
     subject: str
     message: str
     state: State = "ok"
     fix: str = ""
+    renamed: str = ""
+    """The current name of a check whose `subject` is kept for programs that match on it."""
 
     @property
-    def word(self) -> str:
+    def name(self) -> str:
+        return self.renamed or self.subject
+
+    @property
+    def label(self) -> str:
         return "hint" if self.state == "ok" and self.fix else self.state
 
     def __post_init__(self) -> None:
@@ -42,7 +48,7 @@ class Finding:
 
 
 def judge(subject: str, message: str, wrong: str, fix: str, state: State = "problem") -> Finding:
-    """All well, unless something is `wrong`: then that, with its fix."""
+    """Return an "ok" finding with `message` if `wrong` is empty, else one with `wrong` and `fix`."""
     return Finding(subject, wrong, state, fix) if wrong else Finding(subject, message)
 
 
@@ -51,7 +57,7 @@ def degraded(findings: Iterable[Finding]) -> bool:
 
 
 def print_findings(findings: Sequence[Finding], format_: str) -> None:
-    """A line for each, and its fix below it; or as --format asks."""
+    """Print one line per finding with its fix below, or use `format_` if given."""
     if format_:
         rows = [
             {
@@ -59,14 +65,15 @@ def print_findings(findings: Sequence[Finding], format_: str) -> None:
                 "State": finding.state,
                 "Message": finding.message,
                 "Fix": finding.fix,
+                "Name": finding.name,
             }
             for finding in findings
         ]
         _LISTING.print(rows, format_=format_)
         return
-    widest = max((len(plain(each.subject)) for each in findings), default=0)
+    widest = max((len(plain(each.name)) for each in findings), default=0)
     for finding in findings:
-        state = click.style(f"{finding.word:<7}", fg=_COLOURS[finding.word])
-        click.echo(f"{state}  {plain(finding.subject):<{widest}}  {plain(finding.message)}")
+        state = click.style(f"{finding.label:<7}", fg=_COLOURS[finding.label])
+        click.echo(f"{state}  {plain(finding.name):<{widest}}  {plain(finding.message)}")
         if finding.fix:
             say(f"{'':<{widest + 11}}-> {finding.fix}")

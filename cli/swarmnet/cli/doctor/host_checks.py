@@ -1,4 +1,4 @@
-"""What a host needs for swarmnet, each thing tried and not read off a version."""
+"""Host checks of `swarmnet doctor`. Each feature is tested instead of inferred from a version."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from swarmnet.host import disk, libc
 
 _ETHERNET_MTU: Final = 1500
 _SLOW_DISK_S: Final = 0.01
-"""The most that a write may take, as a median: managers sync once or more for every change."""
+"""Maximum median fsync latency. Managers sync at least once for every change."""
 _TIME_ERROR: Final = 5
 """adjtimex(2): the clock is not synchronized."""
 _TIMEX_BYTES: Final = 256
 _CAPABILITIES: Final = {"CAP_NET_ADMIN": 12, "CAP_NET_RAW": 13, "CAP_SYS_ADMIN": 21}
-"""The capabilities' bits (capability.h)."""
+"""Bit numbers of the required capabilities (capability.h)."""
 _SYS_MOUNT_SETATTR: Final = 442
-"""The number of mount_setattr(2), which Linux has since 5.12."""
+"""System call number of mount_setattr(2), added in Linux 5.12."""
 
 
 class _Feature(NamedTuple):
@@ -47,7 +47,7 @@ _FEATURES: Final = (
     _Feature("VXLAN", "ip link add sn0 type vxlan id 1 dstport 4789 dev lo", "vxlan"),
     _Feature("bridges", "ip link add sn0 type bridge", "bridge"),
     _Feature("veth pairs", "ip link add sn0 type veth peer name sn1", "veth"),
-    _Feature("filters of packets", "tc qdisc add dev lo ingress", "sch_ingress cls_bpf"),
+    _Feature("tc filters", "tc qdisc add dev lo ingress", "sch_ingress cls_bpf"),
 )
 
 
@@ -57,8 +57,8 @@ _FIREWALLS: Final = {
     "iptables": "iptables -w -N sn0",
 }
 
-_TIMES_OF_FLOWS: Final = "nft add table inet sn0 { ct timeout sn1 { protocol udp ; } ; }"
-"""Tries whether flows can have times of their own."""
+_CT_TIMEOUT_PROBE: Final = "nft add table inet sn0 { ct timeout sn1 { protocol udp ; } ; }"
+"""A command that tests support for per-flow conntrack timeouts."""
 
 
 _ENGINES: Final = ("/run/docker.sock", "/var/run/docker.sock")
@@ -83,28 +83,28 @@ _PORTS: Final = (
 
 
 def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
-    """The findings in the order in which one mends them."""
+    """Check this host and yield the findings, in the order in which to fix them."""
     running = running_daemons(run_dir)
     names = " and ".join(f"swarmnet-{kind}" for kind in running)
     yield judge(
         "daemons",
-        f"{names} run here" if len(running) > 1 else f"{names} runs here",
-        "" if running else "none runs here",
+        f"{names} are running" if len(running) > 1 else f"{names} is running",
+        "" if running else "no daemon is running",
         "Start swarmnet-worker, swarmnet-manager, or both: `systemctl enable --now swarmnet-worker`.",
         "warning",
     )
     infos: dict[Kind, local_pb2.LocalInfo] = {}
-    yield from _troubles(run_dir, running, infos)
+    yield from _daemon_errors(run_dir, running, infos)
     if os.geteuid():
         fix = "Run `swarmnet doctor` as root."
-        yield Finding("kernel", "only root can try it, and see the daemons", "warning", fix)
+        yield Finding("kernel", "only root can check the kernel and the daemons", "warning", fix)
     else:
         yield _capabilities()
         yield _programs()
-        if not programs.missing():  # the kernel is tried with them
+        if not programs.missing():  # the kernel checks need these programs
             yield from _kernel(_works)
             yield _firewall(_works)
-            yield from _silence(_works)
+            yield from _udp_timeouts(_works)
             yield from other_firewalls.findings(_firewalled_host(running, infos))
     yield from _old_kernel(running)
     yield _ports(running)
@@ -114,20 +114,20 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     yield _engine()
 
 
-def _troubles(
+def _daemon_errors(
     run_dir: str, running: Sequence[Kind], infos: dict[Kind, local_pb2.LocalInfo]
 ) -> Iterator[Finding]:
     """Yield the errors that the daemons report, and add their answers to `infos`."""
     for kind in running:
         try:
-            said = find_daemon(run_dir, kind).call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
+            info = find_daemon(run_dir, kind).call(lambda local: local.GetInfo, local_pb2.GetInfoRequest())
         except SwarmnetError as error:
             yield Finding(kind, error.message, "problem", error.hint)
             continue
-        infos[kind] = said
-        if said.error:
-            fix = f"`swarmnet monitor --{kind}` here tells more."
-            yield Finding(kind, said.error, "problem", fix)
+        infos[kind] = info
+        if info.error:
+            fix = f"Run `swarmnet monitor --{kind}` on this host for details."
+            yield Finding(kind, info.error, "problem", fix)
 
 
 def _firewalled_host(
@@ -147,43 +147,53 @@ def _firewalled_host(
 def _capabilities() -> Finding:
     status = Path("/proc/self/status").read_text()
     have = int(status.partition("CapEff:")[2].split()[0], 16)
-    lacking = [name for name, bit in _CAPABILITIES.items() if not have >> bit & 1]
-    fix = "Give them to the container, or to the unit: CapabilityBoundingSet=."
+    missing = [name for name, bit in _CAPABILITIES.items() if not have >> bit & 1]
+    fix = "Grant them to the container, or to the systemd unit with CapabilityBoundingSet=."
     return judge(
-        "capabilities", "all that a worker needs", f"not here: {', '.join(lacking)}" if lacking else "", fix
+        "capabilities",
+        "all that a worker needs are present",
+        f"missing: {', '.join(missing)}" if missing else "",
+        fix,
     )
 
 
 def _programs() -> Finding:
-    lacking = programs.missing()
-    wrong = f"not installed: {', '.join(lacking)}; the kernel could not be tried" if lacking else ""
-    return judge("programs", "all that a worker needs", wrong, programs.remedy(lacking))
+    missing = programs.missing()
+    wrong = f"not installed: {', '.join(missing)}; the kernel was not checked" if missing else ""
+    return judge("programs", "all that a worker needs are installed", wrong, programs.remedy(missing))
 
 
 def _firewall(works: Callable[[str], bool]) -> Finding:
-    """Tries the kernel, which may take no rules of a program that is there: user-mode-linux has no
-    nf_tables."""
-    there = [name for name in _FIREWALLS if shutil.which(name)]
-    taken = any(works(_FIREWALLS[name]) for name in there)
-    if not there:
+    """Check that the kernel accepts rules from an installed firewall tool. UML lacks nf_tables."""
+    installed = [name for name in _FIREWALLS if shutil.which(name)]
+    taken = any(works(_FIREWALLS[name]) for name in installed)
+    if not installed:
         wrong, fix = "neither nft nor iptables is installed", "apt-get install iptables"
-    elif "iptables" not in there:
-        wrong, fix = "this kernel takes no rules of nft", "apt-get install iptables; or modprobe nf_tables"
+    elif "iptables" not in installed:
+        wrong, fix = (
+            "this kernel does not accept nftables rules",
+            "apt-get install iptables; or modprobe nf_tables",
+        )
     else:
-        wrong, fix = "this kernel takes no rules", "modprobe -a nf_tables ip_tables iptable_filter"
-    return judge("firewall", "its rules are taken", "" if taken else f"{wrong}: no network works", fix)
+        wrong, fix = (
+            "this kernel does not accept firewall rules",
+            "modprobe -a nf_tables ip_tables iptable_filter",
+        )
+    return judge(
+        "firewall", "the kernel accepts firewall rules", "" if taken else f"{wrong}: no network works", fix
+    )
 
 
-def _silence(works: Callable[[str], bool]) -> Iterator[Finding]:
-    """A hint if silent UDP is forgotten as soon as the kernel does it by itself."""
-    if not works(_TIMES_OF_FLOWS):
-        wrong = "answers through published ports are lost after half a minute of silence, or two"
+def _udp_timeouts(works: Callable[[str], bool]) -> Iterator[Finding]:
+    """Yield a hint if conntrack timeouts for idle UDP flows cannot be extended."""
+    if not works(_CT_TIMEOUT_PROBE):
+        wrong = "replies through published ports are dropped after a flow has been idle for 30 s to 2 min"
         fix = "apt-get install nftables; the kernel needs nf_tables and CONFIG_NF_CONNTRACK_TIMEOUT."
         yield Finding("UDP", wrong, fix=fix)
 
 
 def _works(argv: str) -> bool:
-    """Whether the command succeeds in a network namespace of its own, which ends with it."""
+    """Report whether the command succeeds in a temporary network namespace."""
     ran = subprocess.run(["unshare", "--net", *argv.split()], capture_output=True, check=False)
     return ran.returncode == 0
 
@@ -191,7 +201,11 @@ def _works(argv: str) -> bool:
 def _kernel(works: Callable[[str], bool]) -> Iterator[Finding]:
     missing = [each for each in _FEATURES if not works(each.argv)]
     modules = " ".join(each.modules for each in missing)
-    wrong = f"it has no {', no '.join(each.what for each in missing)}: no network works" if missing else ""
+    wrong = (
+        f"the kernel has no {', no '.join(each.what for each in missing)}: no network works"
+        if missing
+        else ""
+    )
     yield judge("kernel", "VXLAN, bridges, veth pairs and filters work", wrong, f"modprobe -a {modules}")
     esp = "" if has_esp() else "no AES-256-GCM ESP: tasks of encrypted networks are not placed here"
     fix = "modprobe -a xfrm_user esp4 esp6 gcm seqiv; or run a kernel that has them."
@@ -199,28 +213,32 @@ def _kernel(works: Callable[[str], bool]) -> Iterator[Finding]:
 
 
 def _old_kernel(running: Sequence[str]) -> Iterator[Finding]:
-    """A finding if the kernel lacks mount_setattr(2), by which tasks' mounts are made. The call here changes
-    nothing. Where an engine can run them as containers, it is no more than a warning."""
+    """Yield a finding if the kernel lacks mount_setattr(2), which process tasks need for their mounts.
+
+    The probe changes nothing. The finding is only a warning if a Docker engine can run the tasks instead.
+    """
     if running and "worker" not in running:  # managers run no tasks
         return
     try:
         libc.check(libc.libc.syscall(_SYS_MOUNT_SETATTR, -1, b"", 0, None, 0), "mount_setattr")
     except OSError as error:
         if error.errno == errno.ENOSYS:
-            fix = "Run Linux 5.12 or later; or tasks as containers: swarmnet-worker --docker-host."
-            wrong = "this kernel is too old for tasks that are processes"
+            fix = "Use Linux 5.12 or later, or run tasks as containers with swarmnet-worker --docker-host."
+            wrong = "this kernel is too old to run tasks as processes"
             yield Finding("tasks", wrong, "warning" if _engine_path() else "problem", fix)
 
 
 def _ports(running: Sequence[str]) -> Finding:
-    """Whether each port is free, or its daemon runs here and has it."""
+    """Check that the default ports of each daemon that is not running are free."""
     taken = [
         f"{port} (swarmnet-{port.daemon})"
         for port in _PORTS
         if port.daemon not in running and not _is_free(port)
     ]
-    fix = "`ss -lntup` tells who has them; the daemons' --help how to use others."
-    return judge("ports", "none is taken by others", f"taken: {', '.join(taken)}" if taken else "", fix)
+    fix = "Find the processes with `ss -lntup`, or choose other ports (see the daemons' --help)."
+    return judge(
+        "ports", "none is used by another program", f"in use: {', '.join(taken)}" if taken else "", fix
+    )
 
 
 def _is_free(port: _Port, version: int = 4) -> bool:
@@ -234,7 +252,7 @@ def _is_free(port: _Port, version: int = 4) -> bool:
 
 
 def _underlay() -> tuple[str, int]:
-    """The link of the default route and its MTU; empty without one."""
+    """Return the default route's interface and its MTU, or ("", 0) if there is no default route."""
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         link, destination, *_ = line.split()
         if destination == "00000000":
@@ -245,27 +263,27 @@ def _underlay() -> tuple[str, int]:
 def _mtu(underlay: tuple[str, int], running: Sequence[str]) -> Finding:
     link, mtu = underlay
     if not link and running:
-        return Finding("MTU", "no default route: that of the links to the other hosts counts")
+        return Finding("MTU", "no default route; the MTU of the links to the other hosts applies")
     if not link:
-        fix = "Name this host's address: --advertise-addr."
-        return Finding("MTU", "no default route: daemons do not find their address", "warning", fix)
+        fix = "Set this host's address with --advertise-addr."
+        return Finding("MTU", "no default route, so the daemons cannot detect their address", "warning", fix)
     try:
-        tasks = f"{link} carries {mtu} bytes, tasks of encrypted networks {endpoint_mtu(mtu, encrypted=True)}"
+        tasks = f"{link} has MTU {mtu}; tasks on encrypted networks get {endpoint_mtu(mtu, encrypted=True)}"
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
-    fix = f"ip link set {link} mtu {_ETHERNET_MTU}, if all between the hosts carries that."
+    fix = f"ip link set {link} mtu {_ETHERNET_MTU}, if the whole path between the hosts supports it."
     return judge("MTU", tasks, tasks if mtu < _ETHERNET_MTU else "", fix, "warning")
 
 
 def _clock() -> Finding:
     synchronized = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _TIME_ERROR
-    wrong = "" if synchronized else "nobody keeps it right"
+    wrong = "" if synchronized else "not synchronized"
     fix = "Run a time service: apt-get install chrony."
-    return judge("clock", "it is synchronized", wrong, fix, "warning")
+    return judge("clock", "synchronized", wrong, fix, "warning")
 
 
 def _disk(state_dir: str) -> Finding:
-    """How fast and how full the disk is on which managers keep their journal, or would."""
+    """Check the fsync latency and free space of the disk that holds the state directory."""
     folder = Path(state_dir)
     while not folder.exists():
         folder = folder.parent
@@ -273,27 +291,27 @@ def _disk(state_dir: str) -> Finding:
         took_s, room = disk.sync_s(folder), disk.room(folder)
     except OSError as error:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-        fix = "Make room: managers take no changes, workers no tasks." if full else "Run this as root."
+        fix = "Free up space: managers refuse changes and workers refuse tasks." if full else "Run as root."
         state: State = "problem" if full else "warning"
-        return Finding("disk", f"{folder} cannot be written: {error.strerror}", state, fix)
+        return Finding("disk", f"cannot write to {folder}: {error.strerror}", state, fix)
     free = f"{mebibytes(room.free_bytes)} free"
     if room.is_low:
-        wrong = f"nearly full: {free} at {folder}, and {mebibytes(room.low_bytes)} should be"
-        fix = "Make room: without any, managers take no changes, workers no tasks."
+        wrong = f"nearly full: {free} at {folder}, {mebibytes(room.low_bytes)} recommended"
+        fix = "Free up space. On a full disk, managers refuse changes and workers refuse tasks."
         return Finding("disk", wrong, "warning", fix)
-    message = f"a write to {folder} is safe within {took_s * 1000:.1f} ms; {free}"
-    fix = "Managers wait for it at every change: give them a faster disk."
+    message = f"fsync in {folder} takes {took_s * 1000:.1f} ms; {free}"
+    fix = "Use a faster disk: managers wait for an fsync on every change."
     return judge("disk", message, message if took_s > _SLOW_DISK_S else "", fix, "warning")
 
 
 def _engine_path() -> str:
-    """The socket of an engine that answers; empty if none does."""
+    """Return the socket path of a running Docker engine, or an empty string."""
     return next((path for path in _ENGINES if not refusal(Endpoint(path=path))), "")
 
 
 def _engine() -> Finding:
     if path := _engine_path():
         return Finding(
-            "engine", f"Docker answers: swarmnet-worker --docker-host unix://{path} runs its images"
+            "engine", f"Docker is running; use it with swarmnet-worker --docker-host unix://{path}"
         )
-    return Finding("engine", "no Docker engine: tasks run as processes, on images of the worker's store")
+    return Finding("engine", "no Docker engine; tasks run as processes, with images from the worker's store")

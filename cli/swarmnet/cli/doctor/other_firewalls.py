@@ -1,8 +1,8 @@
-"""Findings for host firewalls that drop what the swarm needs ("Ports to open" in docs/sizing.md).
+"""Findings for host firewalls that drop traffic the swarm needs ("Ports to open" in docs/sizing.md).
 
-A packet of an encrypted network passes a host's firewall twice: as ESP, and as UDP to a port of its network,
-before it is encrypted or once it is decrypted. And what tasks send outside is forwarded. The worker accepts
-that UDP and this forwarding in iptables. A table of nftables decides by itself, whatever others accept.
+A packet of an encrypted network passes the firewall twice: as ESP, and as UDP to the network's port before
+encryption or after decryption. Egress traffic of tasks is forwarded. In iptables the worker itself accepts
+that UDP and the forwarding, but it cannot override another nftables table.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from swarmnet.core.network.datapath.egress import EGRESS
 
 
 class Host(NamedTuple):
-    """What decides which ports a host needs.
+    """The facts about a host that determine which ports it needs.
 
-    `running` names the daemons. `moved` has the default ports, as "2377/tcp", that a daemon was told not to
-    use. `encap`: the worker has ESP in UDP.
+    `running` lists its daemons. `moved` lists default ports, such as "2377/tcp", that a daemon was configured
+    not to use. `encap` is true if the worker encapsulates ESP in UDP.
     """
 
     running: Collection[str] = ()
@@ -32,8 +32,10 @@ class Host(NamedTuple):
 
 
 class _Need(NamedTuple):
-    """Traffic that the `daemons` need at a hook, and how each firewall accepts it. Without `iptables`, the
-    worker adds the rule there."""
+    """Traffic that `daemons` need at a netfilter hook, with the rule that accepts it in each firewall.
+
+    `iptables` is empty if the worker adds that rule itself.
+    """
 
     name: str
     purpose: str
@@ -86,7 +88,7 @@ _DIRECTIONS: Final = {"input": "incoming", "output": "outgoing", "forward": "for
 
 
 def findings(host: Host) -> Iterator[Finding]:
-    """Yield a finding for each chain and severity. What this host does not need now is a hint."""
+    """Yield a finding for each chain and severity. Blocked traffic that this host does not need is a hint."""
     for chain in _chains(host.ip_version):
         closed = [
             need
@@ -145,7 +147,7 @@ def _chains(ip_version: int) -> Iterator[BaseChain]:
 
 
 def _output(*argv: str) -> str:
-    """Return the command's output; nothing if the command is missing or the kernel lacks that firewall."""
+    """Return a command's output, or an empty string if it is missing or the kernel lacks that firewall."""
     try:
         return subprocess.run(argv, capture_output=True, check=True, text=True, errors="replace").stdout
     except (OSError, subprocess.CalledProcessError):

@@ -1,4 +1,4 @@
-"""Programs of others that a host needs, by Debian package: a missing one says nothing about the kernel."""
+"""External programs that a host needs, with their Debian packages."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ def remedy(names: Iterable[str]) -> str:
 
 
 def require(*names: str) -> None:
-    """NotSupportedHere, with the packages to install, if one is missing."""
+    """Raise NotSupportedHere, naming the packages to install, if any of the programs is missing."""
     if lacking := missing(names or PACKAGES):
-        raise NotSupportedHere(f"not installed here: {', '.join(lacking)}", hint=remedy(lacking))
+        raise NotSupportedHere(
+            f"required programs are not installed: {', '.join(lacking)}", hint=remedy(lacking)
+        )

@@ -1,7 +1,7 @@
-"""Whether the managers can agree, which of them are away and why, and the one thing that helps first.
+"""Findings about the managers' quorum: which are unreachable, why, and the first fix to try.
 
-Nothing here tells anybody to go on without a majority: a manager that hears nobody may be the one that is cut
-off, while the others lead.
+No fix here suggests forcing a new cluster. A manager that reaches no peers may itself be partitioned, while
+the others still have a leader.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from swarmnet.cli.doctor.findings import Finding, judge
 from swarmnet.host.manual import page
 
 PAGE: Final = "operating-managers.md"
-_WHY: Final = {
-    control.RAFT_ABSENCE_SILENT: "silent",
+_CAUSES: Final = {
+    control.RAFT_ABSENCE_SILENT: "no response",
     control.RAFT_ABSENCE_STOPPED: "stopped",
     control.RAFT_ABSENCE_LOCKED: "locked",
     control.RAFT_ABSENCE_REFUSES: "refuses this manager",
@@ -24,62 +24,65 @@ _WHY: Final = {
 _FIXES: Final = (
     (control.RAFT_ABSENCE_LOCKED, "On {}: `swarmnet swarm unlock`."),
     (control.RAFT_ABSENCE_STOPPED, "On {}: `systemctl start swarmnet-manager`."),
-    (control.RAFT_ABSENCE_STRANGER, "Say where to find {}: `swarmnet swarm reconnect ADDRESS`."),
+    (control.RAFT_ABSENCE_STRANGER, "Give the new address of {} with `swarmnet swarm reconnect ADDRESS`."),
     (
         control.RAFT_ABSENCE_SILENT,
-        "Switch on {}, or mend the network. Is there a new address? `swarmnet swarm reconnect ADDRESS`.",
+        "Start {} or repair the network. If the address changed, run `swarmnet swarm reconnect ADDRESS`.",
     ),
     (control.RAFT_ABSENCE_UNSPECIFIED, "On {}: `swarmnet info`."),
 )
-"""What helps against each absence, the quickest first."""
+"""The fix for each cause of unreachability, quickest first."""
 
 
 def managers(raft: control.RaftStatus) -> Finding:
-    """How the managers are, as the one that was asked sees them."""
+    """Return the finding about the managers' quorum, from one manager's Raft status."""
     members = sorted(raft.members, key=_name)
     refusing = [each for each in members if each.absence == control.RAFT_ABSENCE_REFUSES]
     if refusing:
-        return _taken_out(raft, _names(refusing))
-    away = [each for each in members if not each.reachable]
-    count = f"{len(raft.members) - len(away)} of {len(raft.members)} managers reachable"
-    why = f"; away: {', '.join(map(_described, away))}" if away else ""
+        return _removed(raft, _names(refusing))
+    unreachable = [each for each in members if not each.reachable]
+    count = f"{len(raft.members) - len(unreachable)} of {len(raft.members)} managers reachable"
+    why = f"; unreachable: {', '.join(map(_described, unreachable))}" if unreachable else ""
     if not raft.leader_id:
-        wrong = f"{count}, and none leads: nothing can be changed{why}"
-        return Finding("managers", wrong, "problem", _first_help(raft, away))
+        wrong = f"{count}, and there is no leader, so no changes are possible{why}"
+        return Finding("managers", wrong, "problem", _first_fix(raft, unreachable))
     leader = next((each for each in raft.members if each.node_id == raft.leader_id), None)
-    leads = f"{count}, {_name(leader) if leader is not None else raft.leader_id} leads"
-    fix = _first_help(raft, away)
-    if any(each.absence == control.RAFT_ABSENCE_SILENT for each in away):
-        fix += " One that is gone for good: `swarmnet node rm --force`."
-    return judge("managers", leads, f"{leads}{why}" if away else "", fix, "warning")
+    leads = f"{count}, {_name(leader) if leader is not None else raft.leader_id} is the leader"
+    fix = _first_fix(raft, unreachable)
+    if any(each.absence == control.RAFT_ABSENCE_SILENT for each in unreachable):
+        fix += " If a manager is permanently lost, remove it with `swarmnet node rm --force`."
+    return judge("managers", leads, f"{leads}{why}" if unreachable else "", fix, "warning")
 
 
-def _taken_out(raft: control.RaftStatus, by: str) -> Finding:
-    """Others go on without this manager. Nothing of its own may be erased before it is known what they
-    have."""
+def _removed(raft: control.RaftStatus, by: str) -> Finding:
+    """Return the finding for a manager that others have removed from the swarm.
+
+    The fix must not erase this manager's state before the operator has compared it with theirs.
+    """
     if raft.leader_id:
         message = (
-            f"there are two swarms: {by} went on alone, and a majority of its former managers leads, too"
+            f"there are two swarms: {by} forced a new cluster, and a majority of its former managers also "
+            "has a leader"
         )
-        return Finding("managers", message, "problem", f'Keep one of them: {page(PAGE)}, "Two swarms".')
-    message = f"this manager was taken out of the swarm: {by} goes on without it"
-    fix = "If nothing is missing there: `swarmnet swarm leave --force` here, then join again."
+        return Finding("managers", message, "problem", f'Keep only one; see {page(PAGE)}, "Two swarms".')
+    message = f"this manager was removed from the swarm: {by} continues without it"
+    fix = "If that swarm lacks no changes, run `swarmnet swarm leave --force` here and join again."
     return Finding("managers", message, "problem", fix)
 
 
-def _first_help(raft: control.RaftStatus, away: Sequence[control.RaftMemberStatus]) -> str:
+def _first_fix(raft: control.RaftStatus, unreachable: Sequence[control.RaftMemberStatus]) -> str:
     for absence, fix in _FIXES:
-        if names := [_name(each) for each in away if each.absence == absence]:
-            return fix.format(" and ".join(names)) + _if_lost(raft, away)
-    return "Wait: they are electing one."
+        if names := [_name(each) for each in unreachable if each.absence == absence]:
+            return fix.format(" and ".join(names)) + _recovery_hint(raft, unreachable)
+    return "Wait for the leader election to finish."
 
 
-def _if_lost(raft: control.RaftStatus, away: Sequence[control.RaftMemberStatus]) -> str:
-    """A hint for a lost majority, only where so many are silent that the others cannot make one."""
-    silent = sum(each.absence == control.RAFT_ABSENCE_SILENT for each in away)
+def _recovery_hint(raft: control.RaftStatus, unreachable: Sequence[control.RaftMemberStatus]) -> str:
+    """Return a pointer to the recovery procedure if too many managers are unresponsive for a quorum."""
+    silent = sum(each.absence == control.RAFT_ABSENCE_SILENT for each in unreachable)
     if raft.leader_id or 2 * (len(raft.members) - silent) > len(raft.members):
         return ""
-    return f' If they are lost for good: {page(PAGE)}, "A lost majority".'
+    return f' If they are permanently lost, see {page(PAGE)}, "A lost majority".'
 
 
 def _names(members: Sequence[control.RaftMemberStatus]) -> str:
@@ -91,28 +94,30 @@ def _name(member: control.RaftMemberStatus) -> str:
 
 
 def _described(member: control.RaftMemberStatus) -> str:
-    why = _WHY.get(member.absence)
+    why = _CAUSES.get(member.absence)
     where = f" at {member.address}" if member.absence == control.RAFT_ABSENCE_SILENT else ""
     return f"{_name(member)} ({why}{where})" if why else _name(member)
 
 
 def doubles(raft: control.RaftStatus) -> Iterator[Finding]:
-    """A finding only if two hosts are one manager."""
+    """Yield a finding if two hosts use the same manager identity."""
     if found := [each for each in raft.members if each.double]:
-        message = ", ".join(f"{_name(each)} is also at {each.double}, and refused there" for each in found)
-        fix = "`swarmnet info` on the host that is refused says what to do."
+        message = ", ".join(
+            f"{_name(each)} has a duplicate at {each.double}, which is refused" for each in found
+        )
+        fix = "Run `swarmnet info` on the refused host for instructions."
         yield Finding("managers' hosts", message, "warning", fix)
 
 
 def disks(raft: control.RaftStatus) -> Iterator[Finding]:
-    """A finding only if a disk is nearly full."""
+    """Yield a finding if a manager's disk is nearly full."""
     low = [
-        f"{_name(peer)} has {mebibytes(peer.disk.free_bytes)} free, not {mebibytes(peer.disk.low_bytes)}"
+        f"{_name(peer)} has {mebibytes(peer.disk.free_bytes)} free, below {mebibytes(peer.disk.low_bytes)}"
         for peer in raft.members
         if peer.HasField("disk") and peer.disk.free_bytes < peer.disk.low_bytes
     ]
     if low:
-        fix = "Make room on the disk of /var/lib/swarmnet there: without any, a manager takes no changes."
+        fix = "Free up space for /var/lib/swarmnet on that host. A manager with a full disk refuses changes."
         yield Finding("managers' disks", f"nearly full: {', '.join(low)}", "warning", fix)
 
 

@@ -1,7 +1,7 @@
-"""A model of the host's filter rules, read from nftables and iptables, that tells whether a packet can pass.
+"""A model of the host's nftables and iptables filter rules that predicts whether a packet is dropped.
 
-The model knows protocols, ports, connection states and a few interface names. Any other condition, such as
-an address or a rate, may or may not hold: a packet counts as dropped only if it is dropped either way.
+The model covers protocols, ports, connection states and a few interface names. Other conditions, such as
+addresses or rates, are unknown: a packet counts as dropped only if it is dropped either way.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _IPTABLES_HOOKS: Final = ("INPUT", "OUTPUT", "FORWARD")
 
 
 class Packet(NamedTuple):
-    """The first packet of a flow. An empty `protocol` or `link`, where it comes in, is not known."""
+    """The first packet of a flow. `link` is its input interface. An empty `protocol` or `link` is unknown."""
 
     protocol: str = ""
     port: int = 0
@@ -31,7 +31,7 @@ class Packet(NamedTuple):
 
 
 Condition: TypeAlias = Callable[[Packet], bool | None]
-"""Returns None if the answer depends on something that `Packet` does not describe."""
+"""A rule's match. Returns None if the result depends on something that `Packet` does not describe."""
 
 
 class Rule(NamedTuple):
@@ -42,7 +42,7 @@ class Rule(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BaseChain:
-    """A chain at a hook, and all chains of its table. `command` is "nft" or the iptables command."""
+    """A chain at a hook, with all chains of its table. `command` is "nft" or the iptables command."""
 
     command: str
     family: str
@@ -124,7 +124,7 @@ def nftables_chains(ruleset: Sequence[Mapping[str, Any]]) -> Iterator[BaseChain]
 
 
 def _nft_rules(statements: Sequence[Mapping[str, Any]], sets: Mapping[str, Any]) -> Iterator[Rule]:
-    """Yield nothing for a rule without a verdict, and a rule for each entry of a verdict map."""
+    """Convert an nftables rule: to nothing if it has no verdict, or to one rule per verdict map entry."""
     conditions: list[Condition] = []
     for kind, body in (item for statement in statements for item in statement.items()):
         if kind == "match":
@@ -177,7 +177,7 @@ _IPTABLES_FIELDS: Final = {
     "--sports": "sport",
 }
 _PLAIN_MATCHES: Final = ("tcp", "udp", "multiport", "conntrack", "state", "comment")
-"""The matches that test nothing without an option."""
+"""Match modules that match every packet unless given an option."""
 
 
 def iptables_chains(command: str, saved: str) -> Iterator[BaseChain]:
@@ -193,7 +193,7 @@ def iptables_chains(command: str, saved: str) -> Iterator[BaseChain]:
 
 
 def _iptables_rule(words: Sequence[str], chains: Mapping[str, object]) -> Iterator[Rule]:
-    """Yield the rule, unless its target decides nothing."""
+    """Convert the words of an iptables rule. Yield nothing if its target is non-terminating."""
     conditions: list[Condition] = []
     for before, option, value in zip(("", *words), words, words[1:], strict=False):
         if before == "--comment" or option == "--comment" or (option == "-m" and value in _PLAIN_MATCHES):

@@ -1,4 +1,4 @@
-"""`swarmnet status`: whether the swarm is well, in six lines."""
+"""`swarmnet status`: a short summary of the swarm's health."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from swarmnet.cli.output.durations import now_s, parse_duration_ns
 from swarmnet.cli.parsing.groups import Verb
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
-_AGAIN_S: Final = 0.5
-"""The pause between two looks: a watch would not tell whether a manager can be reached."""
+_POLL_INTERVAL_S: Final = 0.5
+"""Polling interval. A watch would not report whether managers are reachable."""
 
 
 @click.command(cls=Verb)
-@click.option("--wait", is_flag=True, help="Wait until all is well.")
+@click.option("--wait", is_flag=True, help="Wait until the swarm is healthy.")
 @click.option(
-    "--wait-duration", default="5m", metavar="TIME", show_default=True, help="Wait so long at most."
+    "--wait-duration", default="5m", metavar="TIME", show_default=True, help="Maximum time to wait."
 )
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def status(session: Session, *, wait: bool, wait_duration: str, format_: str) -> None:
-    """Tell whether the swarm is well: managers, workers, encryption, keys, services, certificates.
+    """Show the health of the swarm: managers, workers, encryption, keys, services and certificates.
 
-    Exit status 0 if it is, 2 if something is not, 1 if nobody answers.
+    The exit status is 0 if the swarm is healthy, 2 if it is not, and 1 if no manager responds.
 
     \b
     Example:
@@ -43,7 +45,7 @@ def status(session: Session, *, wait: bool, wait_duration: str, format_: str) ->
         except (Unavailable, OutcomeUnknown):
             if not wait or time.monotonic() > until:
                 raise
-        time.sleep(_AGAIN_S)
+        time.sleep(_POLL_INTERVAL_S)
     print_findings(findings, format_)
     if degraded(findings):
         raise SystemExit(DEGRADED)

@@ -1,4 +1,4 @@
-"""How a swarm is, judged from what its managers and nodes say. Nothing is asked here but in `read`."""
+"""Health checks of a swarm, computed from what managers and workers report. Only `read` does I/O."""
 
 from __future__ import annotations
 
@@ -21,19 +21,18 @@ from swarmnet.core.network.networks import OPEN_EGRESS, has_open_egress
 from swarmnet.core.text.timestamps import seconds
 
 CLOCK_SKEW_S: Final = 1.0
-"""How far clocks may differ: certificates of a joining node are valid at once, events are put in order by
-time."""
+"""Maximum clock offset. New certificates are valid immediately, and events are ordered by time."""
 SLOW_DISK_S: Final = 0.05
-"""How long a worker's disk may take. A worker keeps little; managers sync the journal before they answer, so
-more is felt at every change."""
+"""Maximum fsync latency of a worker's disk. Workers write little, so it is higher than for managers."""
 _LATE_RENEWAL: Final = 0.15
-"""The share of a certificate's life that is left when its renewal is late: nodes renew before a fifth is left
-(core/identity/certificates.py)."""
+"""Remaining fraction of a certificate's lifetime at which its renewal is overdue. Nodes renew before a fifth
+is left (core/identity/certificates.py).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    """What was read; without a leader only `raft` is."""
+    """The swarm's state, as input to the health checks. Without a leader, only `raft` is set."""
 
     raft: control.RaftStatus
     cluster: types.Cluster = field(default_factory=types.Cluster)
@@ -42,7 +41,7 @@ class Swarm:
     services: Sequence[control.ServiceView] = ()
     keys: Sequence[control.KeyView] = ()
     events: Sequence[types.Event] = ()
-    """The events of nodes."""
+    """Events of type node."""
 
     @property
     def workers(self) -> list[types.Node]:
@@ -53,7 +52,7 @@ class Swarm:
 
 
 def read(manager: Manager) -> Swarm:
-    """SwarmnetError when no manager answers."""
+    """Read the swarm's state. Raise SwarmnetError if no manager responds."""
     raft = manager.GetRaftStatus(control.GetRaftStatusRequest(disks=True))
     if not raft.leader_id:
         return Swarm(raft)
@@ -65,11 +64,11 @@ def read(manager: Manager) -> Swarm:
         manager.ListNetworks(everything).networks,
         manager.ListServices(everything).services,
         manager.ListKeys(control.ListKeysRequest()).keys,
-        list(_of_nodes(manager)),
+        list(_node_events(manager)),
     )
 
 
-def _of_nodes(manager: Manager) -> Iterator[types.Event]:
+def _node_events(manager: Manager) -> Iterator[types.Event]:
     request, more = control.EventsRequest(types=[types.EVENT_TYPE_NODE]), True
     while more:
         try:
@@ -82,7 +81,7 @@ def _of_nodes(manager: Manager) -> Iterator[types.Event]:
 
 
 def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
-    """Managers first; the rest is known only while one leads."""
+    """Yield the findings of `swarmnet status`. Without a leader, only those about managers are available."""
     yield quorum.managers(swarm.raft)
     yield from quorum.doubles(swarm.raft)
     yield from quorum.disks(swarm.raft)
@@ -93,7 +92,7 @@ def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
         yield _kernels(swarm)
         yield _keys(swarm, now_s)
         yield _services(swarm)
-        yield from _unanswered(swarm)
+        yield from _unserved_ports(swarm)
         yield _certificates(swarm, now_s)
         yield from _paths(swarm)
 
@@ -103,7 +102,7 @@ def versions(swarm: Swarm) -> Finding:
     version, nodes = swarm.cluster.cluster_version, [each.node for each in swarm.nodes]
     subject, text = "cluster version", format_version(version)
     if not version:
-        return Finding(subject, "none until a manager of 0.3.0 or later leads")
+        return Finding(subject, "not set until the leader runs 0.3.0 or later")
     fix = "Upgrade swarmnet on these hosts. Remove nodes that are gone: `swarmnet node rm NODE`."
     if refused := [node for node in nodes_below(nodes, version) if supported_version(node)]:
         names = first_few([describe_node(node) for node in refused])
@@ -115,12 +114,12 @@ def versions(swarm: Swarm) -> Finding:
     return Finding(subject, text)
 
 
-def way_out(swarm: Swarm) -> Finding:
-    """What tasks reach with their host's address."""
+def egress(swarm: Swarm) -> Finding:
+    """Report which destinations are blocked for tasks' egress, and the networks that are exempt."""
     opened = ", ".join(each.name for each in swarm.networks if has_open_egress(each.options))
-    but = f", but for those on {opened}" if opened else ""
-    refused = "tasks reach no link-local addresses and no ports of the swarm's daemons"
-    return Finding("way out", f"{refused}{but} (network option {OPEN_EGRESS})")
+    but = f", except on {opened}" if opened else ""
+    refused = "tasks cannot reach link-local addresses or the ports of swarmnet's daemons"
+    return Finding("way out", f"{refused}{but} (network option {OPEN_EGRESS})", renamed="egress")
 
 
 def key_exchange(swarm: Swarm) -> Finding:
@@ -138,21 +137,21 @@ def key_exchange(swarm: Swarm) -> Finding:
 
 
 def _paths(swarm: Swarm) -> Iterator[Finding]:
-    """What each node said last of the path to another one, if that is too narrow."""
+    """Yield a finding if the latest path MTU event between two nodes reports that large packets are lost."""
     last = {tuple(each.nodes): each.reason for each in swarm.events if each.action == "path"}
     narrow = [f"{swarm.hostname(nodes[0])}: {why}" for nodes, why in last.items() if "do not reach" in why]
     if narrow:
         more = f", and {len(narrow) - 1} more" if narrow[1:] else ""
-        fix = "`swarmnet events --filter event=path` has them all, with what to do."
+        fix = "Run `swarmnet events --filter event=path` to see all affected paths and their fixes."
         yield Finding("paths", narrow[0] + more, "warning", fix)
 
 
 def _taken_names(swarm: Swarm) -> Iterator[Finding]:
-    """Workers whose hostname another one has: cloned machines and hosts that join anew often do."""
+    """Yield a finding for duplicate worker hostnames, which are common after cloning or rejoining."""
     if taken := [each for each in swarm.workers if each.name_taken]:
         names = ", ".join(sorted({each.hostname for each in taken}))
-        message = f"several workers are called {names}: tasks constrained to a name go to the first of them"
-        fix = f"If the others may have them, too: `swarmnet node update --accept-name {taken[0].meta.id}`."
+        message = f"several workers are named {names}; tasks constrained to that name run only on the first"
+        fix = f"To allow the others too, run `swarmnet node update --accept-name {taken[0].meta.id}`."
         yield Finding("workers' names", message, "warning", fix)
 
 
@@ -164,55 +163,63 @@ def _workers(swarm: Swarm) -> Finding:
         and not worker.fenced
         and not worker.capabilities.unreachable
     ]
-    away = [f"{each.hostname} ({_why_away(each)})" for each in swarm.workers if each not in ready]
+    not_ready = [
+        f"{each.hostname} ({_not_ready_reason(each)})" for each in swarm.workers if each not in ready
+    ]
     count = f"{len(ready)} of {len(swarm.workers)} workers ready"
     noted = [f"{each.hostname}: {each.message}" for each in ready if each.message]
-    missing = [f"not: {', '.join(away)}"] if away else []
+    missing = [f"not ready: {', '.join(not_ready)}"] if not_ready else []
     wrong = "; ".join([count, *missing, *noted]) if missing or noted else ""
     if not swarm.workers:
-        wrong = "there are none, so nothing can run"
+        wrong = "there are no workers, so no tasks can run"
         return Finding(
-            "workers", wrong, "warning", "`swarmnet swarm join-token worker` tells how to add one."
+            "workers", wrong, "warning", "Run `swarmnet swarm join-token worker` to see how to add one."
         )
-    return judge("workers", count, wrong, _workers_help(swarm, [e for e in swarm.workers if e not in ready]))
+    return judge("workers", count, wrong, _workers_fix(swarm, [e for e in swarm.workers if e not in ready]))
 
 
-def _workers_help(swarm: Swarm, away: Sequence[types.Node]) -> str:
-    """The first remedy that is of use. Nobody is told to give up a worker whose tasks only wait to be
-    confirmed."""
-    if waiting := [each.hostname for each in away if each.unconfirmed]:
+def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
+    """Return the first applicable fix for workers that are not ready.
+
+    Removing a worker is suggested only if none is merely waiting for confirmation or a manager's address.
+    """
+    if waiting := [each.hostname for each in not_ready if each.unconfirmed]:
         confirm = f"`swarmnet node update --availability active {waiting[0]}`"
-        return f"{confirm}, and so for each that was not removed since the backup."
-    if stranded := [each.hostname for each in away if each.stranded]:
+        return f"Run {confirm}, and likewise for each worker that was not removed since the backup."
+    if stranded := [each.hostname for each in not_ready if each.stranded]:
         limit_s = seconds(swarm.cluster.reconnect_limit) or RECONNECT_LIMIT_S
         return (
-            f"On {' and '.join(stranded)}: `swarmnet swarm reconnect ADDRESS`, with that of any manager. "
-            f"Their tasks run on for {limit_s / 60:g} min; `swarmnet swarm update --reconnect-limit TIME` "
+            f"On {' and '.join(stranded)}, run `swarmnet swarm reconnect ADDRESS` with any manager's "
+            "address. "
+            f"Their tasks keep running for {limit_s / 60:g} min; `swarmnet swarm update --reconnect-limit "
+            "TIME` "
             "changes that."
         )
-    if away:
-        return "Run `swarmnet info` on that host; `swarmnet node rm` gives up one that is gone for good."
-    return "Do what it says. A minute later the message goes."
+    if not_ready:
+        return (
+            "Run `swarmnet info` on that host. If it is permanently lost, remove it with `swarmnet node rm`."
+        )
+    return "Follow the message's advice. The message clears a minute after the cause does."
 
 
 def _full_disks(swarm: Swarm) -> Iterator[Finding]:
-    """A finding only if a worker says that its disk is nearly full."""
-    told = {each.hostname: each.capabilities.disk_low for each in swarm.workers}
-    low = [f"{name}: {trouble}" for name, trouble in told.items() if trouble]
+    """Yield a finding if a worker reports that its disk is nearly full."""
+    reported = {each.hostname: each.capabilities.disk_low for each in swarm.workers}
+    low = [f"{name}: {warning}" for name, warning in reported.items() if warning]
     if low:
-        fix = "Make room there: without any, new tasks are rejected; those that run go on."
+        fix = "Free up space on that host. On a full disk, new tasks are rejected; running ones continue."
         yield Finding("workers' disks", "; ".join(low), "warning", fix)
 
 
-def _why_away(node: types.Node) -> str:
+def _not_ready_reason(node: types.Node) -> str:
     if node.unconfirmed:
-        return "waits for your word since the restore"
+        return "awaiting confirmation after a restore"
     why = node.message or node.capabilities.unreachable or "down"
-    return "fenced: too late with a key" if node.fenced else why
+    return "fenced: missed a key rotation deadline" if node.fenced else why
 
 
 def _kernels(swarm: Swarm) -> Finding:
-    """How many workers can encrypt. That one cannot matters once there is something to encrypt."""
+    """Report how many workers support ESP. Missing support is a warning only if a network is encrypted."""
     encrypted = sum(each.encrypted for each in swarm.networks)
     ready = [each for each in swarm.workers if each.state == types.NODE_STATE_READY]
     lacking = [each for each in ready if not each.capabilities.esp]
@@ -223,21 +230,24 @@ def _kernels(swarm: Swarm) -> Finding:
     why, _, remedy = lacking[0].capabilities.esp_reason.partition("\n")
     names = ", ".join(each.hostname for each in lacking)
     return Finding(
-        "encryption", f"{count}; not {names}: {why}", "warning", remedy or "`swarmnet doctor` there."
+        "encryption",
+        f"{count}; no ESP on {names}: {why}",
+        "warning",
+        remedy or "Run `swarmnet doctor` on that host.",
     )
 
 
 def _keys(swarm: Swarm, now_s: float) -> Finding:
-    moving = [each for each in swarm.keys if each.scope.phase != types.ROTATION_PHASE_STABLE]
+    rotating = [each for each in swarm.keys if each.scope.phase != types.ROTATION_PHASE_STABLE]
     timed = [each.scope.due_at for each in swarm.keys if each.scope.due_at.seconds]
-    if moving:
-        late = sorted({swarm.hostname(node) for each in moving for node in each.waiting_for})
-        message = f"{len(moving)} of {len(swarm.keys)} are being rotated"
+    if rotating:
+        late = sorted({swarm.hostname(node) for each in rotating for node in each.waiting_for})
+        message = f"{len(rotating)} of {len(swarm.keys)} are being rotated"
         wrong = f"{message}, waiting for {', '.join(late)}" if late else ""
-        fix = "Wait, or look at `swarmnet key ls`: whoever misses the deadline is fenced."
+        fix = "Wait, or check `swarmnet key ls`. Nodes that miss the deadline are fenced."
         return judge("keys", message, wrong, fix, "warning")
     first = min(timed, key=seconds, default=None)
-    next_ = f", the next rotation {until(first, now_s)}" if first is not None else ""
+    next_ = f", next rotation {until(first, now_s)}" if first is not None else ""
     return Finding("keys", f"{counted(len(swarm.keys), 'scope')}, each with one key{next_}")
 
 
@@ -245,24 +255,27 @@ def _services(swarm: Swarm) -> Finding:
     short = [each for each in swarm.services if each.running < each.desired]
     running = sum(each.running for each in swarm.services)
     desired = sum(each.desired for each in swarm.services)
-    count = f"{running} of {desired} tasks of {counted(len(swarm.services), 'service')} run"
+    count = f"{running} of {desired} tasks of {counted(len(swarm.services), 'service')} are running"
     names = ", ".join(f"{each.service.spec.name} {each.running}/{each.desired}" for each in short)
-    fix = f"`swarmnet service ps {short[0].service.spec.name}` tells why." if short else ""
+    fix = f"Run `swarmnet service ps {short[0].service.spec.name}` to see why." if short else ""
     return judge("services", count, f"{count}: {names}" if short else "", fix)
 
 
-def _unanswered(swarm: Swarm) -> Iterator[Finding]:
-    """Published ports that no task listens on, as their nodes say."""
-    said = [(view.service.spec.name, hint) for view in swarm.services for hint in view.hints]
-    if said:
-        name, hint = said[0]
-        more = f", and {len(said) - 1} more" if said[1:] else ""
-        fix = f"`swarmnet service ps {name}` names the tasks, `swarmnet service logs {name}` has their words."
+def _unserved_ports(swarm: Swarm) -> Iterator[Finding]:
+    """Yield a hint if nodes report published ports on which no task listens."""
+    hints = [(view.service.spec.name, hint) for view in swarm.services for hint in view.hints]
+    if hints:
+        name, hint = hints[0]
+        more = f", and {len(hints) - 1} more" if hints[1:] else ""
+        fix = (
+            f"Run `swarmnet service ps {name}` to see the tasks, and `swarmnet service logs {name}` for "
+            "their output."
+        )
         yield Finding("ports", f"{name}: {hint}{more}", fix=fix)
 
 
 def _certificates(swarm: Swarm, now_s: float) -> Finding:
-    """Whether nodes that are up have renewed their certificates in time; whoever is down cannot renew."""
+    """Check that nodes have renewed their certificates in time. Nodes that are down are skipped."""
     lifetime_s = seconds(swarm.cluster.certificate_lifetime) or 90 * 86400
     left = {
         view.node.hostname: seconds(view.node.certificate_expires_at) - now_s
@@ -272,13 +285,13 @@ def _certificates(swarm: Swarm, now_s: float) -> Finding:
     late = [name for name, left_s in left.items() if left_s < lifetime_s * _LATE_RENEWAL]
     first = human_duration(max(min(left.values(), default=lifetime_s), 0)).lower()
     message = f"none expires within {first}"
-    fix = "They are renewed by themselves: the log of that node's daemon says what keeps it."
+    fix = "Renewal is automatic. Check the log of that node's daemon for the cause."
     wrong = f"not renewed in time: {', '.join(late)}; the first expires in {first}" if late else ""
     return judge("certificates", message, wrong, fix)
 
 
 def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
-    """The findings from the workers' own answers."""
+    """Yield findings about clocks, disks, versions and gossip from the workers' health reports."""
     answered = [each for each in health.nodes if not each.error]
     skewed = [
         f"{node.hostname} {seconds(node.clock_ahead):+.1f} s"
@@ -288,7 +301,7 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
     yield judge(
         "clocks",
         f"{len(answered)} workers' clocks agree with the leader's",
-        f"not as the leader's: {', '.join(skewed)}" if skewed else "",
+        f"offset from the leader's clock: {', '.join(skewed)}" if skewed else "",
         "Run a time service (chrony, systemd-timesyncd) on every host.",
     )
     slow = [
@@ -298,7 +311,7 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
     ]
     yield judge(
         "workers' disks",
-        f"a write is safe within {max((seconds(e.disk_sync) for e in answered), default=0) * 1000:.1f} ms",
+        f"fsync takes at most {max((seconds(e.disk_sync) for e in answered), default=0) * 1000:.1f} ms",
         f"slow to sync: {', '.join(slow)}" if slow else "",
         "Give the state directory a faster disk, or find out what keeps it busy.",
         "warning",
@@ -307,18 +320,20 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
     yield judge(
         "releases",
         f"all workers run {', '.join(releases) or 'none'}",
-        f"workers run several: {', '.join(releases)}" if len(releases) > 1 else "",
-        "Go on with the upgrade: `swarmnet members --format '{{.Node}} {{.Version}}'` tells who is left.",
+        f"workers run different versions: {', '.join(releases)}" if len(releases) > 1 else "",
+        "Finish the upgrade. `swarmnet members --format '{{.Node}} {{.Version}}'` lists the versions.",
         "warning",
     )
     alive = {each.node_id for each in answered}
-    apart = [
-        f"{node.hostname} of {seen.node_id}"
+    disconnected = [
+        f"{node.hostname} to {seen.node_id}"
         for node in answered
         for seen in node.members
         if seen.node_id in alive and seen.state not in ("alive", "suspect")
     ]
-    blind = [each.hostname for each in answered if len(alive - {seen.node_id for seen in each.members})]
-    wrong = f"not heard of each other: {', '.join([*apart, *blind])}" if apart or blind else ""
+    incomplete = [each.hostname for each in answered if len(alive - {seen.node_id for seen in each.members})]
+    wrong = (
+        f"no gossip contact: {', '.join([*disconnected, *incomplete])}" if disconnected or incomplete else ""
+    )
     fix = "Open port 7946, TCP and UDP, between all workers."
-    yield judge("gossip", f"all {len(answered)} workers hear of each other", wrong, fix)
+    yield judge("gossip", f"all {len(answered)} workers see each other", wrong, fix)

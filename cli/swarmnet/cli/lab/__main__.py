@@ -1,4 +1,4 @@
-"""`python -m swarmnet.cli.lab` is `swarmnet lab`."""
+"""Entry point for `python -m swarmnet.cli.lab`, which is equivalent to `swarmnet lab`."""
 
 from swarmnet.cli.lab.commands import lab
 

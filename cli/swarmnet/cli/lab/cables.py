@@ -1,4 +1,4 @@
-"""Cables of a lab's hosts: one without a cable answers nothing, not even with a refusal."""
+"""Disconnection of lab hosts from the underlay. A disconnected host drops all packets silently."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def connect(lab: Lab, host: str) -> None:
 
 
 def _switch(lab: Lab, host: str, *port: str) -> None:
-    """Sets a host's port at the underlay's bridge, in the network of the lab's first process."""
+    """Run `ip link set` on a host's bridge port, in the lab's root network namespace."""
     first = "" if lab.is_inside() else (lab.folder / "root.pid").read_text().strip()
     there = ["nsenter", f"--net=/proc/{first}/ns/net"] if first else []
     subprocess.run([*there, "ip", "link", "set", lab.host(host).name, *port], check=True)

@@ -1,4 +1,4 @@
-"""Makes one swarm of a lab's daemons: init, join by tokens, wait until all nodes are ready."""
+"""Formation of a swarm from a lab's daemons: init, join, and wait until all nodes are ready."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 READY_TIMEOUT_S: Final = 300.0
 _FIRST_PAUSE_S: Final = 0.01
 _LONGEST_PAUSE_S: Final = 0.2
-_JOINING_AT_ONCE: Final = 3
-"""All hosts share one machine's CPUs: ten joins at once would each take longer than a daemon waits."""
+_MAX_CONCURRENT_JOINS: Final = 3
+"""Maximum concurrent joins. The hosts share one machine's CPUs, so ten at once would time out."""
 
 ResultT = TypeVar("ResultT")
 
 
 def form(lab: Lab, *, join: bool, report: Callable[[str], None]) -> None:
-    """One swarm of all daemons; without `join`, only until each daemon answers."""
+    """Wait until all daemons respond and then, if `join` is set, form a swarm of them."""
     asyncio.run(_form(lab, join, report))
 
 
 async def _form(lab: Lab, join: bool, report: Callable[[str], None]) -> None:
     managers, workers = lab.of_kind("manager"), lab.of_kind("worker")
     started = time.monotonic()
-    for host in (*managers, *workers):  # in turn: the time for each begins when the one before it answers
+    for host in (*managers, *workers):  # sequentially, so that each gets the full timeout
         await answers(lab, host)
     daemons = f"{counted(len(managers), 'manager')} and {counted(len(workers), 'worker')}"
     report(f"{daemons} started in {_since(started)}")
@@ -48,18 +48,18 @@ async def _form(lab: Lab, join: bool, report: Callable[[str], None]) -> None:
     tokens = await join_tokens(lab, managers[0])
     for host in managers[1:]:
         await join_host(lab, host, tokens.manager, tokens.manager_address)
-    turn = asyncio.Semaphore(_JOINING_AT_ONCE)
+    turn = asyncio.Semaphore(_MAX_CONCURRENT_JOINS)
     await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens) for host in workers))
     await all_ready(lab, managers[0], len(managers) + len(workers))
     on_a_host = f"`swarmnet lab exec {managers[0].name} -- COMMAND`"
-    report(f"one swarm of them, ready, after {_since(started)}; on one of its hosts: {on_a_host}")
-    report("in a browser on this machine: `swarmnet dashboard`")
+    report(f"swarm ready after {_since(started)}; run a command on a host with {on_a_host}")
+    report("for a web view, run `swarmnet dashboard`")
 
 
 async def answers(lab: Lab, host: Host) -> local_pb2.LocalInfo:
-    """Waits until the host's daemon answers on its socket."""
+    """Wait until the host's daemon responds, and return its info."""
 
-    async def ask() -> local_pb2.LocalInfo | None:
+    async def attempt() -> local_pb2.LocalInfo | None:
         if not lab.socket(host).exists():
             return None
         try:
@@ -69,39 +69,43 @@ async def answers(lab: Lab, host: Host) -> local_pb2.LocalInfo:
             return None
 
     log = lab.logs / f"{host.name}.log"
-    return await _until(ask, f"swarmnet-{host.kind} on {host.name} does not answer", f"see {log}")
+    return await _poll(attempt, f"swarmnet-{host.kind} on {host.name} does not answer", f"see {log}")
 
 
 async def init(lab: Lab, host: Host) -> None:
     request = local_pb2.InitRequest()
-    await _enter(lab, host, lambda local: local.Init(request, timeout=READY_TIMEOUT_S), "make a swarm")
+    await _enter_swarm(lab, host, lambda local: local.Init(request, timeout=READY_TIMEOUT_S), "make a swarm")
 
 
 async def join_host(lab: Lab, host: Host, token: str, address: str) -> None:
     request = local_pb2.JoinRequest(token=token, addresses=[address])
-    await _enter(lab, host, lambda local: local.Join(request, timeout=READY_TIMEOUT_S), "join the swarm")
+    await _enter_swarm(
+        lab, host, lambda local: local.Join(request, timeout=READY_TIMEOUT_S), "join the swarm"
+    )
 
 
-async def _enter(
+async def _enter_swarm(
     lab: Lab, host: Host, call: Callable[[LocalAsyncStub], Awaitable[object]], what: str
 ) -> None:
-    async def ask() -> bool | None:
+    async def attempt() -> bool | None:
         if (state := (await answers(lab, host)).state) != "inactive":
-            return state == "active" or None  # an earlier request is carried out, and its answer was lost
+            return state == "active" or None  # an earlier request took effect, but its response was lost
         async with _channel(lab, host) as channel:
-            return None if await _answer(call(LocalStub(channel))) is None else True
+            return None if await _result_or_none(call(LocalStub(channel))) is None else True
 
-    await _until(ask, f"{host.name} cannot {what}", f"see {lab.logs / host.name}.log")
+    await _poll(attempt, f"{host.name} cannot {what}", f"see {lab.logs / host.name}.log")
 
 
 async def join_tokens(lab: Lab, host: Host) -> control_pb2.GetJoinTokensResponse:
     async with _channel(lab, host) as channel:
         control = ControlStub(channel)
 
-        async def ask() -> control_pb2.GetJoinTokensResponse | None:
-            return await _answer(control.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=30))
+        async def attempt() -> control_pb2.GetJoinTokensResponse | None:
+            return await _result_or_none(
+                control.GetJoinTokens(control_pb2.GetJoinTokensRequest(), timeout=30)
+            )
 
-        return await _until(ask, f"{host.name} tells no join tokens", f"see {lab.logs / host.name}.log")
+        return await _poll(attempt, f"{host.name} returned no join tokens", f"see {lab.logs / host.name}.log")
 
 
 async def _join_in_turn(
@@ -112,16 +116,18 @@ async def _join_in_turn(
 
 
 async def all_ready(lab: Lab, host: Host, count: int) -> None:
-    """Waits until the managers call `count` nodes ready."""
+    """Wait until the managers report `count` nodes as ready."""
     async with _channel(lab, host) as channel:
 
-        async def ask() -> bool | None:
-            answer = await _answer(ControlStub(channel).ListNodes(control_pb2.ListNodesRequest(), timeout=30))
+        async def attempt() -> bool | None:
+            answer = await _result_or_none(
+                ControlStub(channel).ListNodes(control_pb2.ListNodesRequest(), timeout=30)
+            )
             nodes = answer.nodes if answer else ()
             ready = sum(each.node.state == types_pb2.NODE_STATE_READY for each in nodes)
             return True if ready >= count else None
 
-        await _until(ask, f"not all {count} nodes became ready", f"see `swarmnet node ls` and {lab.logs}")
+        await _poll(attempt, f"not all {count} nodes became ready", f"see `swarmnet node ls` and {lab.logs}")
 
 
 def _channel(lab: Lab, host: Host) -> grpc.aio.Channel:
@@ -129,21 +135,23 @@ def _channel(lab: Lab, host: Host) -> grpc.aio.Channel:
     return grpc.aio.insecure_channel(f"unix://{lab.socket(host)}", options=options)
 
 
-async def _answer(call: Awaitable[ResultT]) -> ResultT | None:
-    """The answer; None if nobody could answer, and is to be asked again: the managers may have hardly any CPU
-    time, and elect another leader meanwhile."""
+async def _result_or_none(call: Awaitable[ResultT]) -> ResultT | None:
+    """Return the call's result, or None if it failed transiently and should be retried.
+
+    Managers that are starved of CPU may elect a new leader during the call.
+    """
     try:
         return await call
     except grpc.aio.AioRpcError as error:
-        meant = status.error_in(error.trailing_metadata())
-        if meant is None or isinstance(meant, (Unavailable, DeadlineExceeded)):
+        cause = status.error_in(error.trailing_metadata())
+        if cause is None or isinstance(cause, (Unavailable, DeadlineExceeded)):
             return None
-        raise meant from None
+        raise cause from None
 
 
-async def _until(ask: Callable[[], Awaitable[ResultT | None]], failure: str, hint: str) -> ResultT:
+async def _poll(attempt: Callable[[], Awaitable[ResultT | None]], failure: str, hint: str) -> ResultT:
     deadline, pause_s = time.monotonic() + READY_TIMEOUT_S, _FIRST_PAUSE_S
-    while (result := await ask()) is None:
+    while (result := await attempt()) is None:
         if time.monotonic() > deadline:
             raise Unavailable(f"{failure} after {READY_TIMEOUT_S:.0f} s", hint=hint)
         await asyncio.sleep(pause_s)

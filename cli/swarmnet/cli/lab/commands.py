@@ -1,4 +1,4 @@
-"""`swarmnet lab`: a swarm of hosts on this machine, each in network namespaces of its own."""
+"""`swarmnet lab`: a test swarm on one machine, with network namespaces as hosts."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ _KERNEL_OPTION: Final = click.option(
     type=click.Choice(["auto", "host", "uml"]),
     default="auto",
     show_default=True,
-    help="auto: the running kernel where it has ESP, else user-mode-linux.",
+    help="Kernel to use. auto: the running kernel if it supports ESP, otherwise user-mode-linux.",
 )
 _LAB_OPTIONS: Final = (
     click.option("--managers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--workers", type=click.IntRange(0), default=3, show_default=True),
     click.option("--host", "hosts", multiple=True, metavar="NAME", help="Add a host without daemons."),
     _KERNEL_OPTION,
-    click.option("--no-join", is_flag=True, help="Start the daemons, but make no swarm of them."),
+    click.option("--no-join", is_flag=True, help="Start the daemons without forming a swarm."),
     click.option("--both", is_flag=True,
                  help="Start both daemons on every host, so that nodes can be promoted and demoted."),
     click.option("--like", "likes", multiple=True, metavar="[HOST=]SYSTEM",
-                 help=f"Have on all hosts, or on HOST, what many have: {', '.join(PROFILES)}."),
+                 help=f"Emulate other software on all hosts, or on HOST: {', '.join(PROFILES)}."),
     click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
                  help="Keep the daemons' logs here (default: a new folder, kept if the command fails)."),
 )  # fmt: skip
@@ -49,7 +49,7 @@ def _lab_options(command: CommandT) -> CommandT:
 
 @click.group(cls=Noun)
 def lab() -> None:
-    """A swarm on this machine: hosts are network namespaces on one underlay.
+    """Run a test swarm on this machine, with network namespaces as hosts.
 
     \b
     Example:
@@ -61,10 +61,10 @@ def lab() -> None:
 @_lab_options
 @click.argument("command", nargs=-1, required=True)
 def run(command: tuple[str, ...], **options: Any) -> None:
-    """Build a lab, run COMMAND in it, and return its exit status; nothing of the lab stays.
+    """Start a lab, run COMMAND in it, remove the lab, and exit with COMMAND's status.
 
-    COMMAND finds the swarm by SWARMNET_HOST. It runs beside the underlay's bridge: 10.133.0.1 of
-    10.133.0.0/24, with managers from .11, workers from .21, other hosts from .31.
+    COMMAND reaches the swarm through SWARMNET_HOST. It runs on the underlay bridge, at 10.133.0.1/24.
+    Managers have addresses from .11, workers from .21 and other hosts from .31.
 
     \b
     Example:
@@ -76,7 +76,7 @@ def run(command: tuple[str, ...], **options: Any) -> None:
 @lab.command()
 @_lab_options
 def shell(**options: Any) -> None:
-    """Build a lab and open a prompt in it.
+    """Start a lab and open a shell in it.
 
     \b
     Example:
@@ -96,7 +96,7 @@ def shell(**options: Any) -> None:
 def exec_(host: str, command: tuple[str, ...]) -> None:
     """Run COMMAND on one host of the lab.
 
-    SWARMNET_LAB names the lab; `lab shell` and `lab run` set it.
+    SWARMNET_LAB selects the lab. `lab shell` and `lab run` set it.
 
     \b
     Example:
@@ -104,7 +104,7 @@ def exec_(host: str, command: tuple[str, ...]) -> None:
     """
     here = Lab.load()
     entered = here.entered(here.host(host), command)
-    os.environ.pop("SWARMNET_HOST", None)  # a host has managers of its own, or none
+    os.environ.pop("SWARMNET_HOST", None)  # as on a real host, use only the local manager
     os.environ["SWARMNET_CONTEXT"] = "default"
     os.execvp(entered[0], entered)  # noqa: S606  no shell wanted
 
@@ -112,9 +112,9 @@ def exec_(host: str, command: tuple[str, ...]) -> None:
 @lab.command()
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
 def disconnect(hosts: tuple[str, ...]) -> None:
-    """Pull the network cables of hosts of the lab.
+    """Disconnect hosts from the lab's network.
 
-    They answer nothing any more, not even with a refusal.
+    Their packets are dropped silently, as if the cable were unplugged.
 
     \b
     Example:
@@ -128,7 +128,7 @@ def disconnect(hosts: tuple[str, ...]) -> None:
 @lab.command()
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
 def connect(hosts: tuple[str, ...]) -> None:
-    """Plug the network cables of hosts in again.
+    """Reconnect hosts to the lab's network.
 
     \b
     Example:
@@ -143,7 +143,7 @@ def connect(hosts: tuple[str, ...]) -> None:
 @_KERNEL_OPTION
 @click.argument("command", nargs=-1, required=True)
 def kernel(kernel: str, command: tuple[str, ...]) -> None:
-    """Run COMMAND in a kernel that has ESP, on the same files, and return its exit status."""
+    """Run COMMAND under a kernel with ESP support, on the same file system, and exit with its status."""
     if kernels.choose(cast("kernels.Kernel", kernel)) == "uml":
         sys.exit(uml.run(command))
     os.execvp(command[0], command)  # noqa: S606  no shell wanted
@@ -164,22 +164,22 @@ def _run(
     chosen = kernels.choose(cast("kernels.Kernel", kernel))
 
     def start(folder: Path) -> int:
-        wanted = runner.Wanted(
+        config = runner.Wanted(
             managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes
         )
         if chosen == "host":
-            return runner.run(wanted, command, lambda text: click.echo(f"lab: {text}", err=True))
-        return uml.run([*_again(wanted), "--", *command])
+            return runner.run(config, command, lambda text: click.echo(f"lab: {text}", err=True))
+        return uml.run([*_uml_command(config), "--", *command])
 
     return runner.with_logs(logs, start)
 
 
-def _again(wanted: runner.Wanted) -> list[str]:
-    """The command that asks for the same lab in the other kernel."""
+def _uml_command(config: runner.Wanted) -> list[str]:
+    """Return the command line that starts the same lab inside user-mode-linux."""
     argv = [sys.executable, "-m", "swarmnet.cli.lab", "run", "--kernel", "host"]
-    argv += ["--managers", str(wanted.managers), "--workers", str(wanted.workers)]
-    argv += [part for name in wanted.bare for part in ("--host", name)]
-    argv += [] if wanted.join else ["--no-join"]
-    argv += ["--both"] if wanted.both else []
-    argv += [part for each in wanted.likes for part in ("--like", each)]
-    return [*argv, "--logs", str(wanted.logs)]
+    argv += ["--managers", str(config.managers), "--workers", str(config.workers)]
+    argv += [part for name in config.bare for part in ("--host", name)]
+    argv += [] if config.join else ["--no-join"]
+    argv += ["--both"] if config.both else []
+    argv += [part for each in config.likes for part in ("--like", each)]
+    return [*argv, "--logs", str(config.logs)]

@@ -1,7 +1,7 @@
-"""A lab's part of this machine's control groups, so that tasks can have limits in it.
+"""A cgroup subtree for each lab and host, so that tasks in a lab can have resource limits.
 
-The group /sys/fs/cgroup/CONTROLLER/LAB/HOST is that host's own /sys/fs/cgroup/CONTROLLER. Version 2 has
-one tree for all controllers, in /sys/fs/cgroup itself or beside those of version 1.
+Each host sees /sys/fs/cgroup/CONTROLLER/LAB/HOST as its /sys/fs/cgroup/CONTROLLER. cgroup v2 has one tree for
+all controllers, either at /sys/fs/cgroup or next to the v1 trees.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _LIMITING: Final = ("cpu", "memory", "pids")
 
 @contextmanager
 def own(lab: str, root: Path = ROOT) -> Generator[None]:
-    """The lab's groups are gone at the end, and first those of labs that were killed: nobody locks them."""
+    """Create and lock the lab's cgroups for the block. First remove unlocked ones left by killed labs."""
     with ExitStack() as held:
         for tree in _trees(root):
             with _locked(tree):
@@ -38,7 +38,7 @@ def own(lab: str, root: Path = ROOT) -> Generator[None]:
 
 @contextmanager
 def _locked(group: Path, how: int = fcntl.LOCK_EX) -> Generator[None]:
-    """Until the end of this block, or of all processes that are in it."""
+    """Hold a lock on the cgroup until the block ends, or until all processes that share it have exited."""
     descriptor = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, how)
@@ -48,13 +48,13 @@ def _locked(group: Path, how: int = fcntl.LOCK_EX) -> Generator[None]:
 
 
 def _remove_abandoned(group: Path) -> None:
-    """Nothing if its lab runs, or takes it away itself at this moment."""
+    """Remove a lab's cgroup unless the lab is still running or is removing it itself."""
     with suppress(BlockingIOError, FileNotFoundError), _locked(group, fcntl.LOCK_EX | fcntl.LOCK_NB):
         _remove(group)
 
 
 def mount_sys(name: str) -> None:
-    """A /sys of this network namespace, whose control groups are the group `name` of the present ones."""
+    """Mount a new /sys for this network namespace, with the child cgroup `name` as its cgroup root."""
     with ExitStack() as until_mounted:
         groups = {tree: _group(tree, name) for tree in _trees(ROOT)}
         opened = {tree: os.open(group, os.O_PATH | os.O_CLOEXEC) for tree, group in groups.items()}
@@ -69,15 +69,15 @@ def mount_sys(name: str) -> None:
 
 
 def _trees(root: Path) -> Iterator[Path]:
-    """The trees of control groups that can be written. A container may have none."""
+    """Yield the writable cgroup hierarchies. A container may have none."""
     trees = [root] if (root / "cgroup.controllers").exists() else [root / name for name in _TREES]
     yield from (tree for tree in trees if (tree / "cgroup.procs").exists() and os.access(tree, os.W_OK))
 
 
 def _group(tree: Path, name: str) -> Path:
-    """Made if it is not there, with the controllers that limit tasks where version 2 has them."""
+    """Create the child cgroup `name` if needed, enabling the cgroup v2 limit controllers, and return it."""
     for controller in _LIMITING:
-        with suppress(OSError):  # of version 1, or not in this tree
+        with suppress(OSError):  # cgroup v1, or the controller is unavailable
             (tree / "cgroup.subtree_control").write_text(f"+{controller}")
     group = tree / name
     group.mkdir(exist_ok=True)
@@ -85,7 +85,7 @@ def _group(tree: Path, name: str) -> Path:
 
 
 def _remove(group: Path) -> None:
-    """With the groups in it, which have no processes any more."""
+    """Remove an empty cgroup and its descendants."""
     for folder, _, _ in os.walk(group, topdown=False):
         with suppress(OSError):
             Path(folder).rmdir()

@@ -1,9 +1,9 @@
-"""Hosts as namespaces: network, mounts and name of their own, held by a process that does nothing else.
+"""Lab hosts: each is a set of network, mount and UTS namespaces held open by an idle process.
 
-underlay 10.133.0.1/24 (bridge, in the lab's first network namespace)
-  ├── m1 .11   m2 .12 …      eth0 of each manager's host
+underlay 10.133.0.1/24 (a bridge in the lab's root network namespace)
+  ├── m1 .11   m2 .12 …      managers
   ├── w1 .21   w2 .22 …      workers
-  └── .31 …                  bare hosts: an attacker, a host that is to join later
+  └── .31 …                  bare hosts, such as an attacker or a host that joins later
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MAX_BARE: Final = 200
 
 
 class Site(NamedTuple):
-    """A host to be made."""
+    """The plan for a host that has not been created yet."""
 
     name: str
     kind: Kind
@@ -36,7 +36,7 @@ class Site(NamedTuple):
 
 
 def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[Site, ...]:
-    """The hosts of a lab. InvalidArgument for too many, or a name taken twice."""
+    """Assign names and addresses to a lab's hosts. Raise InvalidArgument for too many hosts or a bad name."""
     if not (0 <= managers <= MAX_OF_A_KIND and 0 <= workers <= MAX_OF_A_KIND and len(bare) <= MAX_BARE):
         raise InvalidArgument(f"a lab has at most {MAX_OF_A_KIND} managers and {MAX_OF_A_KIND} workers")
     named: list[tuple[Kind, list[str]]] = [
@@ -57,42 +57,42 @@ def _check_names(names: Sequence[str]) -> None:
     for name in names:
         if not name.isalnum() or len(name) > 12 or name == UNDERLAY or names.count(name) > 1:
             raise InvalidArgument(
-                f"host name {name!r} is taken or not a name",
-                hint="1 to 12 letters and digits, each name once; m1… and w1… are the managers and workers",
+                f"invalid or duplicate host name {name!r}",
+                hint="Use 1 to 12 letters and digits. m1… and w1… are reserved for managers and workers.",
             )
 
 
 def make(sites: Sequence[Site], folder: Path) -> tuple[Host, ...]:
-    """Makes the hosts, connects them, and returns when all of them are up."""
+    """Create the hosts, connect them to the underlay, and return them once they are up."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
     linux.mount(folder / "etc-hosts", "/etc/hosts", flags=linux.MS_BIND)
-    hosts = tuple(Host(*site, pid=_hold(site.name)) for site in sites)
+    hosts = tuple(Host(*site, pid=_start_holder(site.name)) for site in sites)
     _connect(hosts)
     return hosts
 
 
-def _hold(name: str) -> int:
-    """The process that is the host: it makes the namespaces, says so, and waits for its death."""
+def _start_holder(name: str) -> int:
+    """Fork the process that creates and holds a host's namespaces, and return its PID once they exist."""
     folder = HOSTS / name
     for each in (folder / "run", folder / "state"):
         each.mkdir(parents=True, mode=0o700)
-    ready, say = os.pipe()
+    ready, status_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(ready)
-        _be_host(name, folder, say)
-    os.close(say)
+        _run_holder(name, folder, status_fd)
+    os.close(status_fd)
     with os.fdopen(ready, "rb") as pipe:
         if answer := pipe.read().decode():
-            raise OSError(f"host {name} could not be made: {answer}")
+            raise OSError(f"cannot create host {name}: {answer}")
     handle = Path("/run/netns", name)
     handle.touch()
     linux.mount(f"/proc/{pid}/ns/net", handle, flags=linux.MS_BIND)
     return pid
 
 
-def _be_host(name: str, folder: Path, say: int) -> NoReturn:
+def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
     try:
         linux.die_with_parent()
         os.setsid()
@@ -104,9 +104,9 @@ def _be_host(name: str, folder: Path, say: int) -> NoReturn:
             target.mkdir(parents=True, exist_ok=True)
             linux.mount(source, target, flags=linux.MS_BIND)
     except OSError as error:
-        os.write(say, str(error).encode())
+        os.write(status_fd, str(error).encode())
         os._exit(1)
-    os.close(say)
+    os.close(status_fd)
     while True:
         signal.pause()
 

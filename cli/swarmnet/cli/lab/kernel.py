@@ -1,4 +1,4 @@
-"""Which kernel a lab needs, and whether the running one will do."""
+"""Selection of the kernel for a lab: the running one, or user-mode-linux."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _PROBE: Final = (
 
 
 def has_esp() -> bool:
-    """Whether this kernel does AES-GCM ESP: tried, by adding an SA in a network namespace of its own."""
+    """Report whether this kernel supports AES-GCM ESP, by adding an SA in a temporary network namespace."""
     return subprocess.run(_PROBE, capture_output=True, check=False).returncode == 0
 
 
 def choose(kernel: Kernel) -> Literal["host", "uml"]:
-    """`auto` is the running kernel where it has ESP, else user-mode-linux."""
+    """Resolve the --kernel option. `auto` is the running kernel if it has ESP, or else user-mode-linux."""
     require_root()
     programs.require()
     if kernel == "host" or (kernel == "auto" and has_esp()):
@@ -41,4 +41,6 @@ def choose(kernel: Kernel) -> Literal["host", "uml"]:
 
 def require_root() -> None:
     if os.geteuid() != 0:
-        raise NotSupportedHere("a lab makes network namespaces, which takes root", hint="run it with sudo")
+        raise NotSupportedHere(
+            "a lab needs root to create network namespaces", hint="Run the command with sudo."
+        )

@@ -1,4 +1,4 @@
-"""The few Linux calls that Python 3.11 lacks: namespaces, mounts, and dying with one's parent.
+"""Linux system calls that Python 3.11 lacks: namespaces, mounts and the parent-death signal.
 
 Each raises OSError with the kernel's errno. Constants: <sched.h>, <sys/mount.h>, <sys/prctl.h>.
 """
@@ -28,12 +28,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def unshare(flags: int) -> None:
-    """Moves this process (for CLONE_NEWPID: its next children) into new namespaces."""
+    """Move this process (for CLONE_NEWPID, its future children) into new namespaces."""
     _check(_libc.unshare(flags), "unshare")
 
 
 def setns(path: Path | str, kind: int) -> None:
-    """Moves this process into the namespace that `path` names; `kind` is its CLONE_NEW… flag."""
+    """Move this thread into the namespace at `path`. `kind` is its CLONE_NEW… flag."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         _check(_libc.setns(fd, kind), str(path))
@@ -47,12 +47,12 @@ def mount(source: Path | str, target: Path | str, kind: str = "", flags: int = 0
 
 
 def die_with_parent() -> None:
-    """SIGKILL for this process when the thread that made it ends, however it ends."""
+    """Have the kernel send SIGKILL to this process when its parent thread exits."""
     _check(_libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0), "prctl")
 
 
 def power_off() -> None:
-    """Stops the whole machine at once. Only for the first process of a virtual one."""
+    """Power off the machine immediately. Only for the init process of a virtual machine."""
     _check(_libc.reboot(_RB_POWER_OFF), "reboot")
 
 

@@ -1,7 +1,6 @@
-"""From a lab to the machine that it runs on, where browsers are.
+"""Access from inside a lab to the real machine's network namespace, where browsers run.
 
-Nobody outside reaches a lab's loopback: it has networks of its own. But a socket belongs to the network that
-it was made in, whoever has it.
+A lab's loopback is unreachable from outside, but a socket stays in the namespace in which it was created.
 """
 
 from __future__ import annotations
@@ -16,13 +15,12 @@ from swarmnet.cli.lab import linux
 from swarmnet.core.errors import FailedPrecondition
 
 _HANDLE: Final = Path("/run/outside")
-"""The machine's network namespace. The file is there in a lab only."""
+"""A bind mount of the machine's network namespace. It exists only inside a lab."""
 _ONLY_IN_UML: Final = Path("/proc/exitcode")
 
 
 def leave_open(namespace: int) -> None:
-    """Gives the lab that is being built the way to the machine's network namespace, which is an open file
-    here."""
+    """Bind-mount the machine's network namespace, given as a file descriptor, into the new lab."""
     _HANDLE.touch()
     linux.mount(f"/proc/self/fd/{namespace}", _HANDLE, flags=linux.MS_BIND)
 
@@ -32,13 +30,13 @@ def is_lab() -> bool:
 
 
 def has_own_kernel() -> bool:
-    """Whether the lab is in a virtual machine. Browsers outside reach it through port_forwarding.py."""
+    """Report whether the lab runs in user-mode-linux, where browsers need port_forwarding.py."""
     return _ONLY_IN_UML.exists()
 
 
 @contextmanager
 def outside() -> Generator[None]:
-    """Sockets that this thread makes meanwhile are the machine's. Outside a lab they are so anyway."""
+    """Switch this thread to the real machine's network namespace for the block. No-op outside a lab."""
     if not is_lab():
         yield
         return
@@ -46,7 +44,9 @@ def outside() -> Generator[None]:
     try:
         linux.setns(_HANDLE, linux.CLONE_NEWNET)
     except PermissionError:
-        raise FailedPrecondition("only root gets out of a lab", hint="Run it as root.") from None
+        raise FailedPrecondition(
+            "only root can open a port outside the lab", hint="Run the command as root."
+        ) from None
     try:
         yield
     finally:

@@ -1,12 +1,12 @@
-"""From a lab with a kernel of its own to browsers on the machine: its connections, over one console.
+"""TCP port forwarding from the real machine into a user-mode-linux lab, multiplexed over one console.
 
-A line of text each, so that whoever comes in the middle of one is right again at the next:
+The protocol is line-based, so a reader that starts mid-message resynchronizes at the next line:
 
-    listen PORT WORD      the lab: take connections at this port of the machine's loopback
-    at PORT WORD          the machine: done
-    refused WORD REASON   the machine: that port is not to be had
-    new N                 the machine: somebody has connected
-    N DATA                both: more of connection N, in base64; without DATA it has ended
+    listen PORT NONCE      lab to machine: listen on this loopback port
+    at PORT NONCE          machine to lab: listening
+    refused NONCE REASON   machine to lab: the port is unavailable
+    new N                  machine to lab: a client has connected
+    N DATA                 both ways: base64 data of connection N; without DATA, the connection is closed
 """
 
 from __future__ import annotations
@@ -28,61 +28,63 @@ from swarmnet.cli.lab.outside import outside
 from swarmnet.core.errors import FailedPrecondition
 
 CONSOLE: Final = 3
-"""The number of the console, of which the lab has /dev/tty3."""
+"""The console's number. The lab sees it as /dev/tty3."""
 _LOOPBACK: Final = "127.0.0.1"
 _PIECE_BYTES: Final = 3000
 _TIMEOUT_S: Final = 5.0
-"""How long a browser may take nothing, before its connection is given up: the others wait behind it."""
+"""How long a write to a client may block before its connection is closed. It delays all others."""
 
 
 class _Connections:
-    """The connections of one side, by number. `write` takes whole lines."""
+    """One side's forwarded connections, by number. `write` sends a complete line to the other side."""
 
     def __init__(self, write: Callable[[bytes], object]) -> None:
         self._write = write
         self._writing = Lock()
         self._sockets: dict[int, socket.socket] = {}
 
-    def say(self, *words: object) -> None:
+    def send_line(self, *words: object) -> None:
         with self._writing:
             self._write(" ".join(map(str, words)).encode() + b"\n")
 
     def add(self, number: int, connection: socket.socket, *, new: bool = False) -> None:
-        """`new`: the other side is told, once its answer finds the connection here."""
+        """Start forwarding from a connection. With `new`, also announce it to the other side."""
         connection.settimeout(_TIMEOUT_S)
         self._sockets[number] = connection
         if new:
-            with suppress(OSError):  # it has ended, which its reader sees
-                self.say("new", number)
-        Thread(target=self._carry, args=(number, connection), daemon=True).start()
+            with suppress(OSError):  # the console is closed, which its reader detects
+                self.send_line("new", number)
+        Thread(target=self._forward, args=(number, connection), daemon=True).start()
 
-    def _carry(self, number: int, connection: socket.socket) -> None:
+    def _forward(self, number: int, connection: socket.socket) -> None:
         with suppress(OSError):
             while True:
                 with suppress(TimeoutError):
                     if not (data := connection.recv(_PIECE_BYTES)):
                         break
-                    self.say(number, b64encode(data).decode())
-        with connection, suppress(OSError):  # the other side may have ended first
+                    self.send_line(number, b64encode(data).decode())
+        with connection, suppress(OSError):  # the other side may have closed first
             if self._sockets.pop(number, None):
-                self.say(number)
+                self.send_line(number)
 
-    def take(self, number: int, data: bytes) -> None:
-        """What the other side has of a connection. One that is not known has ended here."""
+    def deliver(self, number: int, data: bytes) -> None:
+        """Write data from the other side to a connection, or close it if `data` is empty. Ignore unknown
+        ones.
+        """
         if (connection := self._sockets.get(number)) is None:
             return
         try:
             connection.sendall(data)
         except OSError:
             with suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)  # `_carry` tells the other side
+                connection.shutdown(socket.SHUT_RDWR)  # `_forward` notifies the other side
         if not data:
             self.end(number)
 
     def end(self, number: int) -> None:
         if connection := self._sockets.pop(number, None):
             with suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)  # which `_carry` sees
+                connection.shutdown(socket.SHUT_RDWR)  # wakes up `_forward`
 
     def end_all(self) -> None:
         for number in list(self._sockets):
@@ -90,7 +92,7 @@ class _Connections:
 
 
 class Machine:
-    """The machine's side. It listens when the lab asks, at one port."""
+    """The real machine's end of the forwarder. It listens on one port at a time, as the lab requests."""
 
     def __init__(self, console: socket.socket) -> None:
         self._console = console
@@ -99,15 +101,15 @@ class Machine:
         self._last = 0
 
     def run(self) -> None:
-        """Returns when the lab has ended."""
+        """Forward connections until the console is closed."""
         with suppress(OSError), self._console.makefile("rb") as lines:
             for line in lines:
                 match line.decode(errors="replace").split():
-                    case ["listen", port, word] if port.isdecimal():
-                        self._listen(int(port), word)
+                    case ["listen", port, nonce] if port.isdecimal():
+                        self._listen(int(port), nonce)
                     case [number, *data] if number.isdecimal():
                         with suppress(ValueError):
-                            self._connections.take(int(number), b64decode("".join(data)))
+                            self._connections.deliver(int(number), b64decode("".join(data)))
         self._stop()
 
     def _stop(self) -> None:
@@ -117,14 +119,14 @@ class Machine:
             self._listener.close()
         self._connections.end_all()
 
-    def _listen(self, port: int, word: str) -> None:
-        self._stop()  # whoever asked before has ended
+    def _listen(self, port: int, nonce: str) -> None:
+        self._stop()  # the previous requester has exited
         try:
             self._listener = socket.create_server((_LOOPBACK, port))
         except (OSError, OverflowError) as error:
-            self._connections.say("refused", word, getattr(error, "strerror", None) or error)
+            self._connections.send_line("refused", nonce, getattr(error, "strerror", None) or error)
             return
-        self._connections.say("at", self._listener.getsockname()[1], word)
+        self._connections.send_line("at", self._listener.getsockname()[1], nonce)
         Thread(target=self._accept, args=(self._listener,), daemon=True).start()
 
     def _accept(self, listener: socket.socket) -> None:
@@ -136,35 +138,38 @@ class Machine:
 
 
 def publish(port: int, wanted: int, console: Path = Path(f"/dev/tty{CONSOLE}")) -> int:
-    """In the lab: whoever connects to the result, a port of the machine's loopback, reaches `port` here while
-    this process runs. `wanted`: that port, or 0 for any. FailedPrecondition if it is not to be had."""
-    lines = open(os.open(console, os.O_RDWR | os.O_NOCTTY), "rb")  # noqa: SIM115  as long as the process runs
+    """Forward a loopback port of the real machine to `port` in the lab, and return the machine's port.
+
+    `wanted` is the port to use, or 0 for any. Forwarding lasts until this process exits. Raise
+    FailedPrecondition if the port is unavailable.
+    """
+    lines = open(os.open(console, os.O_RDWR | os.O_NOCTTY), "rb")  # noqa: SIM115  stays open until exit
     tty.setraw(lines.fileno())
     connections = _Connections(partial(_write, lines.fileno()))
     try:
-        taken = _ask(lines, connections, wanted)
+        taken = _request_port(lines, connections, wanted)
     except FailedPrecondition:
         lines.close()
         raise
-    Thread(target=_hand_on, args=(lines, connections, port), daemon=True).start()
+    Thread(target=_serve, args=(lines, connections, port), daemon=True).start()
     return taken
 
 
-def _ask(lines: BinaryIO, connections: _Connections, wanted: int) -> int:
-    word = secrets.token_hex(8)
-    connections.say()  # ends the line of a process that was killed
-    connections.say("listen", wanted, word)
+def _request_port(lines: BinaryIO, connections: _Connections, wanted: int) -> int:
+    nonce = secrets.token_hex(8)
+    connections.send_line()  # terminate a partial line left by a killed process
+    connections.send_line("listen", wanted, nonce)
     if select.select([lines], (), (), _TIMEOUT_S)[0]:
-        for line in lines:  # also what was meant for an earlier process
+        for line in lines:  # may include replies to an earlier process
             match line.decode(errors="replace").split():
-                case ["at", taken, told] if told == word:
+                case ["at", taken, echoed] if echoed == nonce:
                     return int(taken)
-                case ["refused", told, *why] if told == word:
+                case ["refused", echoed, *why] if echoed == nonce:
                     raise FailedPrecondition(
-                        f"cannot listen at {_LOOPBACK}:{wanted} of the machine: {' '.join(why)}",
-                        hint="Give another port, or any that is free: --port 0.",
+                        f"cannot listen on {_LOOPBACK}:{wanted} outside the lab: {' '.join(why)}",
+                        hint="Choose another port, or use --port 0 to pick a free one.",
                     )
-    raise FailedPrecondition("the machine that this lab runs on does not answer")
+    raise FailedPrecondition("the port forwarder outside the lab does not respond")
 
 
 def _write(descriptor: int, line: bytes) -> None:
@@ -172,8 +177,8 @@ def _write(descriptor: int, line: bytes) -> None:
         line = line[os.write(descriptor, line) :]
 
 
-def _hand_on(lines: BinaryIO, connections: _Connections, port: int) -> None:
-    """Until the machine has ended."""
+def _serve(lines: BinaryIO, connections: _Connections, port: int) -> None:
+    """Connect forwarded connections to the local `port` until the console is closed."""
     with lines:
         with suppress(OSError):
             for line in lines:
@@ -181,16 +186,16 @@ def _hand_on(lines: BinaryIO, connections: _Connections, port: int) -> None:
                     case ["new", number]:
                         _connect(connections, int(number), port)
                     case [number, *data]:
-                        connections.take(int(number), b64decode("".join(data)))
+                        connections.deliver(int(number), b64decode("".join(data)))
         connections.end_all()
 
 
 def _connect(connections: _Connections, number: int, port: int) -> None:
-    """What the server does not take ends for that browser alone."""
+    """Connect to the local server for forwarded connection `number`, or close it if that fails."""
     try:
         with outside():
             connection = socket.create_connection((_LOOPBACK, port))
     except OSError:
-        connections.say(number)
+        connections.send_line(number)
     else:
         connections.add(number, connection)

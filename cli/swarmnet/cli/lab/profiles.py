@@ -1,14 +1,13 @@
-"""Hosts that do more than run a swarm: each profile is what such a host has before swarmnet comes to it.
+"""Profiles that make a lab host resemble one with other networking software installed.
 
-    docker      an engine's bridge, rules and sysctls, beside a container that publishes a port
-    kubernetes  kubelet's and kube-proxy's rules and sysctls
-    ufw         a firewall that denies by default, with the ports of docs/sizing.md allowed
-    firewalld   the same, in a table of its own, which other programs' rules cannot open
-    strongswan  charon, which answers the kernel's requests for keys and owns ports 500 and 4500
-    tailscale   tailscaled's interface, routing rules and firewall, without its program
+    docker      an engine's bridge, rules and sysctls, with a container that publishes a port
+    kubernetes  the rules and sysctls of kubelet and kube-proxy
+    ufw         a default-deny firewall that allows the ports in docs/sizing.md
+    firewalld   the same, in its own nftables table, which other programs cannot override
+    strongswan  charon, which handles XFRM acquire messages and owns ports 500 and 4500
+    tailscale   tailscaled's interface, routing rules and firewall, without the daemon
 
-Rules were written down from the real programs (rules/): to install a firewall for a lab would give this
-machine one, too.
+The files in rules/ were recorded from the real programs. Installing those would also affect this machine.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ nft -f "$1.nft" 2>/dev/null || {{ {_IPTABLES} }}
 _DEFAULT_ROUTE: Final = """
 ip route add default via 10.133.0.1
 """
-"""Which of a host's addresses is a node's own."""
+"""Adds a default route, which determines the address that a daemon advertises."""
 _BRIDGE: Final = f"""
 ip link add docker0 type bridge
 ip address add 172.17.0.1/16 dev docker0
@@ -69,23 +68,23 @@ PROFILES: Final[Mapping[str, str]] = {
 
 
 def chosen(likes: Iterable[str], hosts: Sequence[str]) -> dict[str, str]:
-    """The profile of each host that has one. `likes`: PROFILE for all hosts, or HOST=PROFILE."""
+    """Parse --like values (PROFILE for all hosts, or HOST=PROFILE), and return the profile of each host."""
     profiles: dict[str, str] = {}
     for each in likes:
         host, _, profile = each.rpartition("=")
         if profile not in PROFILES:
-            raise InvalidArgument(f"no host is like {profile!r}", hint=f"--like {'|'.join(PROFILES)}")
+            raise InvalidArgument(f"unknown profile {profile!r}", hint=f"--like {'|'.join(PROFILES)}")
         if host and host not in hosts:
-            raise InvalidArgument(f"this lab has no host {host!r}", hint=f"its hosts: {', '.join(hosts)}")
+            raise InvalidArgument(f"this lab has no host {host!r}", hint=f"Hosts: {', '.join(hosts)}.")
         profiles |= dict.fromkeys([host] if host else hosts, profile)
     if "strongswan" in profiles.values() and not Path(_CHARON).exists():
-        raise FailedPrecondition("this machine has no strongSwan", hint="apt-get install strongswan-charon")
+        raise FailedPrecondition("strongSwan is not installed", hint="apt-get install strongswan-charon")
     return profiles
 
 
 def prepare(lab: Lab, profiles: Mapping[str, str]) -> None:
-    """Prepares the hosts, before any daemon of the lab starts."""
+    """Apply the profiles to their hosts. Call this before starting any daemon."""
     for host, profile in profiles.items():
         done = lab.run(host, ["sh", "-ec", PROFILES[profile], "sh", str(_RULES / profile)])
         if done.returncode:
-            raise Unavailable(f"{host} cannot be made like {profile}: {done.stderr.strip()}")
+            raise Unavailable(f"cannot apply the profile {profile} to {host}: {done.stderr.strip()}")

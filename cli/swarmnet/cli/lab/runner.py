@@ -1,14 +1,13 @@
-"""A lab from start to end: hosts, daemons, the command, and nothing left.
+"""The life cycle of a lab: create hosts, start daemons, run a command and clean up.
 
-    swarmnet lab run             waits; killing it, however, ends the lab
-    └── first process            process, mount and network namespaces of its own, and the underlay
+    swarmnet lab run             waits; killing it in any way ends the lab
+    └── init process             new PID, mount and network namespaces, and the underlay
         ├── one per host         holds the host's namespaces
-        ├── daemons              in their hosts
-        └── COMMAND              beside the bridge, with SWARMNET_HOST and SWARMNET_LAB
+        ├── daemons              on their hosts
+        └── COMMAND              on the underlay bridge, with SWARMNET_HOST and SWARMNET_LAB
 
-When the first process of a process namespace ends, the kernel kills all others in it and frees their network
-and mount namespaces with all that is in them. Only empty control groups stay; they go at the end, or when
-the next lab starts.
+When the init process of a PID namespace exits, the kernel kills the other processes and frees their network
+and mount namespaces. Only empty cgroups remain; they are removed at exit or when the next lab starts.
 """
 
 from __future__ import annotations
@@ -33,18 +32,18 @@ from swarmnet.core.errors import SwarmnetError
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What `lab run` was asked for."""
+    """The options of `lab run`."""
 
     managers: int
     workers: int
     bare: tuple[str, ...] = ()
     join: bool = True
     both: bool = False
-    """Every host of a manager also has a worker, and the other way round, which is of no swarm."""
+    """Run both daemons on every host. The second one does not join the swarm."""
     logs: Path = Path("out/lab")
-    """Folder for the daemons' logs."""
+    """Directory for the daemons' logs."""
     likes: tuple[str, ...] = ()
-    """What its hosts have beside the swarm (profiles.py)."""
+    """The --like values, which select profiles from profiles.py."""
 
     def sites(self) -> tuple[hosts.Site, ...]:
         return hosts.plan(self.managers, self.workers, self.bare)
@@ -54,20 +53,20 @@ class Wanted:
 
 
 def run(wanted: Wanted, command: Sequence[str], report: Callable[[str], None]) -> int:
-    """The exit status of `command`, run in a lab as wanted."""
+    """Start a lab, run `command` in it, and return its exit status."""
     wanted.profiles()
     with scratch.folder("swarmnet-lab-") as folder, control_groups.own(folder.name):
         linux.unshare(linux.CLONE_NEWPID)
         pid = os.fork()
         if pid == 0:
-            _first_process(wanted, folder, command, report)
+            _run_init(wanted, folder, command, report)
         (folder / "root.pid").write_text(str(pid))
-        with _ended_with(pid):
+        with _kill_on_signal(pid):
             return _exit_status(os.waitpid(pid, 0)[1])
 
 
 def with_logs(wanted: Path | None, action: Callable[[Path], int]) -> int:
-    """The status of `action`, given a folder for logs: the wanted one, or one that stays only on failure."""
+    """Call `action` with a log directory and return its status. The default one is kept only on failure."""
     if wanted is not None:
         wanted.mkdir(parents=True, exist_ok=True)
         return action(wanted.absolute())
@@ -83,8 +82,8 @@ def with_logs(wanted: Path | None, action: Callable[[Path], int]) -> int:
 
 
 @contextlib.contextmanager
-def _ended_with(pid: int) -> Generator[None]:
-    """Ctrl-C is the command's to answer; SIGTERM and SIGHUP end the lab."""
+def _kill_on_signal(pid: int) -> Generator[None]:
+    """Ignore Ctrl-C, which the command handles, and kill the lab's init process on SIGTERM or SIGHUP."""
 
     def end(number: int, _frame: FrameType | None) -> NoReturn:
         os.kill(pid, signal.SIGKILL)
@@ -99,7 +98,7 @@ def _ended_with(pid: int) -> Generator[None]:
         signal.signal(number, signal.SIG_DFL)
 
 
-def _first_process(
+def _run_init(
     wanted: Wanted, folder: Path, command: Sequence[str], report: Callable[[str], None]
 ) -> NoReturn:
     status = 1
@@ -116,7 +115,7 @@ def _first_process(
     except SwarmnetError as error:
         print(f"Error: {error}", file=sys.stderr)
     except (OSError, subprocess.CalledProcessError) as error:
-        print(f"Error: the lab could not be built: {error}", file=sys.stderr)
+        print(f"Error: cannot create the lab: {error}", file=sys.stderr)
     finally:
         sys.stdout.flush()
         os._exit(status)
@@ -143,8 +142,10 @@ def _mount(name: str) -> None:
 
 
 def _in_child(action: Callable[[], int]) -> int:
-    """The result of `action`, run in a process of its own; this one must stay small, and reaps whatever ends
-    meanwhile."""
+    """Run `action` in a child process and return its exit status, reaping orphans in the meantime.
+
+    Forking keeps the init process small.
+    """
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -1,4 +1,4 @@
-"""Temporary folders that do not pile up: what a killed process left goes at the next start."""
+"""Temporary directories that are cleaned up at the next start if their process was killed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LOCK: Final = ".lock"
 
 @contextmanager
 def folder(prefix: str) -> Generator[Path]:
-    """A new folder, private to root; gone at the end, and first the abandoned ones of the same prefix."""
+    """Yield a new private directory and remove it afterwards. First remove abandoned ones with the prefix."""
     _sweep(prefix)
     path = Path(tempfile.mkdtemp(prefix=prefix))
     lock = os.open(path / _LOCK, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
@@ -29,7 +29,7 @@ def folder(prefix: str) -> Generator[Path]:
 
 
 def _sweep(prefix: str) -> None:
-    """Removes folders whose owner no longer holds the lock; a folder without a lock is just being made."""
+    """Remove directories whose lock is no longer held. One without a lock file is still being created."""
     for path in Path(tempfile.gettempdir()).glob(f"{prefix}*"):
         try:
             lock = os.open(path / _LOCK, os.O_RDWR | os.O_CLOEXEC)

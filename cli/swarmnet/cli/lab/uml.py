@@ -1,10 +1,9 @@
-"""Runs a command in Debian's user-mode-linux kernel, on the same files and with the same terminal.
+"""Runs a command under Debian's user-mode-linux kernel, with the same file system and terminal.
 
-Boots in about three seconds, needs no KVM, and works inside a virtual machine. The command, its environment
-and its folder go in by a file; its exit status comes back by one; standard output and standard error stay
-apart, on two consoles. Standard input is the terminal, or else empty: a console hands on no end of file.
-Browsers on this machine have one more (port_forwarding.py).
-Everything runs in a process namespace of its own: when this process dies, the kernel takes all of it along.
+The kernel boots in about three seconds, needs no KVM, and works inside a virtual machine. Files carry the
+command, its environment and directory in, and its exit status out. stdout and stderr use separate consoles,
+and port_forwarding.py a third. stdin is the terminal or /dev/null, because a console cannot signal EOF.
+Everything runs in its own PID namespace, so it dies with this process.
 """
 
 from __future__ import annotations
@@ -27,15 +26,15 @@ from swarmnet.cli.lab.kernel import UML
 from swarmnet.core.errors import Internal
 
 MEMORY: Final = "3G"
-_LOOK_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _SWITCH_OFF_S: Final = 5.0
 _NICENESS: Final = -20
 
 
 def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: str = MEMORY) -> int:
-    """The exit status of `argv`, in a freshly booted kernel; 128 + the signal's number if one killed it."""
+    """Run `argv` under a new kernel and return its exit status, or 128 + the signal that killed it."""
     with scratch.folder("swarmnet-uml-") as folder, uml_registers.preloaded(folder) as libraries:
-        _describe(folder, argv, env or os.environ)
+        _write_job(folder, argv, env or os.environ)
         status = folder / "status"
         ours, theirs = socket.socketpair()
         with (folder / "console").open("w") as console, ours, theirs:
@@ -43,25 +42,28 @@ def run(argv: Sequence[str], *, env: Mapping[str, str] | None = None, memory: st
             passed = (console.fileno(), theirs.fileno())
             ended = _boot(_command(folder, memory, *passed), passed, lambda: _is_over(folder), libraries)
         if not status.exists():
-            last_words = (folder / "console").read_text(errors="replace").strip()
+            console_log = (folder / "console").read_text(errors="replace").strip()
             raise Internal(
-                f"user-mode-linux ended with status {ended} before the command did: {last_words}",
-                hint="it needs free memory in /dev/shm, and linux.uml of Debian 12 or 13",
+                f"user-mode-linux exited with status {ended} before the command finished: {console_log}",
+                hint="It needs free memory in /dev/shm, and the linux.uml of Debian 12 or 13.",
             )
         return int(status.read_text())
 
 
 def _is_over(folder: Path) -> bool:
-    """A kernel that has panicked aborts itself for ever: the first process of a namespace ignores that."""
+    """Report whether the command has finished or the kernel has panicked.
+
+    A panicked kernel never exits, because the init process of a PID namespace ignores its own SIGABRT.
+    """
     return (folder / "status").exists() or b"Kernel panic" in (folder / "console").read_bytes()
 
 
 def _boot(
     command: Sequence[str], passed: Sequence[int], is_over: Callable[[], bool], libraries: Sequence[int] = ()
 ) -> int:
-    """Runs the kernel until it ends by itself, or until its work is over and it has had time to switch off.
+    """Run the kernel until it exits, or kill it if it does not power off soon after `is_over`.
 
-    It may loop for ever while it switches off (seen once in some hundred runs); all is on disk by then.
+    Powering off can hang (about once in a few hundred runs). All data is on disk by then.
     """
     with subprocess.Popen(
         command,
@@ -72,8 +74,8 @@ def _boot(
         try:
             while not is_over():
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    return boot.wait(_LOOK_S)
-                _prefer(boot.pid)
+                    return boot.wait(_POLL_INTERVAL_S)
+                _boost_autogroup(boot.pid)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return boot.wait(_SWITCH_OFF_S)
         finally:
@@ -82,40 +84,44 @@ def _boot(
 
 
 def _before_boot() -> None:
-    """Gives the kernel one CPU, with hardly anybody else there. User-mode-linux traces its processes: each
-    system call is a hand-over between two processes of the host. Between two CPUs that costs two to three
-    times as much; beside others that run in between, all took five times as long."""
+    """Pin the kernel to one CPU and raise its priority.
+
+    user-mode-linux uses ptrace, so each system call switches between two host processes. That costs two to
+    three times as much across CPUs, and five times as much if other processes run in between.
+    """
     linux.die_with_parent()
     allowed = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {allowed[os.getpid() % len(allowed)]})
-    with contextlib.suppress(PermissionError):  # a container may not; then it takes longer
+    with contextlib.suppress(PermissionError):  # not allowed in some containers; only slower
         os.nice(_NICENESS)
 
 
-def _prefer(parent: int) -> None:
-    """Where all sessions have equal shares of a CPU (autogroups, sched(7)), a process's niceness counts only
-    within its session. User-mode-linux makes one for itself when it starts."""
-    with contextlib.suppress(OSError):  # not allowed, no such groups, or it ends just now
+def _boost_autogroup(parent: int) -> None:
+    """Raise the priority of the kernel's autogroup (sched(7)).
+
+    Niceness only counts within an autogroup, and user-mode-linux starts its own session.
+    """
+    with contextlib.suppress(OSError):  # not permitted, no autogroups, or the process just exited
         for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
             if os.getsid(int(child)) == int(child):
                 Path(f"/proc/{child}/autogroup").write_text(str(_NICENESS))
 
 
 def _boot_environment(libraries: Sequence[int]) -> dict[str, str]:
-    """The environment without a temporary folder: the kernel then keeps its memory in /dev/shm."""
+    """Return the kernel's environment, without TMPDIR, so that it keeps its memory in /dev/shm."""
     env = {name: value for name, value in os.environ.items() if name not in {"TMPDIR", "TMP", "TEMP"}}
-    if libraries:  # by descriptor: the kernel may have a root of its own, and the folder's name a space
+    if libraries:  # by descriptor: the kernel may have another root, and the path may contain spaces
         env["LD_PRELOAD"] = " ".join(f"/proc/self/fd/{each}" for each in libraries)
     return env
 
 
-def _describe(folder: Path, argv: Sequence[str], env: Mapping[str, str]) -> None:
+def _write_job(folder: Path, argv: Sequence[str], env: Mapping[str, str]) -> None:
     size = shutil.get_terminal_size()
     (folder / "tmp").mkdir()
-    of_guest = {"COLUMNS": str(size.columns), "LINES": str(size.lines), "TMPDIR": str(folder / "tmp")}
+    guest_env = {"COLUMNS": str(size.columns), "LINES": str(size.lines), "TMPDIR": str(folder / "tmp")}
     job = {
         "argv": list(argv),
-        "env": dict(env) | of_guest,
+        "env": dict(env) | guest_env,
         "cwd": str(Path.cwd()),
         "size": [size.lines, size.columns],
         "interactive": os.isatty(0) and os.isatty(1),

@@ -1,6 +1,6 @@
-"""The first process inside user-mode-linux: prepares the machine, runs the job, switches off.
+"""The init process inside user-mode-linux: set up the machine, run the job and power off.
 
-python -m swarmnet.cli.lab.uml_init FOLDER      (see uml.py for what FOLDER holds)
+python -m swarmnet.cli.lab.uml_init FOLDER      (uml.py writes FOLDER)
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ MODULES: Final = (
 )  # fmt: skip
 _CHUNK_BYTES: Final = 65536
 _LAST_OUTPUT_S: Final = 2.0
-"""How long what the job left behind may still hold its output open."""
+"""How long to wait for output from processes that the job left running."""
 _MODULES_ROOT: Final = Path("/lib/modules")
 _BACKLOG: Final = (Path("/proc/sys/net/core/netdev_max_backlog"), "100000")
-"""All hosts of a lab share one CPU and its one queue of received packets; each would have its own."""
+"""A larger receive backlog, because all hosts of a lab share the queue of a single CPU."""
 
 
 class Job(TypedDict):
@@ -49,17 +49,17 @@ def main(folder: Path) -> None:
         _load_modules()
         _BACKLOG[0].write_text(_BACKLOG[1])
         status = _run(job)
-    except Exception as error:  # nobody is above this process to see it
-        print(f"user-mode-linux could not be prepared: {error!r}", file=sys.stderr)
+    except Exception as error:  # init has no parent to report the error
+        print(f"cannot set up user-mode-linux: {error!r}", file=sys.stderr)
     else:
-        os.sync()  # first: the status says that all is done
-        _write_whole(folder / "status", str(status))
+        os.sync()  # sync first: the status file signals that everything is on disk
+        _write_atomically(folder / "status", str(status))
     os.sync()
     linux.power_off()
 
 
-def _write_whole(path: Path, text: str) -> None:
-    """The file is there with all of its content, or not at all."""
+def _write_atomically(path: Path, text: str) -> None:
+    """Write a file atomically."""
     new = path.with_suffix(".new")
     with new.open("w") as file:
         file.write(text)
@@ -84,7 +84,7 @@ def _mount_all() -> None:
 
 
 def _load_modules() -> None:
-    """Debian keeps this kernel's modules aside; nothing is written to the host's /lib/modules."""
+    """Load the kernel's modules from Debian's UML directory, without writing to the host's /lib/modules."""
     release = os.uname().release
     _MODULES_ROOT.mkdir(exist_ok=True)
     linux.mount("modules", _MODULES_ROOT, "tmpfs")
@@ -95,7 +95,7 @@ def _load_modules() -> None:
 
 
 def _run(job: Job) -> int:
-    """The job, leading a session of its own, so that Ctrl-C reaches it and nobody else."""
+    """Run the job in its own session, so that Ctrl-C reaches only it, and return its exit status."""
     if job["interactive"]:
         pid = _start(job, lambda: _take_terminal(job))
         return _reap(pid)
@@ -128,7 +128,7 @@ def _start(job: Job, take_streams: Callable[[], None]) -> int:
 
 
 def _take_terminal(job: Job) -> None:
-    """The console as a terminal, with the size of the one outside."""
+    """Make the console the job's controlling terminal, with the size of the outer terminal."""
     console = os.open("/dev/tty0", os.O_RDWR)
     fcntl.ioctl(console, termios.TIOCSCTTY, 1)
     fcntl.ioctl(console, termios.TIOCSWINSZ, struct.pack("4H", *job["size"], 0, 0))
@@ -137,7 +137,7 @@ def _take_terminal(job: Job) -> None:
 
 
 def _take_pipes(writers: list[int]) -> None:
-    """The job gets pipes, as it has no terminal outside, either; the consoles are only the way out."""
+    """Give the job pipes as stdout and stderr, matching the non-terminal streams outside."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(writers[0], 1)
     os.dup2(writers[1], 2)
@@ -153,7 +153,7 @@ def _copy(reader: int, console: str) -> None:
 
 
 def _reap(pid: int) -> int:
-    """The exit status of one child. Other children may end first: this process is everybody's last parent."""
+    """Wait for `pid` and return its exit status, reaping other children as init must."""
     while True:
         ended, status = os.wait()
         if ended == pid:

@@ -1,5 +1,5 @@
-/* Preloaded into user-mode-linux: pads the registers that it gives a process to the size that the host demands.
- * What it leaves out is AMX's, which its processes have no permission to use. See uml_registers.py. */
+/* Preloaded into user-mode-linux: pads a process's XSAVE register set to the size that the host requires.
+ * The padding covers the AMX registers, which its processes may not use. See uml_registers.py. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -10,7 +10,7 @@
 #include <sys/uio.h>
 
 static long (*host_ptrace)(int, pid_t, void *, void *);
-/* Not on the stack, which is a kernel's and small. That kernel has one CPU. */
+/* Static because the UML kernel's stack is small. That kernel has one CPU, so no lock is needed. */
 static char padded[1 << 16];
 static size_t host_bytes;
 

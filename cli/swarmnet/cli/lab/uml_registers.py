@@ -1,7 +1,7 @@
-"""Lets user-mode-linux run on processors with AMX.
+"""A workaround that lets user-mode-linux run on processors with AMX.
 
-That of Debian 12 and 13 keeps 2,696 bytes of a process's floating-point and vector registers. With AMX there
-are 11,008, and ptrace(2) sets all or none: the kernel panics at its first process. uml_registers.c pads them.
+The UML kernels of Debian 12 and 13 save 2,696 bytes of floating-point and vector registers. AMX needs 11,008,
+and ptrace(2) rejects a partial set, so the kernel panics on its first process. uml_registers.c pads the set.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PROCESSORS: Final = Path("/proc/cpuinfo")
 
 @contextmanager
 def preloaded(folder: Path) -> Iterator[tuple[int, ...]]:
-    """Descriptors of the libraries that the kernel needs here, made in `folder`; none without AMX."""
+    """Compile the preload library in `folder` and yield its file descriptor, or nothing without AMX."""
     if "amx_tile" not in _PROCESSORS.read_text().split():
         yield ()
         return
@@ -42,6 +42,6 @@ def _compiled(folder: Path) -> Path:
 
 def _not_compiled(why: str) -> NotSupportedHere:
     return NotSupportedHere(
-        f"on a processor with AMX user-mode-linux needs a small library, which cannot be compiled: {why}",
+        f"cannot compile the library that user-mode-linux needs on processors with AMX: {why}",
         hint="apt-get install gcc libc6-dev",
     )

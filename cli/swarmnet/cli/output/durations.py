@@ -1,4 +1,4 @@
-"""Times as operators write and read them: `1m30s` on the way in, `5 minutes ago` on the way out."""
+"""Parsing of durations and timestamps (`1m30s`), and human-readable formatting (`5 minutes ago`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
     from google.protobuf.timestamp_pb2 import Timestamp
 
-# Up to how many hours a time is told in a unit, that unit in hours, and its name.
+# For each unit: the limit in hours below which it is used, its length in hours, and its name.
 _COARSE: Final = (
     (48, 1, "hours"),
     (14 * 24, 24, "days"),
@@ -26,7 +26,7 @@ _YEAR_H: Final = 365 * 24
 
 
 def parse_duration_ns(text: str) -> int:
-    """Nanoseconds of `1m30s`. InvalidArgument for what is no duration."""
+    """Parse a duration such as `1m30s` into nanoseconds. Raise InvalidArgument if it is invalid."""
     if (duration := duration_ns(text)) is None:
         raise InvalidArgument(
             f"invalid duration {text!r}", hint="Write a number and a unit, for example 500ms, 10s, 5m or 12h."
@@ -35,8 +35,7 @@ def parse_duration_ns(text: str) -> int:
 
 
 def parse_duration(text: str) -> Duration:
-    """The duration that `1m30s` stands for, as a protobuf message. InvalidArgument for what is no
-    duration."""
+    """Parse a duration such as `1m30s` into a protobuf Duration. Raise InvalidArgument if it is invalid."""
     from google.protobuf.duration_pb2 import Duration
 
     duration = Duration()
@@ -45,8 +44,9 @@ def parse_duration(text: str) -> Duration:
 
 
 def parse_time(text: str, now_s: float) -> Timestamp:
-    """A moment as docker takes it: RFC 3339 (UTC unless it says where), seconds since 1970, or a Go duration:
-    how long ago. InvalidArgument for anything else.
+    """Parse a time as docker does: RFC 3339 (UTC by default), Unix seconds, or a duration before `now_s`.
+
+    Raise InvalidArgument for anything else.
     """
     from datetime import UTC, datetime
 
@@ -65,13 +65,13 @@ def parse_time(text: str, now_s: float) -> Timestamp:
     except (ValueError, OverflowError, InvalidArgument) as error:
         raise InvalidArgument(
             f"invalid time {text!r}",
-            hint="Write it as 2026-11-25T17:00:00Z, as seconds since 1970, or as how long ago: 10m, 1h30m.",
+            hint="Use RFC 3339 (2026-11-25T17:00:00Z), Unix seconds, or a relative time (10m, 1h30m).",
         ) from error
     return moment
 
 
 def duration_option(_: click.Context, option: click.Parameter, text: str | None) -> Duration | None:
-    """The value of an option that takes a duration, for click's `callback`."""
+    """Parse the value of a duration option. Use as a click `callback`."""
     if text is None:
         return None
     try:
@@ -81,12 +81,12 @@ def duration_option(_: click.Context, option: click.Parameter, text: str | None)
 
 
 def now_s() -> float:
-    """Seconds since 1970: the moment that a command's answer is about."""
+    """Return the current Unix time."""
     return time.time()
 
 
 def human_duration(seconds: float) -> str:
-    """How long, roughly: `Less than a second`, `5 seconds`, `About an hour`, `3 days`."""
+    """Format a duration approximately: `Less than a second`, `5 seconds`, `About an hour`, `3 days`."""
     whole = int(seconds)
     if whole < 1:
         return "Less than a second"
@@ -104,7 +104,7 @@ def human_duration(seconds: float) -> str:
 
 
 def ago(at: Timestamp, now: float | None = None) -> str:
-    """`5 seconds ago`; empty for a time that was never set."""
+    """Format a past time as `5 seconds ago`. Return an empty string if it is unset."""
     if not at.seconds:
         return ""
     text = human_duration((now_s() if now is None else now) - at.ToNanoseconds() / 1e9)
@@ -112,7 +112,7 @@ def ago(at: Timestamp, now: float | None = None) -> str:
 
 
 def until(at: Timestamp, now: float | None = None) -> str:
-    """`in 11 hours`, `now` once it has passed; empty for a time that was never set."""
+    """Format a future time as `in 11 hours`, or `now` if it has passed. Return an empty string if unset."""
     if not at.seconds:
         return ""
     left_s = at.ToNanoseconds() / 1e9 - (now_s() if now is None else now)
@@ -123,5 +123,5 @@ def until(at: Timestamp, now: float | None = None) -> str:
 
 
 def rfc3339(at: Timestamp) -> str:
-    """The time as inspect prints it, in UTC; empty for a time that was never set."""
+    """Format a time as RFC 3339 in UTC. Return an empty string if it is unset."""
     return at.ToJsonString() if at.seconds else ""

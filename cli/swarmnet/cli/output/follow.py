@@ -1,7 +1,7 @@
-"""Follow something that the swarm does until it is done, and show it; no polling, no trust in one manager.
+"""Progress display for long-running operations, driven by a watch instead of polling.
 
-The watch stands before the state is read, so that no change falls between the two. When the stream breaks, as
-it does when its manager dies, both are done again with the next manager.
+The watch starts before the state is read, so that no change is missed. If the stream breaks, both steps are
+repeated with the next manager.
 """
 
 from __future__ import annotations
@@ -26,40 +26,39 @@ VersionedT = TypeVar(
 )
 
 RETRY_DELAYS_S: Final = (0.1, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""The pauses together are longer than managers take to choose a new leader; after the last one the operator
-is told."""
+"""Delays between reconnection attempts. Their sum exceeds the time that a leader election takes."""
 _BAR: Final = re.compile(r"\[=*> *\]")
 _INDENT: Final = " " * 5
-_NARROWEST: Final = 20
+_MIN_WRAP_WIDTH: Final = 20
 
 
 class Shown(Protocol):
-    """What has a place on the screen."""
+    """Content that a Screen can display."""
 
     def lines(self, *, bars: bool) -> list[str]:
-        """The state in lines; each keeps its place. Bars are for terminals."""
+        """Return the lines to display, in a stable order. `bars` enables progress bars, for terminals."""
 
 
 class Followed(Shown, Protocol):
-    """Something in progress: how to read it, how a change changes it, and how it looks."""
+    """An operation whose progress `follow` can track and display."""
 
     @property
     def kinds(self) -> Sequence[control_pb2.ObjectKind.ValueType]:
-        """What to watch."""
+        """The kinds of objects to watch."""
 
     def load(self, manager: Manager) -> None:
-        """Read the state as it is."""
+        """Read the current state from the manager."""
 
     def absorb(self, event: control_pb2.WatchEvent) -> None:
-        """Take a change in."""
+        """Apply a watch event to the state."""
 
     def done(self) -> bool: ...
 
 
 def follow(manager: Manager, followed: Followed, out: TextIO | None, stable_s: float = 0) -> None:
-    """Show it until it is done, and still is `stable_s` later; without `out`, just wait.
+    """Display progress on `out`, if given, until the operation is done and has stayed so for `stable_s`.
 
-    Unavailable when no manager answers any more.
+    Raise Unavailable if no manager responds.
     """
     screen = Screen(out, wraps=True)
     failures = 0
@@ -89,16 +88,14 @@ def _is_stable(manager: Manager, followed: Followed, stable_s: float) -> bool:
 
 
 def later(known: VersionedT | None, received: VersionedT) -> VersionedT:
-    """The newer one of an object that was read and one that was told of: changes from between the watch's
-    start and the reading come late."""
+    """Return the object with the higher version. A watch event can be older than the state that was read."""
     return known if known is not None and known.meta.version > received.meta.version else received
 
 
 class Screen:
-    """Redraws its lines in place on a terminal; elsewhere, as on a dumb one, it writes those that changed.
+    """A display that redraws its lines in place on a terminal, and elsewhere prints the changed lines.
 
-    `wraps`: what is too long for the terminal goes on below, for reasons to be read; else it is cut, as in a
-    table.
+    With `wraps`, lines wider than the terminal are wrapped. Otherwise they are truncated.
     """
 
     def __init__(self, out: TextIO | None, *, wraps: bool = False) -> None:
@@ -134,12 +131,12 @@ class Screen:
 
 
 def _wrapped(lines: Sequence[str], width: int, height: int) -> Iterator[str]:
-    """The rows that there is room for: more could not be drawn anew. Bars stay on their line."""
+    """Wrap lines into at most `height` rows, the most that can be redrawn. Progress bars are not wrapped."""
     import textwrap
 
     spare = max(height - len(lines), 0)
     for line in lines[:height]:
-        if width < _NARROWEST or _BAR.search(line):
+        if width < _MIN_WRAP_WIDTH or _BAR.search(line):
             yield line[:width]
             continue
         rows = textwrap.wrap(line, width, subsequent_indent=_INDENT, max_lines=1 + spare, placeholder="…")

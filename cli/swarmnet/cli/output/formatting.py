@@ -1,4 +1,4 @@
-"""Values as text: unchanged for a program that reads them, without control characters for a terminal."""
+"""Output of values: unchanged in a pipe, and with control characters escaped on a terminal."""
 
 from __future__ import annotations
 
@@ -10,24 +10,23 @@ from swarmnet.core.text.plain import CONTROL, plain
 
 
 def exact(text: str) -> str:
-    """A value that --format or -q asks for: a program gets it as it is, a terminal as text."""
+    """Return the text unchanged for a pipe, or with control characters escaped if stdout is a terminal."""
     return plain(text, "\t\n") if sys.stdout.isatty() else text
 
 
 def write(text: str) -> None:
-    """Prints a line of such values. For a program, click would remove escape sequences from text, so it gets
-    bytes."""
+    """Print a line verbatim. A pipe gets bytes, because click would strip escape sequences from text."""
     click.echo(text if sys.stdout.isatty() else text.encode(errors="surrogateescape"))
 
 
 def to_json(value: object, indent: int | None = None) -> str:
-    """The value as JSON. Control characters that json leaves are escaped, new lines are not."""
-    import json  # most commands print a line of text and start faster without it
+    """Encode a value as JSON, also escaping the control characters that `json` leaves in place."""
+    import json  # deferred for start-up time
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)
     return CONTROL.sub(lambda match: "\n" if match[0] == "\n" else f"\\u{ord(match[0]):04x}", text)
 
 
 def to_text(value: object) -> str:
-    """A value as a template prints it: text as it is, everything else as JSON."""
+    """Return a string unchanged, and any other value as JSON."""
     return value if isinstance(value, str) else to_json(value)

@@ -1,4 +1,4 @@
-"""What the commands print: docker's tables, one JSON object a line, templates, and JSON arrays of inspect."""
+"""Command output in docker's formats: tables, JSON lines, templates and `inspect` arrays."""
 
 from __future__ import annotations
 
@@ -23,25 +23,27 @@ Document: TypeAlias = Mapping[str, Any]
 _MIN_WIDTH: Final = 10
 _GAP: Final = 3
 SHORT_TEXT: Final = 30
-"""Longest error message in a table, unless --no-trunc."""
+"""Maximum length of an error message in a table, unless --no-trunc is given."""
 
 
 def say(text: str = "", *, err: bool = False, nl: bool = True) -> None:
-    """A message for people, of one line or more. Whatever is quoted in it commands no terminal."""
+    """Print a message for the user, escaping control characters so that quoted text cannot affect the
+    terminal.
+    """
     click.echo(plain(text, "\t\n"), err=err, nl=nl)
 
 
 class Listing(NamedTuple):
-    """How a list command prints: every field with its heading, and those shown unless asked otherwise."""
+    """The columns of a list command: the heading of every field, and the fields shown by default."""
 
     headings: Mapping[str, str]
     shown: Sequence[str]
     quiet: str = "ID"
     marked: str = ""
-    """A field; where it is "true", the table's first column gets an asterisk."""
+    """Name of a field. Rows in which it is "true" get an asterisk in the first column."""
 
     def print(self, rows: Sequence[Row], *, format_: str = "", quiet: bool = False) -> None:
-        """Print the rows as `--format` and `-q` ask; InvalidArgument for a field that there is not."""
+        """Print the rows according to `--format` and `-q`. Raise InvalidArgument for an unknown field."""
         if lines := self.lines(rows, format_, quiet=quiet):
             write("\n".join(lines))
 
@@ -53,7 +55,7 @@ class Listing(NamedTuple):
         if format_.startswith("table ") or format_ in {"", "table"}:
             return self._table(rows, format_.removeprefix("table").strip())
         template = _parse(format_)
-        template.render(self.headings)  # an unknown field is an error even when there is no row
+        template.render(self.headings)  # reject unknown fields even if there are no rows
         return [template.render(row) for row in rows]
 
     def _table(self, rows: Sequence[Row], fields: str) -> list[str]:
@@ -71,7 +73,7 @@ class Listing(NamedTuple):
 
 
 def align(table: Sequence[Sequence[str]]) -> list[str]:
-    """Columns at least ten wide and three apart, the last one as long as it is."""
+    """Format a table with columns at least ten characters wide and three spaces apart."""
     count = max(map(len, table), default=0)
     widths = [
         max([_MIN_WIDTH, *(len(cells[i]) + _GAP for cells in table if i < len(cells))]) for i in range(count)
@@ -84,7 +86,7 @@ def _pad(cells: Sequence[str], widths: Sequence[int]) -> Iterable[str]:
 
 
 def shorten(text: str, longest: int = SHORT_TEXT) -> str:
-    """One line, cut with an ellipsis."""
+    """Collapse text to one line, and truncate it with an ellipsis."""
     line = " ".join(text.split())
     return line if len(line) <= longest else f"{line[: longest - 1]}…"
 
@@ -94,12 +96,12 @@ def counted(number: int, noun: str) -> str:
 
 
 def first_few(names: Collection[str], most: int = 5) -> str:
-    """Join the first names, and count the rest."""
+    """Join the first `most` names with commas, and append the number of the rest."""
     return ", ".join(list(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
-    """A protobuf map as inspect shows it: its own order is a different one in every process."""
+    """Return a protobuf map sorted by key. Its native order differs between processes."""
     return dict(sorted(pairs.items()))
 
 
@@ -108,14 +110,14 @@ def labels_text(labels: Mapping[str, str]) -> str:
 
 
 def list_options(keys: str) -> Callable[[F], F]:
-    """`--format`, `-q/--quiet`, `--filter`, `--no-trunc`: the options of every list command. `keys`: those of
-    its filter."""
+    """Return a decorator that adds --format, --quiet, --filter and --no-trunc. `keys` are the filter keys."""
     options = (
-        click.option("--no-trunc", is_flag=True, help="Do not shorten ids and messages."),
-        click.option("-q", "--quiet", is_flag=True, help="Only print ids."),
-        click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template."),
+        click.option("--no-trunc", is_flag=True, help="Do not truncate output."),
+        click.option("-q", "--quiet", is_flag=True, help="Only display IDs."),
+        click.option("--format", "format_", default="", metavar="FORMAT",
+                     help="Output format: json, table or a Go template."),
         click.option("-f", "--filter", "filters", multiple=True, metavar="KEY=VALUE",
-                     help=f"Show only what fits; KEY: {keys}."),
+                     help=f"Filter output. Keys: {keys}."),
     )  # fmt: skip
 
     def add(command: F) -> F:
@@ -127,7 +129,7 @@ def list_options(keys: str) -> Callable[[F], F]:
 
 
 def inspect_each(refs: Iterable[str], find: Callable[[str], Document], format_: str = "") -> None:
-    """Print a JSON array, or a line by the template for each; errors go to stderr, with status 1."""
+    """Print the objects as a JSON array or with a template. Exit with status 1 if any lookup failed."""
     template = _parse(format_) if format_ and format_ != "json" else None
     documents, errors = gather(refs, find)
     if template is not None:
@@ -139,16 +141,16 @@ def inspect_each(refs: Iterable[str], find: Callable[[str], Document], format_: 
 
 
 def check_pretty(pretty: bool, format_: str) -> bool:
-    """Whether `inspect` prints for people; InvalidArgument if that has to be in a format, too."""
+    """Return `pretty`. Raise InvalidArgument if it is combined with --format."""
     if pretty and format_:
         raise InvalidArgument(
-            "--format is incompatible with human friendly format", hint="Leave out --pretty, or --format."
+            "--format is incompatible with human friendly format", hint="Omit --pretty or --format."
         )
     return pretty
 
 
 def gather(items: Iterable[T], act: Callable[[T], R]) -> tuple[list[R], list[SwarmnetError]]:
-    """What `act` gave for each, and the errors of those that failed; one failure does not stop the others."""
+    """Apply `act` to every item, continuing after errors. Return the results and the errors."""
     results, errors = [], []
     for item in items:
         try:
@@ -159,8 +161,10 @@ def gather(items: Iterable[T], act: Callable[[T], R]) -> tuple[list[R], list[Swa
 
 
 def act_on_each(refs: Iterable[str], act: Callable[[str], str], *, force: bool = False) -> None:
-    """Print what `act` returns for each as it is done, as `rm` does; the errors come last, with status 1.
-    With `force` it is none that there is nothing of that name."""
+    """Apply `act` to every reference and print its result. Print errors last, and exit with status 1.
+
+    With `force`, NotFound errors are ignored.
+    """
 
     def act_and_print(ref: str) -> None:
         say(act(ref))
@@ -170,7 +174,7 @@ def act_on_each(refs: Iterable[str], act: Callable[[str], str], *, force: bool =
 
 
 def fail_with(errors: Sequence[SwarmnetError]) -> None:
-    """Tell each error; exit status 1 if there was any."""
+    """Print the errors, and exit with status 1 if there are any."""
     for error in errors:
         print_error(error)
     if errors:
@@ -182,7 +186,7 @@ def print_error(error: SwarmnetError) -> None:
 
 
 def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:
-    """`--pretty`: a heading and its value a line, mappings and lists indented below their heading."""
+    """Print `heading: value` lines, with mappings and lists indented below their heading."""
     for heading, value in pairs:
         if isinstance(value, Mapping):
             click.echo(f"{indent}{plain(heading)}:")
@@ -196,8 +200,6 @@ def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:
 
 
 def _parse(format_: str) -> Template:
-    from swarmnet.cli.output.template import (
-        parse,  # most commands print a line of text and start faster without it
-    )
+    from swarmnet.cli.output.template import parse  # deferred for start-up time
 
     return parse(format_)

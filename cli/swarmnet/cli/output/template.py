@@ -1,13 +1,13 @@
-"""The part of Go's templates that operators use with `--format`.
+"""The subset of Go templates supported by `--format`.
 
     {{.ID}}  {{.Spec.Name}}                     a field, by its path
-    {{json .}}  {{index .Labels "zone"}}        a function and its arguments (FUNCTIONS has them all)
-    {{.Name | upper | truncate 5}}              the value on the left is the last argument on the right
-    {{range .Subnets}}{{.}} {{else}}none{{end}} once for each element
-    {{if .Internal}}closed{{else}}open{{end}}   by whether there is something: not false, 0 or empty
+    {{json .}}  {{index .Labels "zone"}}        a function call (see FUNCTIONS)
+    {{.Name | upper | truncate 5}}              a pipeline: each value is the last argument of the next call
+    {{range .Subnets}}{{.}} {{else}}none{{end}} a loop
+    {{if .Internal}}closed{{else}}open{{end}}   a condition: true unless false, 0 or empty
 
-Anything else, and any field that is not there, is an error that names it: a script that reads the wrong
-field learns so at once.
+Any other syntax, and any unknown field, is an error, so that a script with a wrong field name fails
+immediately.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _PATH: Final = re.compile(r"\.(?:[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)?")
 
 
 def _index(value: Any, *keys: Any) -> object:
-    """The value at these keys; as in Go, nothing for a key that a map does not have."""
+    """Index into nested containers. As in Go, a missing map key gives an empty value."""
     for key in keys:
         value = value.get(key, "") if isinstance(value, Mapping) else value[key]
     return value
@@ -57,7 +57,7 @@ class _Field:
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """`function` is empty for an operand by itself."""
+    """A function call in a pipeline, or a bare operand if `function` is empty."""
 
     function: str
     operands: tuple[_Field | str | int, ...]
@@ -77,7 +77,7 @@ _Part: TypeAlias = "str | _Pipeline | _Block"
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """A parsed template; `render` raises InvalidArgument for a field that the data does not have."""
+    """A parsed template. `render` raises InvalidArgument for an unknown field."""
 
     parts: tuple[_Part, ...]
 
@@ -86,13 +86,13 @@ class Template:
 
 
 def parse(text: str) -> Template:
-    """InvalidArgument when it is none of the forms above. `\\t` and `\\n` stand for a tab and a new line."""
+    """Parse a template, expanding `\\t` and `\\n`. Raise InvalidArgument for unsupported syntax."""
     pieces = iter(_ACTION.split(text.replace("\\t", "\t").replace("\\n", "\n")))
     return Template(_parse_body(pieces, "")[0])
 
 
 def _parse_body(pieces: Iterator[str], block: str) -> tuple[tuple[_Part, ...], str]:
-    """The parts up to the block's `else` or `end`, and which of them it was."""
+    """Parse up to the block's `else` or `end`. Return the parts and the keyword that ended them."""
     parts: list[_Part] = []
     for literal in pieces:
         if "{{" in literal or "}}" in literal:
@@ -143,7 +143,7 @@ def _operand(word: str) -> _Field | str | int:
         try:
             return str(json.loads(word))
         except ValueError:
-            raise _bad(f"{word} is no text") from None
+            raise _bad(f"{word} is not a valid string") from None
     if word.isascii() and word.isdecimal():
         return int(word)
     if not _PATH.fullmatch(word):
@@ -190,11 +190,11 @@ def _apply(function: str, arguments: list[Any]) -> object:
     try:
         return FUNCTIONS[function](*arguments)
     except (TypeError, AttributeError, LookupError, ValueError) as error:
-        raise _bad(f"{function} cannot be used so: {error}") from None
+        raise _bad(f"invalid call of {function}: {error}") from None
 
 
 def _is_true(value: object) -> bool:
-    """Whether a condition holds. Rows of lists have text only, so "false" is false too."""
+    """Report whether a condition holds. List rows contain only strings, so "false" also counts as false."""
     return bool(value) and value != "false"
 
 
@@ -202,6 +202,8 @@ def _lookup(data: object, path: tuple[str, ...]) -> object:
     for name in path:
         if not isinstance(data, Mapping) or name not in data:
             known = " ".join(f".{key}" for key in data) if isinstance(data, Mapping) else "none"
-            raise InvalidArgument(f"invalid --format: unknown field .{name}", hint=f"Known here: {known}")
+            raise InvalidArgument(
+                f"invalid --format: unknown field .{name}", hint=f"Available fields: {known}"
+            )
         data = data[name]
     return data

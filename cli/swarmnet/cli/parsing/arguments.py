@@ -14,9 +14,9 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.saved_text import saved_text
 
 FILE: Final = click.Path(readable=False)
-"""The name of a file, for shells to complete: whoever opens the file tells what is wrong with it."""
-_LONGEST_COUNT: Final = 18
-"""Digits that 64 bits hold, whatever they are."""
+"""Parameter type for file names. It only enables completion; errors are reported on opening."""
+_MAX_DIGITS: Final = 18
+"""Maximum number of digits that always fits into 64 bits."""
 env_file_option: Final = click.option(
     "--env-file",
     "env_files",
@@ -25,17 +25,17 @@ env_file_option: Final = click.option(
     type=FILE,
     help="Read environment variables from a file.",
 )
-SAVE_AS_TEXT: Final = "Save it as plain text, in UTF-8."
+SAVE_AS_TEXT: Final = "Save it as plain UTF-8 text."
 FOLDER: Final = click.Path(file_okay=False, readable=False)
 
 
 def without_dashes(_: click.Context, __: click.Parameter, command: tuple[str, ...]) -> tuple[str, ...]:
-    """Drops the `--` before a command: many programs want `NAME -- COMMAND` for `NAME COMMAND`."""
+    """Drop a leading `--` from a command, so that `NAME -- COMMAND` means `NAME COMMAND`."""
     return command[1:] if command[:1] == ("--",) else command
 
 
 def parse_pairs(texts: Iterable[str], option: str) -> dict[str, str]:
-    """`key=value` or `key` (an empty value) of a repeated option."""
+    """Parse the `key=value` values of a repeated option. A bare `key` gets an empty value."""
     pairs = {}
     for text in texts:
         key, _, value = text.partition("=")
@@ -46,7 +46,7 @@ def parse_pairs(texts: Iterable[str], option: str) -> dict[str, str]:
 
 
 def parse_environment(texts: Iterable[str], environment: Mapping[str, str]) -> list[str]:
-    """`--env KEY=VALUE`, or `--env KEY` to pass this process's own value on, if it has one."""
+    """Parse `--env` values. A bare `KEY` takes its value from `environment`, and is skipped if unset."""
     settings = []
     for text in texts:
         key, equals, _ = text.partition("=")
@@ -60,8 +60,10 @@ def parse_environment(texts: Iterable[str], environment: Mapping[str, str]) -> l
 
 
 def read_text(file: str, named: str, hint: str = SAVE_AS_TEXT) -> str:
-    """The text of a file, however an editor has saved it; `named`: what errors call it, `hint`: what to do if
-    it is no text."""
+    """Read a text file, detecting its encoding. Raise InvalidArgument if that fails.
+
+    `named` describes the file in error messages, and `hint` is shown if it is not text.
+    """
     from pathlib import Path
 
     try:
@@ -72,19 +74,16 @@ def read_text(file: str, named: str, hint: str = SAVE_AS_TEXT) -> str:
 
 
 def read_environment(file: str) -> list[str]:
-    """The settings in the file of `--env-file`, one a line as with --env; empty lines and comments are passed
-    over."""
+    """Return the variables in an `--env-file`, skipping empty lines and comments."""
     text = read_text(file, f"--env-file {file!r}")
     settings = parse_environment(settings_in(text, file), os.environ)
-    for doubt in doubts(text, file, os.environ):
-        say(f"Warning: {doubt}", err=True)
+    for warning in doubts(text, file, os.environ):
+        say(f"Warning: {warning}", err=True)
     return settings
 
 
 def parse_count(text: str, what: str) -> int:
-    """A number of things, 0 or more; InvalidArgument otherwise."""
-    if not (text.isascii() and text.isdecimal() and len(text) <= _LONGEST_COUNT):
-        raise InvalidArgument(
-            f"invalid {what} {text!r}", hint="Give a whole number that is 0 or more, for example 3."
-        )
+    """Parse a non-negative integer. Raise InvalidArgument, naming `what`, if it is invalid."""
+    if not (text.isascii() and text.isdecimal() and len(text) <= _MAX_DIGITS):
+        raise InvalidArgument(f"invalid {what} {text!r}", hint="Give a non-negative integer, for example 3.")
     return int(text)

@@ -1,4 +1,4 @@
-"""Yes and no in values such as `--mount ...,readonly=true`: the words that docker takes, and no others."""
+"""Boolean option values, as in `--mount ...,readonly=true`, with exactly the spellings docker accepts."""
 
 from __future__ import annotations
 

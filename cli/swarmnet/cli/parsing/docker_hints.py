@@ -1,4 +1,4 @@
-"""What docker's users type that is another here: where it leads instead. Imported when it was typed."""
+"""Hints for docker commands and options that swarmnet lacks. Imported only after a usage error."""
 
 from __future__ import annotations
 
@@ -8,69 +8,67 @@ from typing import Final
 from swarmnet.cli.parsing.docker_run_hints import RUN
 
 _MANAGER: Final = (
-    "It is an option of the daemon: `swarmnet-manager {0}`, or in /etc/default/swarmnet "
+    "This is a daemon option: use `swarmnet-manager {0}`, or edit /etc/default/swarmnet and set "
     "SWARMNET_MANAGER_OPTIONS."
 )
 _WORKER: Final = _MANAGER.replace("manager", "worker").replace("MANAGER", "WORKER")
 _BOTH: Final = (
-    "It is an option of the daemons: `swarmnet-worker {0}` and `swarmnet-manager {0}`, or in "
-    "/etc/default/swarmnet SWARMNET_WORKER_OPTIONS and SWARMNET_MANAGER_OPTIONS."
+    "This is a daemon option: use `swarmnet-worker {0}` and `swarmnet-manager {0}`, or edit "
+    "/etc/default/swarmnet and set SWARMNET_WORKER_OPTIONS and SWARMNET_MANAGER_OPTIONS."
 )
 _PULL: Final = (
-    "Workers with an engine (--docker-host) pull what `swarmnet service create IMAGE` needs. The others are "
-    "given it: `docker save IMAGE | swarmnet image load --all`."
+    "Workers with a Docker engine (--docker-host) pull images for `swarmnet service create IMAGE`. For other "
+    "workers, run `docker save IMAGE | swarmnet image load --all`."
 )
-_STACKS: Final = "Stacks run on the whole swarm: `swarmnet stack deploy -c FILE NAME`."
+_STACKS: Final = "Deploy Compose files with `swarmnet stack deploy -c FILE NAME`."
 _TASKS: Final = (
-    "What runs are tasks of services: `swarmnet service ls` lists these, `swarmnet ps` all tasks, `swarmnet "
-    "service ps SERVICE` those of a service."
+    "Containers run as tasks of services. List them with `swarmnet service ls`, `swarmnet ps` or `swarmnet "
+    "service ps SERVICE`."
 )
 _STOP: Final = (
-    "A service stops and starts its tasks: `swarmnet service scale SERVICE=0`, and then as many as before."
+    "Stop a service's tasks with `swarmnet service scale SERVICE=0`, and scale it up to start them."
 )
-_RESTART: Final = "`swarmnet service update --force SERVICE` starts its tasks anew."
-_SYSTEM: Final = (
-    "`swarmnet info` tells of this host's daemon, `swarmnet status` of the swarm, `swarmnet events` what "
-    "happens."
-)
+_RESTART: Final = "Restart a service's tasks with `swarmnet service update --force SERVICE`."
+_SYSTEM: Final = "Use `swarmnet info` for this host, `swarmnet status` for the swarm, or `swarmnet events`."
 _UNUSED: Final = (
-    "`swarmnet {0} ls` lists them, `swarmnet {0} rm` removes those named, and none that is in use."
+    "List them with `swarmnet {0} ls` and remove them with `swarmnet {0} rm`, which refuses any in use."
 )
 
 COMMANDS: Final[Mapping[str, str]] = {
     "compose": _STACKS,
     "container": _TASKS,
-    "image inspect": "`swarmnet image ls --no-trunc --format json` tells all that is known.",
+    "image inspect": "Use `swarmnet image ls --no-trunc --format json`.",
     "image prune": _UNUSED.format("image"),
     "image pull": _PULL,
-    "images": "`swarmnet image ls` lists those of the nodes' own stores.",
+    "images": "Use `swarmnet image ls`.",
     "kill": _STOP,
-    "load": "`swarmnet image load` takes the same archives.",
-    "network connect": "Networks are for services: `swarmnet service update --network-add NETWORK SERVICE`.",
+    "load": "Use `swarmnet image load`, which accepts the same archives.",
+    "network connect": "Attach a service with `swarmnet service update --network-add NETWORK SERVICE`.",
     "network prune": _UNUSED.format("network"),
     "pull": _PULL,
     "restart": _RESTART,
-    "rmi": "`swarmnet image rm` does it.",
+    "rmi": "Use `swarmnet image rm`.",
     "start": _STOP,
     "stop": _STOP,
     "system": _SYSTEM,
-    "top": "`swarmnet stats TASK` shows what a task uses, `swarmnet exec TASK ps` its processes.",
-    "volume create": "A volume is made on the node of the first task that uses it: "
+    "top": "Use `swarmnet stats TASK` for resource usage, or `swarmnet exec TASK ps` for processes.",
+    "volume create": "Volumes are created on a node when a task first uses them: "
     "`swarmnet service create --mount type=volume,source=NAME,target=/PATH IMAGE`.",
-    "volume update": "Volumes are of nodes, and none is the swarm's: leave it out.",
+    "volume update": "Cluster volumes are not supported: each volume is local to its node.",
     "volume prune": _UNUSED.format("volume"),
 }
 
-_MOUNT: Final = "`{0} type=volume,source=NAME,target=/PATH`; type=bind for a path of the host."
+_MOUNT: Final = "Use `{0} type=volume,source=NAME,target=/PATH`, or type=bind for a host path."
 
-_WINDOWS: Final = dict.fromkeys(("--credential-spec", "--isolation"), "Leave it out: it is for Windows.")
+_WINDOWS: Final = dict.fromkeys(("--credential-spec", "--isolation"), "Omit it: it applies only to Windows.")
 
 OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "run": RUN,
-    "inspect": dict.fromkeys(("-s", "--size"), "Leave it out: tasks have no size of their own."),
+    "inspect": dict.fromkeys(("-s", "--size"), "Omit it: sizes of tasks are not reported."),
     "exec": {
-        "--privileged": "A command has no more rights than its task: it could undo the network.",
-        "--detach-keys": "No keys detach from a command: close the terminal, or start it with -d.",
+        "--privileged": "A command cannot have more privileges than its task, because it could "
+        "reconfigure the network.",
+        "--detach-keys": "Detach keys are not supported. Close the terminal, or start the command with -d.",
     },
     "swarm init": {
         "--advertise-addr": _MANAGER.format("--advertise-addr ADDRESS"),
@@ -91,34 +89,34 @@ OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
         **_WINDOWS,
     },
     "service logs": {
-        "--details": "Leave it out: each line has its task and node already.",
-        "--no-resolve": "Leave it out: each line has the id of its task already; --no-trunc shows all of it.",
+        "--details": "Omit it: each line already shows its task and node.",
+        "--no-resolve": "Omit it: each line already shows its task ID. Use --no-trunc for the full ID.",
     },
     "service ps": {
-        "--no-resolve": "Write --format '{{.ID}} {{.NodeID}} {{.CurrentState}}'.",
+        "--no-resolve": "Use --format '{{.ID}} {{.NodeID}} {{.CurrentState}}'.",
     },
     "network create": {
         **dict.fromkeys(
             ("--config-from", "--config-only"),
-            "Leave it out, and create each network with its options: all nodes get them from the managers.",
+            "Omit it, and give the options to each network. All nodes get them from the managers.",
         ),
         **dict.fromkeys(
             ("--ipam-driver", "--ipam-opt"),
-            "Leave it out: the managers choose addresses. --subnet, --ip-range and --aux-address say which.",
+            "Omit it: the managers allocate addresses. See --subnet, --ip-range and --aux-address.",
         ),
-        "--ipv4": "Leave it out: a network has the addresses of its --subnet.",
+        "--ipv4": "Omit it: --subnet determines the address families.",
     },
     "network inspect": {
         **dict.fromkeys(
-            ("-v", "--verbose"), "Leave it out: `swarmnet service ps SERVICE` tells where the tasks are."
+            ("-v", "--verbose"), "Omit it. Run `swarmnet service ps SERVICE` to see where tasks run."
         ),
     },
     "secret create": {
-        **dict.fromkeys(("-d", "--driver"), "Leave it out: the managers keep secrets, sealed."),
+        **dict.fromkeys(("-d", "--driver"), "Omit it: the managers store secrets, encrypted."),
     },
     "volume ls": {
-        "--cluster": "Leave it out: volumes are of nodes. `--mount` with volume-opt=type=nfs shares one.",
+        "--cluster": "Omit it: volumes are local to nodes. To share one, use `--mount` with "
+        "volume-opt=type=nfs.",
     },
 }
-"""What options lead to, by command. What is typed in another way, as `-v` without a space, is here by the
-name that click gives the option."""
+"""Hints for unsupported options, by command and by the option name that click reports."""

@@ -1,4 +1,4 @@
-"""`--filter KEY=VALUE`: values of one key are alternatives, and every key must match."""
+"""`--filter KEY=VALUE`: every key must match, with any one of its values."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Matcher: TypeAlias = Callable[[T, str], bool]
 
 
 class Filter(Generic[T]):
-    """What an operator wrote, over objects of one kind. InvalidArgument for a key not in `matchers`."""
+    """A predicate built from --filter values. Raises InvalidArgument for a key that is not in `matchers`."""
 
     def __init__(self, texts: Iterable[str], matchers: Mapping[str, Matcher[T]]) -> None:
         self._matchers = matchers
@@ -33,6 +33,6 @@ class Filter(Generic[T]):
 
 
 def has_label(labels: Mapping[str, str], wanted: str) -> bool:
-    """`key` or `key=value`."""
+    """Report whether the labels match `wanted`, which is `key` or `key=value`."""
     key, equals, value = wanted.partition("=")
     return key in labels and (not equals or labels[key] == value)

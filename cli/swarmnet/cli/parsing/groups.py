@@ -1,4 +1,4 @@
-"""A noun of the command line, such as `swarmnet network`: the group of its commands."""
+"""click command and group classes with docker's option syntax, aliases and hints."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from swarmnet.cli.parsing.booleans import WORDS, parse_boolean
 from swarmnet.core.errors import InvalidArgument
 
 _ALIASES: Final[Mapping[str, str]] = {"list": "ls", "remove": "rm"}
-"""Docker's other names for commands."""
-_WHOLE: Final = 200
+"""Docker's command aliases."""
+_MAX_SUMMARY: Final = 200
 
 
 def _path(ctx: click.Context) -> str:
-    """`network ls`, without the program."""
+    """Return the command path without the program name, such as `network ls`."""
     return ctx.command_path.partition(" ")[2]
 
 
 class Verb(click.Command):
-    """Takes `--detach=false`, too, as docker does."""
+    """A click command that accepts docker's option syntax, such as `--detach=false`."""
 
     def make_parser(self, ctx: click.Context) -> Any:
-        """The parser takes `-u=root` for `-u root`, as docker does, and not for a user `=root`."""
+        """Return a parser that reads `-u=root` as `-u root`, as docker does."""
         parser: Any = super().make_parser(ctx)
         parser._long_opt.update(parser._short_opt)  # noqa: SLF001  click has no setting for it
         parser._match_short_opt = partial(self._match_letters, parser, parser._match_short_opt)  # noqa: SLF001
@@ -34,7 +34,7 @@ class Verb(click.Command):
     def _match_letters(
         self, parser: Any, match: Callable[[str, Any], None], argument: str, state: Any
     ) -> None:
-        """Takes `-itu=root` for `-it -u=root`."""
+        """Parse combined short options, reading `-itu=root` as `-it -u=root`."""
         letters, equals, value = argument.partition("=")
         options = [parser._short_opt.get(f"-{letter}") for letter in letters[1:]]  # noqa: SLF001
         if not equals or None in options or any(each.takes_value for each in options[:-1]):
@@ -43,7 +43,7 @@ class Verb(click.Command):
         match(letters[:-1], state)
         last = f"-{letters[-1]}={value}"
         is_switch = not options[-1].takes_value and value in WORDS
-        state.rargs[:0] = self._meant(last) if is_switch else [last]
+        state.rargs[:0] = self._expand_boolean(last) if is_switch else [last]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
@@ -65,18 +65,20 @@ class Verb(click.Command):
             at = next((at for at, each in enumerate(args) if each.startswith(f"{name}=")), None)
             if at is None or not is_switch:
                 raise
-            return self.parse_args(ctx, [*args[:at], *self._meant(args[at]), *args[at + 1 :]])
+            return self.parse_args(ctx, [*args[:at], *self._expand_boolean(args[at]), *args[at + 1 :]])
 
-    def _meant(self, argument: str) -> list[str]:
-        """The options that say the same as `--name=value`: for an option without an opposite, `false` says
-        nothing. InvalidArgument for a value that is no boolean."""
+    def _expand_boolean(self, argument: str) -> list[str]:
+        """Expand `--flag=BOOLEAN` to the flag, its negation, or nothing if it has no negation.
+
+        Raise InvalidArgument if the value is not a boolean.
+        """
         name, _, value = argument.partition("=")
         opposite = next((each.secondary_opts for each in self.params if name in each.opts), [])
         return [name] if parse_boolean(value, name) else opposite[:1]
 
 
 class Noun(click.Group):
-    """A group that also answers to docker's other names for a command, and guesses at what was mistyped."""
+    """A click group that accepts docker's aliases and suggests corrections for unknown commands."""
 
     command_class = Verb
 
@@ -84,10 +86,12 @@ class Noun(click.Group):
         return super().get_command(ctx, cmd_name) or super().get_command(ctx, _ALIASES.get(cmd_name, ""))
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Lists the commands with whole sentences, which click would cut."""
+        """List the commands with their full summaries, which click would truncate."""
         commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
-            formatter.write_dl([(name, each.get_short_help_str(_WHOLE)) for name, each in commands if each])
+            formatter.write_dl(
+                [(name, each.get_short_help_str(_MAX_SUMMARY)) for name, each in commands if each]
+            )
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -99,13 +103,13 @@ class Noun(click.Group):
 
             if hint := COMMANDS.get(f"{_path(ctx)} {args[0]}".strip()):
                 raise InvalidArgument(error.message, hint=hint) from None
-            if not (meant := self.guesses(ctx, args[0])):
+            if not (suggestions := self.guesses(ctx, args[0])):
                 raise
-            guesses = " or ".join(map(repr, meant))
+            guesses = " or ".join(map(repr, suggestions))
             raise click.UsageError(f"{error.message} Did you mean {guesses}?", ctx) from None
 
     def guesses(self, ctx: click.Context, typed: str) -> list[str]:
-        """Commands that somebody may have meant by one that does not exist."""
+        """Return the commands to suggest for an unknown command name."""
         from difflib import get_close_matches
 
         return get_close_matches(typed, self.list_commands(ctx), n=1)

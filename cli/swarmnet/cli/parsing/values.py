@@ -1,4 +1,4 @@
-"""Values of options as docker writes them: sizes, shares of CPUs, and KEY=VALUE lists of mounts and more."""
+"""Parsers for docker's option values: sizes, CPU counts, ports and KEY=VALUE lists."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from swarmnet.core.text.quantities import size_bytes
 
 _PROTOCOLS: Final = {"tcp": types.PORT_PROTOCOL_TCP, "udp": types.PORT_PROTOCOL_UDP}
 _PUBLISHED: Final = {"ingress": types.PUBLISH_MODE_INGRESS, "host": types.PUBLISH_MODE_HOST}
-_SAME: Final = {"src": "source", "dst": "target", "destination": "target", "ro": "readonly"}
+_FIELD_ALIASES: Final = {"src": "source", "dst": "target", "destination": "target", "ro": "readonly"}
 
 
 def parse_bytes(text: str) -> int:
-    """The number of bytes in `512M`. InvalidArgument for what is no size."""
+    """Parse a size such as `512M` into bytes. Raise InvalidArgument if it is invalid."""
     if (size := size_bytes(text)) is None:
         raise InvalidArgument(
             f"invalid size {text!r}", hint="Write a number and a unit, for example 512M or 2G."
@@ -26,7 +26,7 @@ def parse_bytes(text: str) -> int:
 
 
 def size_text(number: int, base: Literal[1000, 1024] = 1024) -> str:
-    """A size as docker prints it: memory in powers of 1024, traffic in those of 1000.
+    """Format a size as docker does: base 1024 for memory, base 1000 for traffic.
 
     >>> size_text(0), size_text(64 << 20), size_text(1234567), size_text(1234567, 1000)
     ('0B', '64MiB', '1.177MiB', '1.23MB')
@@ -39,7 +39,7 @@ def size_text(number: int, base: Literal[1000, 1024] = 1024) -> str:
 
 
 def parse_cpus(text: str) -> int:
-    """Billionths of a CPU, for `0.5`, `2` or `1/2`."""
+    """Parse a CPU count such as `0.5`, `2` or `1/2` into nano-CPUs."""
     number, _, parts = text.partition("/")
     try:
         share = float(number) / int(parts or 1)
@@ -58,7 +58,7 @@ def parse_ratio(text: str) -> float:
 
 
 def parse_ulimit(text: str) -> types.Ulimit:
-    """`nofile=1024:4096`: soft and hard; `nofile=1024` is both."""
+    """Parse `nofile=1024:4096` (soft and hard limit), or `nofile=1024`, which sets both."""
     name, _, values = text.partition("=")
     soft, _, hard = values.partition(":")
     try:
@@ -75,7 +75,7 @@ def _fields(text: str, what: str, known: Collection[str], example: str) -> dict[
 
 
 def columns_of(text: str, what: str) -> list[str]:
-    """What commas separate. One with commas of its own stands in quotes."""
+    """Split an option value as one line of CSV. `what` names the option in errors."""
     try:
         return next(csv.reader([text], strict=True), [])
     except csv.Error as error:
@@ -86,14 +86,14 @@ def columns_of(text: str, what: str) -> list[str]:
 
 
 def fields_of(parts: Iterable[str], what: str, known: Collection[str], example: str) -> dict[str, str]:
-    """`a=b`, `c` as {"a": "b", "c": "true"}; every name once, and known."""
+    """Parse `a=b`, `c` into {"a": "b", "c": "true"}. Raise InvalidArgument for unknown or duplicate names."""
     fields: dict[str, str] = {}
     for part in parts:
         name, equals, value = part.partition("=")
-        name = _SAME.get(name.strip().lower(), name.strip().lower())
+        name = _FIELD_ALIASES.get(name.strip().lower(), name.strip().lower())
         if name not in known or name in fields:
-            why = "twice" if name in fields else "which is not known"
-            raise InvalidArgument(f"invalid {what}: it has {name!r} {why}", hint=f"Write {example}.")
+            why = "duplicate" if name in fields else "unknown"
+            raise InvalidArgument(f"invalid {what}: {why} field {name!r}", hint=f"Write {example}.")
         fields[name] = value if equals else "true"
     return fields
 
@@ -118,7 +118,7 @@ def number_of(text: str, what: str, base: int, most: int) -> int:
 
 
 def parse_file(text: str) -> types.FileReference:
-    """`NAME`, or `source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0440]`: a secret or a config."""
+    """Parse --secret or --config: `NAME` or `source=NAME[,target=FILE][,uid=0][,gid=0][,mode=0440]`."""
     if "=" not in text and "," not in text:
         return types.FileReference(name=text)
     fields = _fields(
@@ -138,7 +138,7 @@ def parse_file(text: str) -> types.FileReference:
 
 
 def parse_port(text: str) -> types.PublishedPort:
-    """`8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`."""
+    """Parse `8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`."""
     if "=" in text:
         fields = _fields(
             text,
@@ -164,7 +164,7 @@ def parse_port(text: str) -> types.PublishedPort:
 
 
 def parse_network(text: str) -> types.NetworkAliases:
-    """`my-network`, or `name=my-network,alias=database[,alias=...]`."""
+    """Parse a --network value: `my-network` or `name=my-network,alias=database[,alias=...]`."""
     if "=" not in text:
         return types.NetworkAliases(network=text)
     network = types.NetworkAliases()
@@ -176,17 +176,18 @@ def parse_network(text: str) -> types.NetworkAliases:
             network.names.append(value)
         else:
             raise InvalidArgument(
-                f"invalid --network {text!r}: it has {part!r}", hint="Write name=my-network,alias=database."
+                f"invalid --network {text!r}: unexpected field {part!r}",
+                hint="Write name=my-network,alias=database.",
             )
     if not network.network:
         raise InvalidArgument(
-            f"invalid --network {text!r}: no name", hint="Write name=my-network,alias=NAME."
+            f"invalid --network {text!r}: name is required", hint="Write name=my-network,alias=NAME."
         )
     return network
 
 
 def parse_host(text: str) -> str:
-    """`db:192.0.2.7` of that, or of `db=192.0.2.7`; an IPv6 address may have brackets."""
+    """Normalize `NAME:ADDRESS` or `NAME=ADDRESS` to `NAME:ADDRESS`, removing brackets around IPv6."""
     name, _, address = text.partition("=" if "=" in text else ":")
     if address[:1] == "[" and address[-1:] == "]":
         address = address[1:-1]
@@ -194,6 +195,6 @@ def parse_host(text: str) -> str:
 
 
 def port_text(port: types.PublishedPort) -> str:
-    """`*:8080->80/tcp`, as docker lists it."""
+    """Format a published port as docker does: `*:8080->80/tcp`."""
     protocol = "udp" if port.protocol == types.PORT_PROTOCOL_UDP else "tcp"
     return f"*:{port.published or ''}->{port.target}/{protocol}"

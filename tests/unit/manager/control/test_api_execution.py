@@ -66,7 +66,7 @@ def test_managers_of_the_release_before_run_a_command_as_they_did(host: Host) ->
     fake.answers["GetCluster"] = [control.GetClusterResponse()]
     result = host.swarmnet("exec", "web.1", "ls", "-t")
     assert (result.status, result.out) == (3, "a\n")
-    assert result.err == "b\nWarning: it wrote more than is shown\n"
+    assert result.err == "b\nWarning: the output was truncated\n"
     assert fake.requests["ExecTask"] == [control.ExecTaskRequest(ref="web.1", command=["ls", "-t"])]
     host.swarmnet("exec", "web.1", "--", "ls", "-t")
     assert fake.requests["ExecTask"][1] == fake.requests["ExecTask"][0]
@@ -96,7 +96,7 @@ def test_what_a_command_is_given_and_how_it_ends(host: Host) -> None:
     assert unknown.status == 1
     assert "nobody knows how the command ended: its engine is away" in unknown.err
     assert "the input device is not a TTY" in host.swarmnet("exec", "-it", "web.1", "sh").err
-    assert "Leave out -d, or -i and -t" in host.swarmnet("exec", "-dt", "web.1", "sh").err
+    assert "Omit -d, or omit -i and -t" in host.swarmnet("exec", "-dt", "web.1", "sh").err
 
 
 async def test_a_session_goes_to_the_tasks_node_and_its_event_tells_no_arguments() -> None:

@@ -1,4 +1,4 @@
-"""Archives of images as users have them, in portions: a file, standard input, the folder of an OCI layout."""
+"""Chunked reading of an image archive from a file, standard input or an OCI layout directory."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from typing import BinaryIO, Final, NamedTuple
 from swarmnet.core.errors import InvalidArgument
 
 PORTION_BYTES: Final = 1 << 20
-_ENDINGS: Final = re.compile(r"(\.(tar|tgz|tzst|gz|zst|oci))+$", re.IGNORECASE)
+_SUFFIXES: Final = re.compile(r"(\.(tar|tgz|tzst|gz|zst|oci))+$", re.IGNORECASE)
 
 
 class Source(NamedTuple):
-    """`size_bytes` is None while nobody knows it; `origin` names an image that has no name in it."""
+    """An open image archive. `size_bytes` is None if unknown; `origin` is the name for an unnamed image."""
 
     portions: Iterator[bytes]
     size_bytes: int | None = None
@@ -25,29 +25,31 @@ class Source(NamedTuple):
 
 
 def open_source(name: str) -> Source:
-    """Opens an archive; `-` is standard input. InvalidArgument for what is none; OSError is raised while it
-    is read, too."""
+    """Open an archive, or standard input for `-`.
+
+    Raise InvalidArgument if it cannot be opened. Reading its chunks can raise OSError.
+    """
     if name == "-":
         if sys.stdin.isatty():
             raise InvalidArgument(
-                "no archive was given", hint="Name a file or a folder, or write `docker save IMAGE | ...`."
+                "no archive was given", hint="Give a file or directory, or pipe in `docker save IMAGE`."
             )
         return Source(_read(sys.stdin.buffer))
     path = Path(name)
-    origin = _ENDINGS.sub("", path.absolute().name)
+    origin = _SUFFIXES.sub("", path.absolute().name)
     if path.is_dir():
         if not (path / "oci-layout").is_file():
             raise InvalidArgument(
-                f"{name} is no OCI image layout",
-                hint=f"For instance `skopeo copy docker://IMAGE oci:{name}`.",
+                f"{name} is not an OCI image layout",
+                hint=f"Create one with `skopeo copy docker://IMAGE oci:{name}`.",
             )
         files = [each for each in sorted(path.rglob("*")) if each.is_file()]
         size = sum(each.stat().st_size for each in files)
-        return Source(_in_portions(_packed(path, files)), size, origin)
+        return Source(_rechunk(_tar_stream(path, files)), size, origin)
     try:
         file = path.open("rb")
     except OSError as error:
-        raise InvalidArgument(f"cannot read {name}: {error.strerror}", hint="Name a file.") from error
+        raise InvalidArgument(f"cannot read {name}: {error.strerror}", hint="Check the path.") from error
     return Source(_read(file), os.fstat(file.fileno()).st_size or None, origin)
 
 
@@ -57,8 +59,8 @@ def _read(file: BinaryIO) -> Iterator[bytes]:
             yield piece
 
 
-def _packed(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
-    """The files as a tar archive, of which nothing is written to disk."""
+def _tar_stream(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
+    """Yield a tar archive of the files, without writing it to disk."""
     for path in files:
         with path.open("rb") as file:
             entry = tarfile.TarInfo(str(path.relative_to(folder)))
@@ -67,14 +69,14 @@ def _packed(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
             while left:
                 piece = file.read(min(left, PORTION_BYTES))
                 if not piece:
-                    raise InvalidArgument(f"{path} became shorter while it was read", hint="Try again.")
+                    raise InvalidArgument(f"{path} was truncated while being read", hint="Try again.")
                 left -= len(piece)
                 yield piece
         yield bytes(-entry.size % tarfile.BLOCKSIZE)
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _in_portions(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def _rechunk(pieces: Iterable[bytes]) -> Iterator[bytes]:
     held = bytearray()
     for piece in pieces:
         held += piece

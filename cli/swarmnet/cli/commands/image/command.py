@@ -1,4 +1,4 @@
-"""`swarmnet image`: load, ls, rm, of the workers' own stores."""
+"""`swarmnet image`: load, list and remove images in the workers' built-in image stores."""
 
 from __future__ import annotations
 
@@ -44,25 +44,25 @@ _HERE: Final = "this node"
 
 @click.group(cls=Noun)
 def image() -> None:
-    """Manage the images that nodes run without an engine."""
+    """Manage images on nodes that run tasks without a Docker engine."""
 
 
 @image.command()
 @click.argument("archive", type=click.Path(), default="", metavar="[FILE|FOLDER]")
-@click.option("-i", "--input", is_flag=True, expose_value=False, help="Allowed before FILE, as for docker.")
-@click.option("--name", default="", metavar="NAME", help="Give the image this name, not its own.")
+@click.option("-i", "--input", is_flag=True, expose_value=False, help="Accepted before FILE, as in docker.")
+@click.option("--name", default="", metavar="NAME", help="Load the image under this name.")
 @click.option("--all", "everywhere", is_flag=True, help="Load onto every node that is up.")
 @click.option("--node", "nodes", multiple=True, metavar="NODE", shell_complete=names.nodes,
               help="Load onto this node.")  # fmt: skip
-@click.option("-q", "--quiet", is_flag=True, help="Do not show how far it is.")
+@click.option("-q", "--quiet", is_flag=True, help="Suppress the progress bar.")
 @click.pass_obj
 def load(
     session: Session, archive: str, *, name: str, everywhere: bool, nodes: tuple[str, ...], quiet: bool
 ) -> None:
-    """Load images from an archive, or from standard input: onto this node, unless others are named.
+    """Load images from an archive or standard input, by default onto this node.
 
-    It takes what `docker save` writes and what `skopeo copy` makes as oci: or oci-archive:, also with gzip or
-    zstd around it.
+    Accepts the output of `docker save`, and of `skopeo copy` to oci: or oci-archive:, optionally compressed
+    with gzip or zstd.
 
     \b
     Example:
@@ -73,17 +73,16 @@ def load(
         raise InvalidArgument("conflicting options: --all and --node", hint="Give one of them.")
     source = open_source(archive or "-")
     if everywhere or nodes:
-        send, receivers = through(session.manager), _receivers(session, nodes)
+        send, targets = through(session.manager), _target_nodes(session, nodes)
     else:
-        send, receivers = _to_daemon(find_daemon(session.run_dir, "worker")), {"": _HERE}
-    loading = Loading(send, receivers, name=name, origin=source.origin)
-    _show(loading, source, hidden=quiet or not sys.stderr.isatty())
-    _tell(loading)
+        send, targets = _to_daemon(find_daemon(session.run_dir, "worker")), {"": _HERE}
+    loading = Loading(send, targets, name=name, origin=source.origin)
+    _upload(loading, source, hidden=quiet or not sys.stderr.isatty())
+    _print_result(loading)
 
 
-def _show(loading: Loading, source: Source, *, hidden: bool) -> None:
-    """Shows a bar until all has arrived, and one that moves without an end while nobody knows how much there
-    is."""
+def _upload(loading: Loading, source: Source, *, hidden: bool) -> None:
+    """Run the upload with a progress bar, which is indeterminate if the size is unknown."""
     unknown: Iterator[int] = (size for size in range(0))
     with click.progressbar(
         unknown if source.size_bytes is None else None,
@@ -99,21 +98,23 @@ def _show(loading: Loading, source: Source, *, hidden: bool) -> None:
                 sent += size
                 bar.update(size, sent)
         except OSError as error:
-            raise FailedPrecondition(f"the archive cannot be read: {error}", hint="Load it again.") from error
+            raise FailedPrecondition(f"cannot read the archive: {error}", hint="Try again.") from error
 
 
-def _receivers(session: Session, refs: Sequence[str]) -> dict[str, str]:
-    """Hostnames by id, of the workers named, or of all that are up. A warning tells of the others."""
+def _target_nodes(session: Session, refs: Sequence[str]) -> dict[str, str]:
+    """Return hostnames by ID of the named nodes, or of all ready workers. Warn about skipped workers."""
     if refs:
         found = [session.manager.GetNode(control_pb2.GetRequest(ref=ref)).node for ref in refs]
         return {each.meta.id: each.hostname for each in found}
     listed = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
     workers = [each.node for each in listed if each.node.role == types.ROLE_WORKER]
     up = {each.meta.id: each.hostname for each in workers if each.state == types.NODE_STATE_READY}
-    if away := sorted(each.hostname for each in workers if each.meta.id not in up):
-        say(f"Warning: not up, and without the image: {', '.join(away)}", err=True)
+    if down := sorted(each.hostname for each in workers if each.meta.id not in up):
+        say(f"Warning: skipping workers that are down: {', '.join(down)}", err=True)
     if not up:
-        raise FailedPrecondition("no worker is up", hint="`swarmnet node ls` tells how they are.")
+        raise FailedPrecondition(
+            "no worker is up", hint="Run `swarmnet node ls` to see the status of each worker."
+        )
     return up
 
 
@@ -125,8 +126,8 @@ def _to_daemon(worker: Daemon) -> Send:
     return send
 
 
-def _tell(loading: Loading) -> None:
-    """Tells what was loaded as docker says it, with the hosts unless it is this one; then what went wrong."""
+def _print_result(loading: Loading) -> None:
+    """Print the loaded images as docker does, with their nodes, and then the errors."""
     for name in sorted({name for found in loading.names.values() for name in found}):
         hosts = sorted(host for host, found in loading.names.items() if name in found)
         say(f"Loaded image: {name}" + (f" on {', '.join(hosts)}" if hosts != [_HERE] else ""))
@@ -139,54 +140,58 @@ def _tell(loading: Loading) -> None:
 @list_options("name, node")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List the images of all nodes; on a worker, its own.
+    """List the images of all nodes. On a worker, list only its own.
 
     \b
     Example:
       swarmnet image ls --filter node=w1
     """
     matches = Filter(filters, _FILTERS)
-    if (worker := _own_worker(session)) is not None:
+    if (worker := _local_worker(session)) is not None:
         images = list(worker.manage_images(images_pb2.ImagesQuestion()).images)
     else:
         answer = session.manager.ListImages(control_pb2.ListImagesRequest())
         for warning in answer.warnings:
             say(f"Warning: {warning}", err=True)
         images = list(answer.images)
-    same: dict[tuple[str, str], list[images_pb2.Image]] = {}
+    copies: dict[tuple[str, str], list[images_pb2.Image]] = {}
     for each in filter(matches, images):
-        same.setdefault((each.name, each.id), []).append(each)
-    IMAGES.print([_row(each, whole=no_trunc) for each in same.values()], format_=format_, quiet=quiet)
+        copies.setdefault((each.name, each.id), []).append(each)
+    IMAGES.print([_row(each, whole=no_trunc) for each in copies.values()], format_=format_, quiet=quiet)
 
 
-def _row(same: Sequence[images_pb2.Image], *, whole: bool) -> Row:
-    """One image, on however many nodes."""
-    newest = max(same, key=lambda each: each.loaded_at.ToNanoseconds())
+def _row(copies: Sequence[images_pb2.Image], *, whole: bool) -> Row:
+    """Return the table row of one image, given its copies on all nodes."""
+    newest = max(copies, key=lambda each: each.loaded_at.ToNanoseconds())
     id_ = newest.id if whole else newest.id.removeprefix("sha256:")[:_SHORT_ID]
     return {
         "Name": newest.name,
         "ID": id_,
         "Size": size_text(newest.size_bytes, 1000),
         "LoadedAt": ago(newest.loaded_at),
-        "Nodes": ", ".join(each.hostname or _HERE for each in same),
-        "Tasks": ", ".join(sorted(task for each in same for task in each.tasks)),
+        "Nodes": ", ".join(each.hostname or _HERE for each in copies),
+        "Tasks": ", ".join(sorted(task for each in copies for task in each.tasks)),
     }
 
 
 @image.command()
 @click.argument("images", nargs=-1, required=True, metavar="IMAGE...")
 @click.option(
-    "--node", default="", metavar="NODE", shell_complete=names.nodes, help="Remove it from this node only."
+    "--node",
+    default="",
+    metavar="NODE",
+    shell_complete=names.nodes,
+    help="Only remove the image from this node.",
 )
 @click.pass_obj
 def rm(session: Session, images: tuple[str, ...], node: str) -> None:
-    """Remove images that no task uses from all nodes; on a worker, from itself.
+    """Remove unused images from all nodes. On a worker, remove only its own.
 
     \b
     Example:
       swarmnet image rm my-app:1
     """
-    worker = None if node else _own_worker(session)
+    worker = None if node else _local_worker(session)
 
     def remove(name: str) -> str:
         if worker is not None:
@@ -198,8 +203,8 @@ def rm(session: Session, images: tuple[str, ...], node: str) -> None:
     act_on_each(images, remove)
 
 
-def _own_worker(session: Session) -> Daemon | None:
-    """This host's worker, if the host has no manager and no other one was named."""
+def _local_worker(session: Session) -> Daemon | None:
+    """Return the local worker if this host runs no manager and no remote manager was specified."""
     if session.asks_own_host and running_daemons(session.run_dir) == ["worker"]:
         return find_daemon(session.run_dir, "worker")
     return None

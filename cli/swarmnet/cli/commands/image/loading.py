@@ -1,4 +1,4 @@
-"""An archive on its way to one node or to many: all of them have a portion before the next one is read."""
+"""Upload of an image archive to one or more nodes. All nodes receive a chunk before the next is read."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from swarmnet.api.v1.images_pb2 import ImagePortion
 from swarmnet.cli.connection.manager import Manager
 
 TIMEOUT_S: Final = 30.0
-"""How long a node may give no answer: it may have lost its manager, and finds another one."""
+"""How long a node may be unresponsive. It may be reconnecting to another manager."""
 PAUSE_S: Final = 1.0
 _CALL_S: Final = 120.0
 
 Send: TypeAlias = Callable[[ImagePortion, Sequence[str]], Sequence[NodeImageLoad]]
-"""Sends a portion to the nodes with these ids."""
+"""Sends a chunk to the nodes with the given IDs."""
 
 
 def through(manager: Manager) -> Send:
@@ -28,46 +28,48 @@ def through(manager: Manager) -> Send:
 
 
 class Loading:
-    """`nodes` has hostnames by id. `failed` and `names` tell how it went, by hostname."""
+    """An upload to `nodes` (hostnames by ID). Errors are in `failed` and loaded images in `names`, by
+    hostname.
+    """
 
     def __init__(self, send: Send, nodes: Mapping[str, str], *, name: str = "", origin: str = "") -> None:
         self._send = send
-        self._left = dict(nodes)
+        self._remaining = dict(nodes)
         self._portion = ImagePortion(load_id=secrets.token_hex(16), name=name, origin=origin)
         self.failed: dict[str, str] = {}
         self.names: dict[str, Sequence[str]] = {}
 
     def run(self, portions: Iterator[bytes]) -> Iterator[int]:
-        """Gives the size of each portion that arrived. Ends early when no node takes any more."""
+        """Send the chunks, and yield the size of each once delivered. Stop early if all nodes have failed."""
         for data in portions:
             self._portion.data = data
             self._deliver()
             self._portion.offset += len(data)
             yield len(data)
-            if not self._left:
+            if not self._remaining:
                 return
         self._portion.data, self._portion.last = b"", True
         self._deliver()
 
     def _deliver(self) -> None:
-        """Sends the portion until every node has it, or is given up."""
-        waiting = dict.fromkeys(self._left, time.monotonic() + TIMEOUT_S)
+        """Send the current chunk until every node has received it, failed or timed out."""
+        waiting = dict.fromkeys(self._remaining, time.monotonic() + TIMEOUT_S)
         while waiting:
             answers = self._send(self._portion, sorted(waiting))
             for answer in answers:
                 if answer.load.error or (answer.unheard and time.monotonic() > waiting[answer.node_id]):
-                    self.failed[self._left.pop(answer.node_id)] = answer.load.error or answer.unheard
+                    self.failed[self._remaining.pop(answer.node_id)] = answer.load.error or answer.unheard
                     del waiting[answer.node_id]
-                elif self._has_it(answer):
+                elif self._has_received(answer):
                     del waiting[answer.node_id]
-                elif not answer.unheard:  # its disk is slow, which it waited for
+                elif not answer.unheard:  # the node responds, but its disk is slow
                     waiting[answer.node_id] = time.monotonic() + TIMEOUT_S
             if any(each.unheard for each in answers) and waiting:
                 time.sleep(PAUSE_S)
 
-    def _has_it(self, node: NodeImageLoad) -> bool:
+    def _has_received(self, node: NodeImageLoad) -> bool:
         if self._portion.last:
             if node.load.done:
-                self.names[self._left[node.node_id]] = list(node.load.names)
+                self.names[self._remaining[node.node_id]] = list(node.load.names)
             return node.load.done
         return node.load.received >= self._portion.offset + len(self._portion.data)

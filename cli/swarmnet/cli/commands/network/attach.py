@@ -1,4 +1,4 @@
-"""`swarmnet attach`: a process that is there already, on a network of the cluster store."""
+"""`swarmnet attach`: connect a running process to a cluster-store network."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from swarmnet.cli.parsing.groups import Verb
 @click.command(cls=Verb)
 @click.argument("pid", type=click.IntRange(min=1))
 @click.option("--network", "--net", required=True, metavar="NETWORK", shell_complete=names.networks,
-              help="The network to join.")  # fmt: skip
-@click.option("--name", default="", metavar="NAME", help="Its name for others on the network.")
+              help="Network to connect to.")  # fmt: skip
+@click.option("--name", default="", metavar="NAME", help="DNS name for others on the network.")
 @click.pass_obj
 def attach(session: Session, *, pid: int, network: str, name: str) -> None:
-    """Connect a process of this host, and all that share its network namespace, until it ends.
+    """Connect a running process to a cluster-store network, and print its address.
 
-    For hosts with a cluster store. The process needs a network namespace of its own, as containers have; it
-    gets one more interface, and keeps its default route if it has one. Prints the address.
+    The process needs its own network namespace, as a container has. The namespace gets an additional
+    interface until the process exits, and keeps its default route if it has one.
 
     \b
     Example:

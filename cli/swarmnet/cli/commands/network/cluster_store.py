@@ -1,4 +1,4 @@
-"""Networks of a cluster store: who is on them, and how they move into a swarm."""
+"""Commands for cluster-store networks: list and disconnect containers, and migrate into a swarm."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from swarmnet.cli.parsing.groups import Verb
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 
 SCOPE: Final = "global"
-"""The scope of networks in a cluster store, as docker names it."""
+"""Docker's scope name for networks in a cluster store."""
 
 
 def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
-    """Who is on a network of the cluster store, in docker's words, and on which host."""
+    """Return the `Containers` section of `inspect` for a cluster-store network, including each host."""
     from swarmnet.api.v1 import local_pb2
 
     request = local_pb2.ListEndpointsRequest(network=network.meta.id)
@@ -32,9 +32,10 @@ def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
         "Containers": {
             entry.endpoint.task.meta.id: {
                 "Name": entry.endpoint.name,
-                "MacAddress": place.mac,
-                "IPv4Address": place.address if ":" not in place.address else "",
-                "IPv6Address": place.address_v6 or (place.address if ":" in place.address else ""),
+                "MacAddress": attachment.mac,
+                "IPv4Address": attachment.address if ":" not in attachment.address else "",
+                "IPv6Address": attachment.address_v6
+                or (attachment.address if ":" in attachment.address else ""),
                 "Image": entry.endpoint.task.spec.image,
                 "Command": list(entry.endpoint.task.spec.command),
                 "Pid": entry.endpoint.pid,
@@ -42,7 +43,7 @@ def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
                 "HostPresent": entry.present,
             }
             for entry in answer.endpoints
-            for place in entry.endpoint.task.attachments
+            for attachment in entry.endpoint.task.attachments
         }
     }
 
@@ -50,12 +51,12 @@ def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
 @click.command(cls=Verb)
 @click.argument("network", metavar="NETWORK", shell_complete=names.networks)
 @click.argument("container", metavar="NAME")
-@click.option("-f", "--force", is_flag=True, help="Also if its host is silent: free its address.")
+@click.option("-f", "--force", is_flag=True, help="Release the address even if the container's host is down.")
 @click.pass_obj
 def disconnect(session: Session, *, network: str, container: str, force: bool) -> None:
-    """Take what `swarmnet run` or `swarmnet attach` connected off its network.
+    """Disconnect a container or process from a cluster-store network.
 
-    For hosts with a cluster store.
+    It must have been connected by `swarmnet run` or `swarmnet attach`.
 
     \b
     Example:
@@ -70,21 +71,21 @@ def disconnect(session: Session, *, network: str, container: str, force: bool) -
 @click.command(cls=Verb)
 @click.argument("network", metavar="NETWORK")
 @click.option("--from", "file", type=click.File(), metavar="FILE",
-              help="What `network inspect` wrote on a host with the store; - for stdin.")  # fmt: skip
+              help="Read the output of `network inspect` from a file; - for stdin.")  # fmt: skip
 @click.pass_obj
 def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
-    """Make a network of a cluster store one of the swarm: with its name, subnets, options and labels.
+    """Copy a cluster-store network into the swarm, with its name, subnets, options and labels.
 
-    The cluster store is asked through this host's worker, the swarm's managers as -H or --context say; on a
-    host without the store, --from has the answer. What is on the network has to become services: the commands
-    for that are printed. The network of the store stays as it is.
+    The network is read through this host's worker, or from --from on a host without the store. Select the
+    swarm with -H or --context. The command prints a `service create` command for each container on the
+    network. The original network is not changed.
 
     \b
     Example:
       swarmnet network migrate --from inspected.json my-network
       swarmnet -H 192.0.2.1:2377 network migrate my-network
     """
-    inspected = _read(file, network) if file is not None else _ask(session, network)
+    inspected = _read(file, network) if file is not None else _inspect_local(session, network)
     unmanaged = list(inspected.get("Containers", {}).values())
     session.manager.GetCluster(control_pb2.GetClusterRequest())
     _check_names(session, unmanaged)
@@ -102,8 +103,8 @@ def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
         say(line)
 
 
-def _ask(session: Session, ref: str) -> Mapping[str, Any]:
-    """The network as `inspect` shows it on this host."""
+def _inspect_local(session: Session, ref: str) -> Mapping[str, Any]:
+    """Return the `inspect` document of a cluster-store network, from the local worker."""
     from swarmnet.api.v1 import local_pb2
     from swarmnet.cli.connection.endpoint import Endpoint
     from swarmnet.cli.connection.manager import Manager
@@ -112,7 +113,7 @@ def _ask(session: Session, ref: str) -> Mapping[str, Any]:
     if not daemon.call(lambda local: local.GetInfo, local_pb2.GetInfoRequest()).cluster_store:
         raise FailedPrecondition(
             "this host has no cluster store",
-            hint="On a host that has: `swarmnet network inspect NETWORK >FILE`. Then here: --from FILE",
+            hint="Run `swarmnet network inspect NETWORK >FILE` on a host that has one, then use --from FILE.",
         )
     worker = Manager([Endpoint(path=f"{session.run_dir}/worker.sock")])
     try:
@@ -123,37 +124,37 @@ def _ask(session: Session, ref: str) -> Mapping[str, Any]:
 
 
 def _read(file: TextIO, ref: str) -> Mapping[str, Any]:
-    """The network from a file that `inspect` wrote. InvalidArgument for another file, or one without such a
-    network."""
+    """Return a cluster-store network from saved `inspect` output. Raise InvalidArgument if missing."""
     import json
 
     try:
         matches = [each for each in json.load(file) if ref in (each["Name"], each["Id"])]
     except (ValueError, TypeError, KeyError):
         raise InvalidArgument(
-            f"{file.name} is not what `swarmnet network inspect` writes", hint="It writes a JSON array."
+            f"{file.name} is not the output of `swarmnet network inspect`", hint="Expected a JSON array."
         ) from None
     if not matches or matches[0].get("Scope") != SCOPE:
         raise InvalidArgument(
-            f"{file.name} has no network {ref} of a cluster store", hint="Its scope would be global."
+            f"{file.name} contains no cluster-store network named {ref}",
+            hint="Such a network has the scope global.",
         )
     network: Mapping[str, Any] = matches[0]
     return network
 
 
 def _check_names(session: Session, unmanaged: list[Mapping[str, Any]]) -> None:
-    """AlreadyExists, before anything is changed, if a name cannot become a service's."""
+    """Raise AlreadyExists if a container has the same name as an existing service."""
     services = session.manager.ListServices(control_pb2.ListRequest())
     taken = {each.service.spec.name for each in services.services} & {each["Name"] for each in unmanaged}
     if taken:
         raise AlreadyExists(
-            f"the swarm has services of these names already: {', '.join(sorted(taken))}",
+            f"services with these names already exist: {', '.join(sorted(taken))}",
             hint="Disconnect these containers, and connect them under other names.",
         )
 
 
 def _commands(network: str, unmanaged: list[Mapping[str, Any]]) -> Iterator[str]:
-    """One command for each container. The image of a process that was there before is not known here."""
+    """Yield a `service create` command for each container, with placeholders if its image is unknown."""
     for entry in unmanaged:
         what = shlex.join([entry["Image"], *entry["Command"]]) if entry["Image"] else "IMAGE COMMAND..."
         yield f"swarmnet service create --name {entry['Name']} --network {network} {what}"

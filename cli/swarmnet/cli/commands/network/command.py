@@ -1,4 +1,4 @@
-"""`swarmnet network`: create, ls, inspect, rm; more in cluster_store.py."""
+"""`swarmnet network`: create, ls, inspect, rm. Cluster-store commands are in cluster_store.py."""
 
 from __future__ import annotations
 
@@ -67,20 +67,43 @@ def network() -> None:
 
 @network.command()
 @click.argument("name")
-@click.option("-d", "--driver", default="overlay", show_default=True, help="The only one is overlay.")
 @click.option(
-    "-o", "--opt", "options", multiple=True, metavar="KEY[=VALUE]", help="Set an option, e.g. encrypted."
+    "-d", "--driver", default="overlay", show_default=True, help="Network driver; only overlay is supported."
 )
-@click.option("--subnet", "subnets", multiple=True, metavar="CIDR", help="Use this, not one from the pool.")
-@click.option("--gateway", "gateways", multiple=True, metavar="ADDR", help="Reserve this, not the first.")
-@click.option("--ip-range", "ranges", multiple=True, metavar="CIDR", help="Give tasks only these addresses.")
-@click.option("--aux-address", "others", multiple=True, metavar="NAME=ADDR", help="Reserve this, too.")
-@click.option("--ipv6", is_flag=True, help="With IPv6: takes an IPv6 --subnet, too.")
-@click.option("--scope", default="", metavar="SCOPE", help="The only one is swarm.")
-@click.option("--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Label the network.")
-@click.option("--internal", is_flag=True, help="Give its tasks no way outside.")
-@click.option("--ingress", is_flag=True, help="Use it for published ports: the routing mesh.")
-@click.option("--attachable", is_flag=True, help="Let `swarmnet run` and `docker run` connect to it.")
+@click.option(
+    "-o",
+    "--opt",
+    "options",
+    multiple=True,
+    metavar="KEY[=VALUE]",
+    help="Set a driver option, e.g. encrypted.",
+)
+@click.option(
+    "--subnet",
+    "subnets",
+    multiple=True,
+    metavar="CIDR",
+    help="Subnet in CIDR format.  [default: from the address pool]",
+)
+@click.option(
+    "--gateway",
+    "gateways",
+    multiple=True,
+    metavar="ADDR",
+    help="Gateway address to reserve.  [default: the subnet's first]",
+)
+@click.option(
+    "--ip-range", "ranges", multiple=True, metavar="CIDR", help="Allocate task addresses from a sub-range."
+)
+@click.option(
+    "--aux-address", "aux_addresses", multiple=True, metavar="NAME=ADDR", help="Reserve an auxiliary address."
+)
+@click.option("--ipv6", is_flag=True, help="Enable IPv6; requires an IPv6 --subnet.")
+@click.option("--scope", default="", metavar="SCOPE", help="Network scope; only swarm is supported.")
+@click.option("--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label on the network.")
+@click.option("--internal", is_flag=True, help="Restrict external access: tasks get no egress.")
+@click.option("--ingress", is_flag=True, help="Create the routing-mesh network for published ports.")
+@click.option("--attachable", is_flag=True, help="Allow `swarmnet run` and `docker run` to attach.")
 @click.pass_obj
 def create(
     session: Session,
@@ -91,7 +114,7 @@ def create(
     subnets: tuple[str, ...],
     gateways: tuple[str, ...],
     ranges: tuple[str, ...],
-    others: tuple[str, ...],
+    aux_addresses: tuple[str, ...],
     ipv6: bool,
     scope: str,
     labels: tuple[str, ...],
@@ -99,21 +122,21 @@ def create(
     ingress: bool,
     attachable: bool,
 ) -> None:
-    """Create a network and print its id.
+    """Create a network and print its ID.
 
     \b
     Example:
       swarmnet network create --driver overlay --opt encrypted my-multi-host-network
     """
     check_scope(scope)
-    subnets, gateways, ranges = map(_listed, (subnets, gateways, ranges))
+    subnets, gateways, ranges = map(_split_commas, (subnets, gateways, ranges))
     check_families(subnets, ipv6=ipv6)
     request = control_pb2.CreateNetworkRequest(
         name=name,
         driver=driver,
         options=parse_pairs(options, "--opt"),
         subnets=subnets,
-        details=details_of(subnets, gateways, ranges, parse_pairs(others, "--aux-address")),
+        details=details_of(subnets, gateways, ranges, parse_pairs(aux_addresses, "--aux-address")),
         labels=parse_pairs(labels, "--label"),
         internal=internal,
         ingress=ingress,
@@ -121,34 +144,34 @@ def create(
     )
     say(session.manager.CreateNetwork(request).id)
     if request.subnets:
-        _warn_of_hosts(session, request.subnets)
+        _warn_about_overlap(session, request.subnets)
 
 
-def _warn_of_hosts(session: Session, subnets: Iterable[str]) -> None:
-    """Warns of hosts whose addresses are in the subnets: what a task sends to an address of its own network
-    never leaves that."""
+def _warn_about_overlap(session: Session, subnets: Iterable[str]) -> None:
+    """Warn about nodes whose addresses are in the subnets, because tasks on the network cannot reach them."""
     try:
         nodes = [each.node for each in session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes]
-    except SwarmnetError:  # the network is made all the same
+    except SwarmnetError:  # the network was created anyway
         return
     for subnet in (ip_network(each, strict=False) for each in subnets):
         inside = [each.hostname for each in nodes if any(address in subnet for address in _addresses(each))]
         if inside:
             hosts = shorten(", ".join(sorted(set(inside))))
             say(
-                f"Warning: {subnet} has the addresses of {hosts}: tasks of this network do not reach them.",
+                f"Warning: {subnet} contains the addresses of {hosts}; tasks on this network cannot reach "
+                "them.",
                 err=True,
             )
 
 
 def _addresses(node: types.Node) -> Iterator[IPv4Address | IPv6Address]:
     for text in (node.data_path_address, host_of(node.address), host_of(node.bootstrap_address)):
-        with suppress(ValueError):  # a name, or none
+        with suppress(ValueError):  # a hostname, or empty
             yield ip_address(text)
 
 
-def _listed(texts: tuple[str, ...]) -> tuple[str, ...]:
-    """The values one by one: docker takes several in one option, too."""
+def _split_commas(texts: tuple[str, ...]) -> tuple[str, ...]:
+    """Split comma-separated option values, as docker does."""
     return tuple(each for text in texts for each in text.split(","))
 
 
@@ -171,10 +194,12 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 @network.command()
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=names.networks)
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
-    """Show networks in full, as JSON.
+    """Display detailed information on one or more networks.
 
     \b
     Example:
@@ -184,7 +209,7 @@ def inspect(session: Session, networks: tuple[str, ...], format_: str) -> None:
 
 
 def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
-    """The network, with its containers if it is in a cluster store."""
+    """Return the `inspect` document of a network, including the containers of a cluster-store network."""
     network = session.manager.GetNetwork(control_pb2.GetRequest(ref=ref))
     return {
         **document(network),
@@ -194,12 +219,12 @@ def inspect_one(session: Session, ref: str) -> Mapping[str, Any]:
 
 @network.command()
 @click.argument("networks", nargs=-1, required=True, metavar="NETWORK...", shell_complete=names.networks)
-@click.option("-f", "--force", is_flag=True, help="Do not fail if there is none.")
+@click.option("-f", "--force", is_flag=True, help="Do not fail if the network does not exist.")
 @click.pass_obj
 def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
-    """Remove networks that no service uses.
+    """Remove one or more networks that no service uses.
 
-    Waits until the last tasks on them have ended.
+    Waits until the last tasks on them have stopped.
 
     \b
     Example:

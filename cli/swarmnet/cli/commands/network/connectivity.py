@@ -1,4 +1,4 @@
-"""`swarmnet connectivity test`: whether tasks reach those of other nodes, with packets of any size."""
+"""`swarmnet connectivity test`: check reachability and MTU between tasks on different nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmnet.cli.parsing.groups import Noun
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.timestamps import seconds
 
-REACHES: Final = Listing(
+PATHS: Final = Listing(
     {
         "Network": "NETWORK",
         "From": "FROM",
@@ -29,12 +29,12 @@ REACHES: Final = Listing(
     },
     shown=("Network", "From", "To", "Source", "Destination", "MTU", "RoundTrip", "Verdict"),
 )
-_WELL: Final = "ok"
+_OK: Final = "ok"
 
 
 @click.group(cls=Noun)
 def connectivity() -> None:
-    """Try whether tasks reach each other."""
+    """Test connectivity between tasks."""
 
 
 @connectivity.command()
@@ -44,27 +44,29 @@ def connectivity() -> None:
     default="",
     metavar="SERVICE",
     shell_complete=names.services,
-    help="Try the way to this service.",
+    help="Test the path to this service.",
 )
 @click.option(
     "--port",
     "ports",
     multiple=True,
     type=click.IntRange(1, 65535),
-    help="With --service: TCP port of its tasks.  [default: those that it publishes]",
+    help="With --service: TCP port of the tasks.  [default: the published target ports]",
 )
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def test(
     session: Session, *, networks: tuple[str, ...], service: str, ports: tuple[int, ...], format_: str
 ) -> None:
-    """Send packets between all nodes on all networks, or on those named, from task to task.
+    """Test connectivity between tasks on all pairs of nodes, on the given networks or on all.
 
-    A small packet first, then one as large as the network's MTU that may not be fragmented. Exit status 2 if
-    one of them is not answered.
+    Sends a small packet, then an MTU-sized packet that may not be fragmented. The exit status is 2 if one is
+    not answered.
 
-    With --service each node tries the whole way to it, as its clients take it: the name, the service's
-    address, each task, and the published port of the host. What fails is told with what to do next.
+    With --service, each node tests every hop that a client uses: the DNS name, the virtual IP, each task and
+    the published port. Each failure is shown with a suggested fix.
 
     \b
     Example:
@@ -74,25 +76,25 @@ def test(
     if service and networks:
         raise InvalidArgument(
             "networks can't be combined with --service",
-            hint="Leave them out: the service's own are tried.",
+            hint="Omit the networks: the service's networks are tested.",
         )
     if service:
         try_service(session, service, ports, format_)
         return
     if ports:
-        raise InvalidArgument("--port needs --service", hint="Say whose port it is: --service web.")
+        raise InvalidArgument("--port needs --service", hint="Add --service SERVICE.")
     request = control_pb2.TestConnectivityRequest(networks=networks)
     answer = session.manager.TestConnectivity(request)
     rows = sorted((_row(node, each) for node in answer.nodes for each in node.reaches), key=_order)
-    REACHES.print(rows, format_=format_)
-    silent = [each for each in answer.nodes if each.error]
-    for each in silent:
-        say(f"{each.hostname} did not answer: {each.error}", err=True)
-    wrong = sum(row["Verdict"] != _WELL for row in rows)
+    PATHS.print(rows, format_=format_)
+    unresponsive = [each for each in answer.nodes if each.error]
+    for each in unresponsive:
+        say(f"{each.hostname} did not respond: {each.error}", err=True)
+    failed = sum(row["Verdict"] != _OK for row in rows)
     if not format_:
         tried = len({row["Network"] for row in rows})
-        say(f"{len(rows) - wrong} of {len(rows)} ways are open, on {counted(tried, 'network')}.")
-    if wrong or silent:
+        say(f"{len(rows) - failed} of {len(rows)} paths are working, on {counted(tried, 'network')}.")
+    if failed or unresponsive:
         raise SystemExit(DEGRADED)
 
 
@@ -115,7 +117,10 @@ def _row(node: health_pb2.NodeReach, reach: health_pb2.Reach) -> Row:
 
 def verdict(reach: health_pb2.Reach) -> str:
     if not reach.answered:
-        return "no answer: `swarmnet doctor` on both hosts"
+        return "no answer: run `swarmnet doctor` on both hosts"
     if not reach.whole:
-        return f"packets of {reach.mtu} bytes are lost: `swarmnet events --filter event=path` tells what fits"
-    return _WELL
+        return (
+            f"packets of {reach.mtu} bytes are lost: see the path MTU in `swarmnet events --filter "
+            "event=path`"
+        )
+    return _OK

@@ -1,4 +1,4 @@
-"""A network as `inspect` shows it."""
+"""The JSON document of `network inspect`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`swarmnet encryption`: status and verify. What the kernels really do, never a key."""
+"""`swarmnet encryption`: status and verify. Shows the kernels' IPsec state, never keys."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from swarmnet.cli.parsing.groups import Noun
 from swarmnet.core.network.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
-"""What the kernel counts when a guard drops a packet (Documentation/networking/xfrm_proc.rst)."""
+"""XFRM counters of dropped plaintext packets (Documentation/networking/xfrm_proc.rst)."""
 _NONE: Final = "-"
-_READABLE: Final = 10_000
-"""Lines."""
+_MAX_TERMINAL_ROWS: Final = 10_000
+"""With more tunnels than this, a terminal gets a summary per node."""
 
 TUNNELS: Final = Listing(
     {
@@ -100,34 +100,36 @@ PAIRS: Final = Listing(
 
 @click.group(cls=Noun)
 def encryption() -> None:
-    """See and prove what is encrypted on the wire."""
+    """Inspect and verify encryption on the wire."""
 
 
 @encryption.command()
 @click.argument("networks", nargs=-1, metavar="[NETWORK...]", shell_complete=names.networks)
-@click.option("--per-node", is_flag=True, help="Print a line for each node, not for each tunnel.")
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option("--per-node", is_flag=True, help="Show one line per node instead of per tunnel.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def status(session: Session, networks: tuple[str, ...], per_node: bool, format_: str) -> None:
-    """Show every tunnel of encrypted networks as the kernels have it now; * is the epoch that is sent with.
+    """Show the IPsec tunnels of encrypted networks, as read from each node's kernel.
 
-    Below them, how many packets in clear the guards of each node have dropped. On a terminal more than 10,000
-    tunnels are told by node.
+    * marks the epoch used for sending. The last line counts the plaintext packets that each node has dropped.
+    On a terminal, more than 10,000 tunnels are summarized per node.
 
     \b
     Example:
       swarmnet encryption status my-multi-host-network
       swarmnet encryption status --per-node
     """
-    looking = sys.stdout.isatty() and not (per_node or format_)
-    request = control_pb2.GetEncryptionRequest(networks=networks, summed=per_node or looking)
+    interactive = sys.stdout.isatty() and not (per_node or format_)
+    request = control_pb2.GetEncryptionRequest(networks=networks, summed=per_node or interactive)
     answer = session.manager.GetEncryption(request)
     count = sum(sums_in(network).tunnels for node in answer.nodes for network in node.networks)
-    if looking and count > _READABLE:
+    if interactive and count > _MAX_TERMINAL_ROWS:
         per_node = True
-        hint = "name networks to see theirs, or use --format table for all."
+        hint = "specify networks to see their tunnels, or use --format table to see all."
         say(f"There are {count} tunnels: {hint}", err=True)
-    elif looking:
+    elif interactive:
         request.summed = False
         answer = session.manager.GetEncryption(request)
     listing = NODES if per_node else TUNNELS
@@ -139,17 +141,20 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
                 f"{each.hostname} {dropped_plaintext(each)}" for each in answer.nodes if not each.error
             )
             say(f"Plaintext dropped: {', '.join(dropped) or _NONE}")
-        _tell_silent((each.hostname, each.error) for each in answer.nodes if each.error)
+        _report_unresponsive((each.hostname, each.error) for each in answer.nodes if each.error)
 
 
 @encryption.command()
 @click.argument("network", shell_complete=names.networks)
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def verify(session: Session, network: str, format_: str) -> None:
-    """Have all nodes of NETWORK send probes to each other, and check that they went encrypted, both ways.
+    """Verify that traffic between all nodes of a network is encrypted in both directions.
 
-    Counted by the kernels' SAs, and seen on the underlay by a capture. Status 1 unless all pairs are proved.
+    The nodes send probes to each other, count them in their SAs, and capture them on the underlay. The exit
+    status is 1 unless all pairs pass.
 
     \b
     Example:
@@ -159,21 +164,21 @@ def verify(session: Session, network: str, format_: str) -> None:
     answer = session.manager.VerifyEncryption(request)
     rows = sorted(_pair_rows(answer), key=lambda row: (row["From"], row["To"]))
     PAIRS.print(rows, format_=format_)
-    silent = [(each.hostname, each.error) for each in answer.nodes if each.error]
-    _tell_silent(silent)
+    unresponsive = [(each.hostname, each.error) for each in answer.nodes if each.error]
+    _report_unresponsive(unresponsive)
     for node in answer.nodes:
         if any(map(_decrypted_before_capture, node.peers)):
             say(
-                f"{node.hostname} decrypts before the capture (ESP offload): its SAs' counts are used.",
+                f"{node.hostname} decrypts before the capture (ESP offload); using its SA counters instead.",
                 err=True,
             )
-    if silent or not rows or any(row["Verdict"] != "encrypted" for row in rows):
+    if unresponsive or not rows or any(row["Verdict"] != "encrypted" for row in rows):
         raise SystemExit(1)
 
 
-def _tell_silent(nodes: Iterator[tuple[str, str]] | list[tuple[str, str]]) -> None:
+def _report_unresponsive(nodes: Iterator[tuple[str, str]] | list[tuple[str, str]]) -> None:
     for hostname, error in nodes:
-        say(f"{hostname} did not answer: {error}", err=True)
+        say(f"{hostname} did not respond: {error}", err=True)
 
 
 def _tunnel_rows(answer: control_pb2.GetEncryptionResponse) -> Iterator[Row]:
@@ -227,12 +232,12 @@ def _node_row(node: encryption_pb2.NodeEncryption) -> Row:
 
 
 def dropped_plaintext(node: encryption_pb2.NodeEncryption) -> int:
-    """Packets in clear that the node's guards have dropped since it started."""
+    """Return the number of plaintext packets that XFRM has dropped on the node since boot."""
     return sum(node.counters.get(name, 0) for name in _DROPPED_PLAINTEXT)
 
 
 def _pair_rows(answer: control_pb2.VerifyEncryptionResponse) -> Iterator[Row]:
-    """A row for each direction, from what its two ends say."""
+    """Yield a row for each direction between two nodes, combining the sender's and receiver's counts."""
     ends = {(node.node_id, peer.peer_node_id): peer for node in answer.nodes for peer in node.peers}
     names = {node.node_id: node.hostname for node in answer.nodes}
     for (source, destination), sent in ends.items():
@@ -275,7 +280,7 @@ def _plaintext(sent: encryption_pb2.PeerProbes, received: encryption_pb2.PeerPro
 
 
 def verdict(sent: encryption_pb2.PeerProbes, received: encryption_pb2.PeerProbes | None) -> str:
-    """What became of one direction: "encrypted", or what is wrong with it, the worst first."""
+    """Return "encrypted" if the probes in one direction were all encrypted, or else the worst failure."""
     if sent.plaintext_out or (received is not None and _plaintext(sent, received)):
         return "IN CLEAR"
     if sent.encrypted < sent.sent:

@@ -1,4 +1,4 @@
-"""`swarmnet key`: ls and rotate. Keys themselves are never shown, and no API returns them."""
+"""`swarmnet key`: ls and rotate. Key material is never shown, and no API returns it."""
 
 from __future__ import annotations
 
@@ -48,17 +48,17 @@ def _phase_word(scope: types.KeyScope) -> str:
 
 @click.group(cls=Noun)
 def key() -> None:
-    """See and rotate the encryption keys."""
+    """List and rotate encryption keys."""
 
 
 @key.command()
 @list_options("name, id, phase")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List the scopes of keys: gossip, and each network.
+    """List key scopes: gossip, and each network.
 
-    WAITING FOR names the nodes that have not done the present step of a rotation; whoever is later than
-    `swarm update --key-rotation-deadline` is fenced: its tasks go to other nodes, and its keys are replaced.
+    WAITING FOR lists the nodes that have not completed the current rotation step. A node that misses `swarm
+    update --key-rotation-deadline` is fenced: its tasks move to other nodes, and its keys are replaced.
 
     \b
     Example:
@@ -71,7 +71,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 
 
 def _hostnames(manager: Manager) -> dict[str, str]:
-    """The nodes' hostnames by id."""
+    """Return the nodes' hostnames by ID."""
     request = control_pb2.ListNodesRequest()
     views = manager.ListNodes(request).nodes
     return {view.node.meta.id: view.node.hostname for view in views}
@@ -79,11 +79,11 @@ def _hostnames(manager: Manager) -> dict[str, str]:
 
 @key.command()
 @click.option("--network", default="", metavar="NETWORK", shell_complete=names.scopes,
-              help="Only this network's keys, or `gossip`.")  # fmt: skip
-@click.option("-d", "--detach", is_flag=True, help="Leave at once; do not wait for the nodes.")
+              help="Only rotate the keys of this network, or of `gossip`.")  # fmt: skip
+@click.option("-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the nodes.")
 @click.pass_obj
 def rotate(session: Session, network: str, detach: bool) -> None:
-    """Replace keys by new ones without losing a packet: every key unless a network is named.
+    """Rotate all keys, or those of one network, without packet loss.
 
     \b
     Example:

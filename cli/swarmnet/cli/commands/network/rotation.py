@@ -1,4 +1,4 @@
-"""A rotation of keys on its way through its three steps, for every scope that was asked for."""
+"""Progress of a key rotation through its prepare, switch and retire phases."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ _STEPS: Final[Mapping[types.RotationPhase.ValueType, str]] = {
 
 
 def list_keys(manager: Manager) -> dict[str, control_pb2.KeyView]:
-    """Every scope by its id."""
+    """Return all key scopes by ID."""
     request = control_pb2.ListKeysRequest()
     answer = manager.ListKeys(request)
     return {view.scope.meta.id: view for view in answer.keys}
 
 
 def current_epoch(scope: types.KeyScope) -> int:
-    """The epoch that senders use, 0 for none."""
+    """Return the epoch used for sending, or 0 if there is none."""
     return max((each.number for each in scope.epochs if each.role == types.EPOCH_ROLE_CURRENT), default=0)
 
 
 class Rotation:
-    """Done when every scope has a newer current epoch than before, and no step is left to do.
+    """Progress of a key rotation. It is done when every scope is stable with a newer epoch than before.
 
-    A rotation asked for while another one was in progress follows it: `again` stays set until it starts.
+    A rotation requested during another one is queued: the scope's `again` stays set until it starts.
     """
 
     kinds = (control_pb2.OBJECT_KIND_KEY_SCOPE,)
@@ -68,7 +68,7 @@ class Rotation:
 
     def _rotated(self, scope_id: str) -> bool:
         scope = self._scopes.get(scope_id)
-        if scope is None:  # its network is gone, and its keys with it
+        if scope is None:  # the network was removed, along with its keys
             return True
         stable = scope.phase == types.ROTATION_PHASE_STABLE and not scope.again
         return stable and current_epoch(scope) > self._before[scope_id]

@@ -1,4 +1,4 @@
-"""An option that a service has many values of: `create --env A=1`, `update --env-add A=1 --env-rm B`."""
+"""Repeatable service options: `create --env A=1`, `update --env-add A=1 --env-rm B`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from swarmnet.api.v1 import types_pb2 as types
 
 
 class Collection(NamedTuple):
-    """`--NAME-rm` names an element by its key, or as `is_named` says. An added one replaces that of the same
-    `place`, or else of the same key. Or `change` does it all."""
+    """A repeatable option that edits a list in the service spec.
+
+    `--NAME-rm` removes the elements that match by `is_named`, or else by `key`. An added element replaces the
+    one with the same `place`, or else the same `key`. If `change` is set, it does the whole edit.
+    """
 
     name: str
     path: str
@@ -24,7 +27,7 @@ class Collection(NamedTuple):
     place: Callable[[Any], str] | None = None
 
     def apply(self, spec: types.ServiceSpec, added: Sequence[str], removed: Sequence[str]) -> Iterable[str]:
-        """Changes the spec. Returns what was to be removed and was not there."""
+        """Add and remove elements in the spec. Return the removals that matched nothing."""
         if not added and not removed:
             return ()
         if self.change is not None:
@@ -33,16 +36,16 @@ class Collection(NamedTuple):
         *outer, last = self.path.split(".")
         message: Any = getattr(spec, outer[0]) if outer else spec
         before, new = list(getattr(message, last)), self.parse(added)
-        kept = [each for each in before if not any(self._is(each, text) for text in removed)]
+        kept = [each for each in before if not any(self._matches(each, text) for text in removed)]
         message.ClearField(last)
-        getattr(message, last).extend(self._with(kept, new))
-        return [text for text in removed if not any(self._is(each, text) for each in before)]
+        getattr(message, last).extend(self._merge(kept, new))
+        return [text for text in removed if not any(self._matches(each, text) for each in before)]
 
-    def _is(self, element: Any, text: str) -> bool:
+    def _matches(self, element: Any, text: str) -> bool:
         return self.is_named(element, text) if self.is_named is not None else self.key(element) == text
 
-    def _with(self, kept: Sequence[Any], new: Sequence[Any]) -> list[Any]:
-        """An element that replaces another takes its turn: a spec in another order would replace tasks."""
+    def _merge(self, kept: Sequence[Any], new: Sequence[Any]) -> list[Any]:
+        """Merge in new elements. Replacements keep their position, because reordering restarts tasks."""
         place = self.place or self.key
         by_place = {place(each): each for each in new}
         before = set(map(place, kept))

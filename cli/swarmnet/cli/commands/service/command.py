@@ -1,4 +1,4 @@
-"""`swarmnet service`: create, update, rollback, scale, rm; and what `service_show` and `service_logs` add."""
+"""`swarmnet service`: create, update, rollback, scale, rm. See also show.py and logs.py."""
 
 from __future__ import annotations
 
@@ -35,21 +35,23 @@ from swarmnet.core.orchestrator.registries import registry_of
 _with_auth = click.option(
     "--with-registry-auth",
     is_flag=True,
-    help="Pull the image with what `docker login` keeps here for its registry.",
+    help="Send the registry credentials from `docker login` to the workers.",
 )
-_unresolved = click.option(
-    "--no-resolve-image", is_flag=True, help="Ask no registry for the image's digest: none is ever asked."
+_no_resolve_image = click.option(
+    "--no-resolve-image", is_flag=True, help="Accepted as in docker; image digests are never resolved."
 )
-_detach = click.option("-d", "--detach", is_flag=True, help="Leave at once; do not wait for the tasks.")
+_detach = click.option(
+    "-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the service to converge."
+)
 
 
 STABLE_S = 1.0
-"""How long all tasks have to run: one that fails at once would pass for a service that works."""
+"""How long all tasks must stay up. Without it, a task that crashes at start would count as converged."""
 
 
 @click.group(cls=Noun)
 def service() -> None:
-    """Manage services and their tasks."""
+    """Manage services."""
 
 
 for shown in (ls, ps, inspect, logs):
@@ -59,18 +61,20 @@ for shown in (ls, ps, inspect, logs):
 @service.command(context_settings={"allow_interspersed_args": False})
 @click.argument("image")
 @click.argument("command", nargs=-1)
-@click.option("--name", default="", help="Name of the service.  [default: made from the image's]")
+@click.option("--name", default="", help="Service name.  [default: derived from the image]")
 @click.option("--mode", type=click.Choice(list(MODES)), default="replicated", show_default=True)
-@click.option("-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Label the service.")
+@click.option(
+    "-l", "--label", "labels", multiple=True, metavar="KEY[=VALUE]", help="Set a label on the service."
+)
 @env_file_option
 @create_options
 @_with_auth
-@_unresolved
+@_no_resolve_image
 @_detach
-@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.option("-q", "--quiet", is_flag=True, help="Suppress progress output.")
 @click.pass_obj
 def create(session: Session, /, *, detach: bool, quiet: bool, **given: Any) -> None:
-    """Create a service, print its id and wait until its tasks run.
+    """Create a service, print its ID and wait for its tasks to run.
 
     \b
     Example:
@@ -95,7 +99,7 @@ def _find_auth(spec: types.ServiceSpec) -> types.RegistryAuth | None:
     file = config_file()
     auth = registry_auth(spec.image, file)
     if auth is None:
-        _warn([f"{file} has nothing for {registry_of(spec.image)}: the image is pulled without credentials"])
+        _warn([f"{file} has no credentials for {registry_of(spec.image)}; pulling the image anonymously"])
     return auth
 
 
@@ -104,7 +108,7 @@ def _make_spec(given: Mapping[str, Any]) -> types.ServiceSpec:
     if is_global and given["replicas"] is not None:
         raise InvalidArgument(
             "replicas can only be used with replicated or replicated-job mode",
-            hint=f"A {given['mode']} service runs one task on each node: leave out --replicas, or --mode.",
+            hint=f"A {given['mode']} service runs one task on each node. Omit --replicas or --mode.",
         )
     spec = types.ServiceSpec(
         name=given["name"] or _name_for(given["image"]),
@@ -122,23 +126,23 @@ def _make_spec(given: Mapping[str, Any]) -> types.ServiceSpec:
 
 @service.command()
 @click.argument("name", metavar="SERVICE", shell_complete=names.services)
-@click.option("--image", default=None, help="Run another image.")
-@click.option("--args", default=None, metavar="COMMAND", help="Run another command, with its arguments.")
-@click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Add or replace a label.")
+@click.option("--image", default=None, help="Service image.")
+@click.option("--args", default=None, metavar="COMMAND", help="Service command and arguments.")
+@click.option("--label-add", "labels", multiple=True, metavar="KEY[=VALUE]", help="Add or update a label.")
 @click.option("--label-rm", "old_labels", multiple=True, metavar="KEY", help="Remove a label.")
-@click.option("--force", is_flag=True, help="Replace its tasks though nothing changed.")
-@click.option("--rollback", is_flag=True, help="The same as `service rollback`.")
+@click.option("--force", is_flag=True, help="Replace the tasks even if nothing changed.")
+@click.option("--rollback", is_flag=True, help="Roll back to the previous specification.")
 @update_options
 @_with_auth
-@_unresolved
+@_no_resolve_image
 @_detach
-@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.option("-q", "--quiet", is_flag=True, help="Suppress progress output.")
 @click.pass_obj
 def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given: Any) -> None:
-    """Change a service, and wait until all its tasks are as it says.
+    """Update a service and wait for it to converge.
 
-    What no option names stays as it is. Tasks are replaced one after the other, or as the --update-* options
-    say. Without options it goes on with an update that was paused.
+    Settings that are not given are kept. Tasks are replaced one at a time, unless the --update-* options say
+    otherwise. Without options, a paused update is resumed.
 
     \b
     Example:
@@ -161,7 +165,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
 def _update_request(
     session: Session, name: str, given: Mapping[str, Any]
 ) -> control_pb2.UpdateServiceRequest:
-    """The request for what is there now with what was given, for the version that was read."""
+    """Read the service, apply the options to its spec, and return an update request for that version."""
     service_ = find_service(session, name).service
     spec = service_.spec
     if given["image"] is not None:
@@ -170,9 +174,9 @@ def _update_request(
         spec.command[:] = split_arguments(given["args"])
     spec.force_update += given["force"]
     apply_settings(spec, given)
-    joined = [_with_id(session, text) for text in given["network_add"]]
-    left = [_network_id(session, ref) for ref in given["network_rm"]]
-    _warn(apply_collections(spec, {**given, "network_add": joined, "network_rm": left}))
+    added = [_with_id(session, text) for text in given["network_add"]]
+    removed = [_network_id(session, ref) for ref in given["network_rm"]]
+    _warn(apply_collections(spec, {**given, "network_add": added, "network_rm": removed}))
     _warn(apply_labels(spec, given["labels"], given["old_labels"]))
     return control_pb2.UpdateServiceRequest(
         ref=service_.meta.id,
@@ -183,7 +187,7 @@ def _update_request(
 
 
 def _with_id(session: Session, text: str) -> str:
-    """The attachment with the network's id for its name, as the managers' specs have it."""
+    """Replace the network name in a --network value with its ID, which is what stored specs contain."""
     wanted = parse_network(text)
     return ",".join((f"name={_network_id(session, wanted.network)}", *(f"alias={n}" for n in wanted.names)))
 
@@ -196,10 +200,10 @@ def _network_id(session: Session, ref: str) -> str:
 @service.command()
 @click.argument("name", metavar="SERVICE", shell_complete=names.services)
 @_detach
-@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.option("-q", "--quiet", is_flag=True, help="Suppress progress output.")
 @click.pass_obj
 def rollback(session: Session, *, name: str, detach: bool, quiet: bool) -> None:
-    """Go back to what the service was before its last change.
+    """Revert a service to its previous specification.
 
     \b
     Example:
@@ -222,14 +226,14 @@ def _warn(warnings: Iterable[str]) -> None:
 
 
 def _name_for(image: str) -> str:
-    """The image's own name and a few random characters."""
+    """Return a default service name: the image's base name with a random suffix."""
     base = image.rpartition("/")[2].partition(":")[0]
     letters = "".join(c for c in base if c.isascii() and (c.isalnum() or c in "_.-")).lstrip("_.-")
     return f"{letters[:40] or 'service'}-{os.urandom(3).hex()}"
 
 
 def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> None:
-    """Wait for the service's tasks. After Ctrl-C the swarm goes on by itself."""
+    """Wait for the service to converge. After Ctrl-C the operation continues in the background."""
     out, stable_s = None if quiet else sys.stdout, 0 if convergence.watched else STABLE_S
     try:
         follow(session.manager, convergence, out, stable_s)
@@ -251,13 +255,14 @@ def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> Non
 @_detach
 @click.pass_obj
 def scale(session: Session, targets: tuple[str, ...], detach: bool) -> None:
-    """Change how many tasks services have, and wait until they run.
+    """Scale one or more services and wait for them to converge.
 
     \b
     Example:
       swarmnet service scale web=5
     """
-    wanted = [_parse_target(target) for target in targets]  # all of them first: a bad one changes nothing
+    # parse all first, so that bad input changes nothing
+    wanted = [_parse_target(target) for target in targets]
 
     def change(target: tuple[str, int]) -> str:
         request = control_pb2.ScaleServiceRequest(ref=target[0], replicas=target[1])
@@ -282,7 +287,7 @@ def _parse_target(text: str) -> tuple[str, int]:
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
 @click.pass_obj
 def rm(session: Session, services: tuple[str, ...]) -> None:
-    """Remove services and their tasks.
+    """Remove one or more services and their tasks.
 
     \b
     Example:

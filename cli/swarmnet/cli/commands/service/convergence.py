@@ -1,4 +1,4 @@
-"""A service on its way to as many running tasks as it should have."""
+"""Progress of a service towards its desired number of running tasks."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from swarmnet.core.orchestrator.restarts import WAITS, may_restart
 from swarmnet.core.orchestrator.task_display import state_word, task_name
 
 _LISTED_TASKS: Final = 20
-"""The most tasks that are listed: of more, only the number is shown, as docker does."""
+"""Maximum number of tasks listed individually. Above it only the total is shown, as in docker."""
 _BAR_WIDTH: Final = 50
 _FAILED: Final = frozenset({types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED, types.TASK_STATE_ORPHANED})
 
 
-_MOVING: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
+_IN_PROGRESS: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)
 _Place: TypeAlias = tuple[int, str]
-"""A slot, or a node's id."""
+"""A task's position in its service: (slot, "") or, for a global service, (0, node ID)."""
 
 
 class Convergence:
-    """Done when every slot that should be there has a running task, and no other task is wanted to run.
+    """Progress of a service. It is done when every slot has a running task and there are no extra tasks.
 
-    With `update` also its update is over, or its rollback, `back`. FailedPrecondition when it ends otherwise,
-    or a task has ended for good.
+    With `update`, the rolling update must also have finished, or the rollback if `back` is set. `done` raises
+    FailedPrecondition if the update pauses or rolls back, or if a task will not be restarted.
     """
 
     kinds = (control_pb2.OBJECT_KIND_SERVICE, control_pb2.OBJECT_KIND_TASK)
@@ -38,22 +38,26 @@ class Convergence:
     def __init__(self, service_id: str, *, update: bool = False, back: bool = False) -> None:
         self.service_id = service_id
         self.watched, self._back = update, back
-        """Whether the managers watch new tasks for a while before they say that the update is done."""
+        """`watched` is true during a rolling update, in which the managers monitor new tasks themselves."""
         self._service = types.Service()
         self._desired = 0
         self._tasks: dict[str, types.Task] = {}
         self._reason = ""
-        """Why the managers roll the service back, if nobody asked for that here."""
-        self._log = _Log()
+        """The managers' reason for rolling the service back."""
+        self._history = _History()
         self._shown: list[str] = []
-        self._whole = True
-        """Whether all of the last change was told: before that, a task may be gone without a successor."""
+        self._consistent = True
+        """False in the middle of a transaction's events, when a task may be gone before its successor
+        appears.
+        """
 
     @classmethod
     def of_update(cls, service: types.Service) -> Convergence:
-        """Follows a service after the answer to an update. What replaces no task begins no update, and how an
-        earlier one ended is no news."""
-        return cls(service.meta.id, update=service.update_status.state in _MOVING)
+        """Track a service as returned by UpdateService.
+
+        A change that replaces no tasks starts no rolling update, so an earlier update's result is ignored.
+        """
+        return cls(service.meta.id, update=service.update_status.state in _IN_PROGRESS)
 
     def load(self, manager: Manager) -> None:
         view = manager.GetService(control_pb2.GetRequest(ref=self.service_id))
@@ -61,46 +65,45 @@ class Convergence:
         tasks = manager.ListTasks(request).tasks
         self._service, self._desired = view.service, view.desired + view.completed
         self._tasks = {task.meta.id: task for task in tasks}
-        self._whole = True
+        self._consistent = True
 
     def absorb(self, event: control_pb2.WatchEvent) -> None:
-        self._whole = event.index > 0
+        self._consistent = event.index > 0
         removed = event.action == control_pb2.WatchEvent.REMOVED
         if event.HasField("service") and event.service.meta.id == self.service_id:
             if removed:
-                raise NotFound(f"service {self._service.spec.name} was removed meanwhile")
+                raise NotFound(f"service {self._service.spec.name} was removed")
             before, self._service = self._service, later(self._service, event.service)
             if self._service.spec_version != before.spec_version:
-                self._log = _Log()
+                self._history = _History()
         elif event.HasField("task") and event.task.service_id == self.service_id:
             if removed:
                 self._tasks.pop(event.task.meta.id, None)
             else:
                 self._tasks[event.task.meta.id] = later(self._tasks.get(event.task.meta.id), event.task)
-                self._log.note(event.task)
+                self._history.record_failure(event.task)
 
     def done(self) -> bool:
-        if not self._whole:
+        if not self._consistent:
             return False
         if self.watched and self._is_updating():
             return False
         places = self._places()
-        self._check_chances(places.values())
-        return len(places) == self._wanted() == sum(map(self._is_there, places.values()))
+        self._check_restartable(places.values())
+        return len(places) == self._wanted() == sum(map(self._is_converged, places.values()))
 
-    def _check_chances(self, tasks: Iterable[types.Task]) -> None:
-        """FailedPrecondition for a task that is given up, by the rule of the managers: waiting for it would
-        never end."""
+    def _check_restartable(self, tasks: Iterable[types.Task]) -> None:
+        """Raise FailedPrecondition if a task has ended and its restart policy allows no restart."""
         for task in tasks:
-            if task.state < types.TASK_STATE_COMPLETE or self._is_there(task):
+            if task.state < types.TASK_STATE_COMPLETE or self._is_converged(task):
                 continue
             same_place = [each for each in self._tasks.values() if _place(each) == _place(task)]
             if not may_restart(task, same_place, self._service.spec.restart):
                 name, why = self._service.spec.name, task.message or state_word(task.state).lower()
                 raise FailedPrecondition(
-                    f"task {task_name(name, task.slot, task.node_id)} is not started again: {why}",
-                    hint=f"`swarmnet service logs {name}` has what it wrote. "
-                    f"`swarmnet service update --force {name}` starts it anew.",
+                    f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
+                    hint=f"Run `swarmnet service logs {name}` to see its output, and "
+                    f"`swarmnet service update --force {name}` to restart it.",
                 )
 
     def _is_updating(self) -> bool:
@@ -109,108 +112,113 @@ class Convergence:
             what = "rollback" if status.state == types.UPDATE_STATE_ROLLBACK_PAUSED else "update"
             raise FailedPrecondition(
                 f"service {what} paused: {status.message}",
-                hint=f"`swarmnet service ps {name}` says why. `swarmnet service update {name}` goes on, "
-                f"`swarmnet service rollback {name}` goes back.",
+                hint=f"Run `swarmnet service ps {name}` to see why. Resume with `swarmnet service update "
+                f"{name}`, "
+                f"or revert with `swarmnet service rollback {name}`.",
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_COMPLETED and not self._back:
             raise FailedPrecondition(
                 f"service rolled back: {self._reason or status.message}",
-                hint=f"`swarmnet service ps {name}` says why.",
+                hint=f"Run `swarmnet service ps {name}` to see why.",
             )
         if status.state == types.UPDATE_STATE_ROLLBACK_STARTED:
             self._reason = status.message
-        return status.state in _MOVING
+        return status.state in _IN_PROGRESS
 
     def lines(self, *, bars: bool) -> list[str]:
-        if self._whole:
+        if self._consistent:
             self._shown = self._lines(bars=bars)
         return self._shown
 
     def _lines(self, *, bars: bool) -> list[str]:
         places, wanted = self._places(), self._wanted()
-        running = {place for place, task in places.items() if self._is_there(task)}
+        running = {place for place, task in places.items() if self._is_converged(task)}
         lines = [f"rollback: {self._reason}"] if self._reason and not self._back else []
-        there = len(running if bars else self._log.come_up(running) & places.keys())
-        lines.append(f"overall progress: {there} out of {wanted} tasks")
+        converged = len(running if bars else self._history.record_started(running) & places.keys())
+        lines.append(f"overall progress: {converged} out of {wanted} tasks")
         if wanted > _LISTED_TASKS:
-            return [*lines, *self._log.last_failure()]
+            return [*lines, *self._history.last_failure()]
         names = sorted(places)
         for i in range(max(wanted, len(names))):
             task = places[names[i]] if i < len(names) else None
             name = f"{i + 1}/{wanted}" if task is None or not task.node_id or task.slot else task.node_id[:12]
-            lines.append(f"{name}: {self._draw(task) if bars else self._tell(task)}".rstrip(": "))
+            lines.append(
+                f"{name}: {self._terminal_line(task) if bars else self._plain_line(task)}".rstrip(": ")
+            )
         return lines
 
     def _places(self) -> dict[_Place, types.Task]:
-        """The newest task that should run in each slot (of a global service: on each node)."""
+        """Return the newest task that should run in each slot, or on each node for a global service."""
         live = [task for task in self._tasks.values() if task.desired_state == types.TASK_STATE_RUNNING]
         if self.watched or is_job(self._service.spec):
             live = [task for task in live if task.spec_version == self._service.spec_version]
         return {_place(task): task for task in sorted(live, key=_age)}
 
-    def _is_there(self, task: types.Task) -> bool:
-        """Whether the task runs, or has done what it had to do."""
+    def _is_converged(self, task: types.Task) -> bool:
+        """Report whether the task is running, or has completed and needs no restart."""
         done, spec = task.state == types.TASK_STATE_COMPLETE, self._service.spec
         if is_job(spec):
             return done
-        return _runs(task) or (done and spec.restart.condition != types.RESTART_CONDITION_ANY)
+        return _is_running(task) or (done and spec.restart.condition != types.RESTART_CONDITION_ANY)
 
     def _wanted(self) -> int:
         if self._service.spec.mode in REPLICATED:
             return self._service.spec.replicas
-        if self.watched and self._service.update_status.state not in _MOVING:
-            return len(self._places())  # what is of another spec now is on nodes that are paused
+        if self.watched and self._service.update_status.state not in _IN_PROGRESS:
+            return len(self._places())  # the remaining outdated tasks are on paused nodes
         return max(self._desired, len(self._places()))
 
-    def _draw(self, task: types.Task | None) -> str:
-        """The text for a terminal: how far the task is, or what keeps it."""
+    def _terminal_line(self, task: types.Task | None) -> str:
+        """Return a task's line for a terminal: a progress bar, or the reason why it is not running."""
         if task is None:
             return ""
         word, reason = state_word(task.state).lower(), _own_reason(task)
         if not reason and (failed := self._failure_before(task)):
             reason = f"failed: {failed}"
-        if reason and not _runs(task):
+        if reason and not _is_running(task):
             return f"{word:<9} {reason}"
-        if failures := self._log.failures_of(_place(task)):  # else the reason is gone before it is read
+        if failures := self._history.failures_of(
+            _place(task)
+        ):  # keep failures visible long enough to be read
             return f"{word:<9} after it {failures}"
         filled = _BAR_WIDTH * min(task.state, types.TASK_STATE_RUNNING) // types.TASK_STATE_RUNNING
         return f"{word:<9} [{'=' * filled + '>':<{_BAR_WIDTH + 1}}]"
 
-    def _tell(self, task: types.Task | None) -> str:
-        """The text for a log, which gets a line for each failure, and none for each step of the next try."""
+    def _plain_line(self, task: types.Task | None) -> str:
+        """Return a task's line for non-terminal output, which changes on failures but not on each step."""
         if task is None:
             return "starting"
         word = state_word(task.state).lower()
-        reason = "" if _runs(task) or task.state in _FAILED else _own_reason(task)
+        reason = "" if _is_running(task) or task.state in _FAILED else _own_reason(task)
         if reason:
             return f"{word}: {reason}"
-        if failures := self._log.failures_of(_place(task)):
+        if failures := self._history.failures_of(_place(task)):
             return failures
-        if _runs(task) or self._is_there(task):
+        if _is_running(task) or self._is_converged(task):
             return word
         failed = task.message if task.state in _FAILED else self._failure_before(task)
         return f"failed: {failed}" if failed else "starting"
 
     def _failure_before(self, task: types.Task) -> str:
-        """Why the task's predecessor ended, if it failed."""
+        """Return the error of the previous task in the same slot, or an empty string if it did not fail."""
         before = [each for each in self._tasks.values() if _place(each) == _place(task) and each is not task]
         last = max(before, key=_age, default=task)
         return last.message if last.state in _FAILED else ""
 
 
-class _Log:
-    """What was seen in a service's places, so that lines that were written stay."""
+class _History:
+    """The starts and failures seen so far in a service's slots, so that printed lines never regress."""
 
     def __init__(self) -> None:
         self._up: set[_Place] = set()
         self._failed: dict[str, types.Task] = {}
 
-    def come_up(self, places: Iterable[_Place]) -> AbstractSet[_Place]:
-        """All places where a task ever ran, now with `places`."""
+    def record_started(self, places: Iterable[_Place]) -> AbstractSet[_Place]:
+        """Record that tasks are running in `places`, and return all slots in which a task has ever run."""
         self._up.update(places)
         return self._up
 
-    def note(self, task: types.Task) -> None:
+    def record_failure(self, task: types.Task) -> None:
         if task.state in _FAILED:
             self._failed.setdefault(task.meta.id, task)
 
@@ -218,7 +226,7 @@ class _Log:
         return _failures([each for each in self._failed.values() if _place(each) == place])
 
     def last_failure(self) -> Iterable[str]:
-        """One line for all tasks together, where there are too many for a line each."""
+        """Yield one summary line of failures, for services with too many tasks to list."""
         if self._failed:
             failed = list(self._failed.values())
             last = failed[-1]
@@ -233,12 +241,11 @@ def _failures(failed: Sequence[types.Task]) -> str:
 
 
 def _own_reason(task: types.Task) -> str:
-    """The task's message, unless it only says that the task waits because the one before failed: why that one
-    failed is worth more."""
+    """Return the task's message, unless it only reports a restart delay. The earlier failure says more."""
     return "" if task.message == WAITS else task.message
 
 
-def _runs(task: types.Task) -> bool:
+def _is_running(task: types.Task) -> bool:
     return task.state == types.TASK_STATE_RUNNING
 
 

@@ -1,4 +1,4 @@
-"""A service as `inspect` shows it: docker's shape as JSON, and docker's headings for people."""
+"""Output of `service inspect`: docker's JSON document and its --pretty form."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from swarmnet.core.orchestrator.modes import is_job, mode_word, seats
 
 
 def replicas_text(view: control_pb2.ServiceView) -> str:
-    """`2/3`; of a job `1/1 (2/5 completed)`: tasks that run, of those at a time, and those that are done."""
+    """Return the REPLICAS column: running/desired such as `2/3`, or `1/1 (2/5 completed)` for a job."""
     spec = view.service.spec
     if not is_job(spec):
         return f"{view.running}/{view.desired}"
@@ -66,7 +66,7 @@ def _update_state(status: types.UpdateStatus) -> str:
 
 
 def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) -> list[tuple[str, object]]:
-    """The lines of `inspect --pretty`: what is not set is left out. `networks`: names by id."""
+    """Return the non-empty lines of `inspect --pretty`. `networks` maps IDs to names."""
     service, spec = view.service, view.service.spec
     status = service.update_status
     lines: list[tuple[str, object]] = [

@@ -1,4 +1,4 @@
-"""`swarmnet service logs`: what the tasks of a service write, each line with its task and node."""
+"""`swarmnet service logs`: the output of a service's tasks, prefixed with task and node."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.plain import plain
 
-_LONGEST_BYTES: Final = 1 << 20
-"""A line without end is shown in pieces, each a line."""
+_MAX_LINE_BYTES: Final = 1 << 20
+"""Lines longer than this are split."""
 _CONTROL: Final = re.compile("\x1b\\[[0-9;:]*m|[\x00-\x08\x0a-\x1f\x7f-\x9f]")
 
 
 def log_options(command: F) -> F:
-    """`-f/--follow`, `-n/--tail`, `--since`, `-t/--timestamps`: the options of every command for logs."""
+    """Add the options shared by all log commands: --follow, --tail, --since and --timestamps."""
     for option in (
-        click.option("-t", "--timestamps", is_flag=True, help="Show when each line was written."),
+        click.option("-t", "--timestamps", is_flag=True, help="Show timestamps."),
         click.option(
             "--since",
             default="",
             metavar="TIME",
-            help="Show only lines since 2026-11-25T17:00:00Z, or 10m ago as 10m.",
+            help="Show logs since a timestamp (2026-11-25T17:00:00Z) or a relative time (10m).",
         ),
         click.option(
             "-n",
             "--tail",
             default="all",
             metavar="N",
-            help="Show so many last lines of each task.  [default: all]",
+            help="Number of lines to show from the end of each task's log.  [default: all]",
         ),
-        click.option("-f", "--follow", is_flag=True, help="Go on with new lines."),
+        click.option("-f", "--follow", is_flag=True, help="Follow log output."),
     ):
         command = option(command)
     return command
@@ -54,13 +54,13 @@ def log_options(command: F) -> F:
 @click.command(cls=Verb)
 @click.argument("name", metavar="SERVICE|TASK", shell_complete=names.services)
 @log_options
-@click.option("--raw", is_flag=True, help="Print the lines without the name of their task.")
-@click.option("--no-task-ids", is_flag=True, help="Leave out the ids of the tasks.")
-@click.option("--no-trunc", is_flag=True, help="Do not shorten ids.")
+@click.option("--raw", is_flag=True, help="Print the raw output, without task names.")
+@click.option("--no-task-ids", is_flag=True, help="Do not include task IDs.")
+@click.option("--no-trunc", is_flag=True, help="Do not truncate output.")
 @click.pass_obj
 def logs(session: Session, /, *, name: str, follow: bool, tail: str, since: str, timestamps: bool, raw: bool,
          no_task_ids: bool, no_trunc: bool) -> None:  # fmt: skip
-    """Show what the tasks of a service wrote, also those that ended.
+    """Fetch the logs of a service or task, including stopped tasks.
 
     \b
     Example:
@@ -80,7 +80,7 @@ def print_logs(
     tail: str,
     since: str,
 ) -> None:
-    """Prints logs. With `follow`, the next manager goes on if one is lost meanwhile."""
+    """Print logs. With `follow`, resume from another manager if the connection is lost."""
     request.follow = follow
     if tail != "all":
         request.tail = parse_count(tail, "--tail")
@@ -92,11 +92,11 @@ def print_logs(
             raise failure
         time.sleep(delay_s)
         session.manager.leave()
-    printer.rest()
+    printer.flush_partial()
 
 
 def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Printer) -> Exception | None:
-    """Prints until the end, or until the manager is lost: the request then asks for what comes after it."""
+    """Print the log stream, advancing `request.since`. Return the error if the connection is lost."""
     try:
         for piece in session.manager.ServiceLogs(request):
             for warning in piece.warnings:
@@ -112,29 +112,29 @@ def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Pr
 
 
 class Printer:
-    """Knows the names of tasks and nodes; asks for them when it meets a new one."""
+    """Prints log lines with task and node names, which it fetches whenever it sees an unknown task."""
 
     def __init__(self, session: Session, *, timestamps: bool, raw: bool, ids: bool, whole: bool) -> None:
         self._session = session
         self._timestamps, self._raw, self._ids, self._whole = timestamps, raw, ids, whole
         self._labels: Mapping[str, str] = {}
-        self._begun: dict[tuple[str, bool], bytearray] = {}
+        self._partial: dict[tuple[str, bool], bytearray] = {}
 
     def print(self, line: types.LogLine) -> None:
-        """Prints to stdout or stderr, as the task did. The parts of a line are put together."""
-        begun = self._begun.setdefault((line.task_id, line.error), bytearray())
-        begun += line.data
-        if not line.continued or len(begun) >= _LONGEST_BYTES:
-            del self._begun[line.task_id, line.error]
-            self._show(line, bytes(begun))
+        """Print a line to the stream that the task wrote it to, once all of its fragments have arrived."""
+        buffered = self._partial.setdefault((line.task_id, line.error), bytearray())
+        buffered += line.data
+        if not line.continued or len(buffered) >= _MAX_LINE_BYTES:
+            del self._partial[line.task_id, line.error]
+            self._show(line, bytes(buffered))
 
-    def rest(self) -> None:
-        """Shows the lines that have no end."""
-        for (task_id, error), begun in self._begun.items():
-            self._show(types.LogLine(task_id=task_id, error=error), bytes(begun))
+    def flush_partial(self) -> None:
+        """Print the buffered lines that lack a final newline."""
+        for (task_id, error), buffered in self._partial.items():
+            self._show(types.LogLine(task_id=task_id, error=error), bytes(buffered))
 
     def _show(self, line: types.LogLine, data: bytes) -> None:
-        """Shows a line. A file or a program gets what the task wrote, byte for byte."""
+        """Print a complete line. Control characters are escaped only on a terminal."""
         head = f"{line.at.ToJsonString()} " if self._timestamps else ""
         if not self._raw:
             head += self._head(line.task_id)
@@ -151,7 +151,7 @@ class Printer:
         return self._labels.get(task_id, task_id)
 
     def _read_labels(self) -> Mapping[str, str]:
-        """`web.1.1x9b2k4n0a7c@w1`, as docker writes it."""
+        """Return docker's prefix for each task by ID, such as `web.1.1x9b2k4n0a7c@w1`."""
         nodes = self._session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
         tasks = self._session.manager.ListTasks(control_pb2.ListTasksRequest()).tasks
         hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
@@ -164,14 +164,16 @@ class Printer:
 
 
 def readable(data: bytes) -> bytes:
-    """The line for a terminal, which a task's output is not to control: it may have colours, in its own
-    line."""
+    """Make a line of task output safe for a terminal.
+
+    Control characters are escaped. Colours are kept, and reset at the end of the line.
+    """
     text = data.decode(errors="replace").removesuffix("\r")
     shown = _CONTROL.sub(lambda found: found[0] if found[0].endswith("m") else _caret(found[0]), text)
     return (shown + "\x1b[0m" * ("\x1b" in shown)).encode()
 
 
 def _caret(control: str) -> str:
-    """^M for a carriage return."""
+    """Return a control character in caret notation, such as ^M for a carriage return."""
     code = ord(control)
     return f"^{chr(code ^ 0x40)}" if code < 0x80 else f"\\x{code:x}"

@@ -1,4 +1,4 @@
-"""`--mount`, as docker reads it: fields of CSV, so that one with commas stands in quotes."""
+"""Parser for `--mount`. As in docker, the value is CSV, so a field with commas must be quoted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TYPES: Final = {
     "tmpfs": types.MOUNT_TYPE_TMPFS,
 }
 _PAIRS: Final = ("volume-opt", "volume-label")
-"""Fields that there may be many of, each with a name and a value of its own."""
+"""Repeatable fields whose values are KEY=VALUE pairs."""
 _KNOWN: Final = (
     "type",
     "source",
@@ -29,20 +29,20 @@ _KNOWN: Final = (
     "volume-driver",
     "volume-nocopy",
 )
-_OTHERS: Final[Mapping[str, str]] = {
-    "consistency": "Leave it out: what the node and its tasks see is the same at any time.",
+_UNSUPPORTED: Final[Mapping[str, str]] = {
+    "consistency": "Omit it: mounts are always consistent.",
     **dict.fromkeys(
         ("bind-nonrecursive", "bind-recursive"),
-        "Leave it out: what is mounted below the source comes along. Bind a folder that has no mounts.",
+        "Omit it: submounts are always included. Bind a directory that has none.",
     ),
-    "volume-subpath": "Mount the whole volume, or bind a folder of the node: type=bind,source=/PATH.",
-    "image-subpath": "Mount a volume, or a folder of the node.",
+    "volume-subpath": "Mount the whole volume, or bind a directory of the node: type=bind,source=/PATH.",
+    "image-subpath": "Mount a volume, or a directory of the node.",
 }
-"""Fields that docker has besides, and the way out."""
+"""Unsupported docker fields, each with a workaround."""
 
 
 def parse_mount(text: str) -> types.Mount:
-    """`type=volume,source=data,target=/data[,readonly][,"volume-opt=o=addr=192.0.2.1,rw"]`."""
+    """Parse `type=volume,source=data,target=/data[,readonly][,"volume-opt=o=addr=192.0.2.1,rw"]`."""
     pairs: dict[str, dict[str, str]] = {name: {} for name in _PAIRS}
     parts = []
     for part in columns_of(text, f"--mount {text!r}"):
@@ -52,7 +52,7 @@ def parse_mount(text: str) -> types.Mount:
             pairs[name.strip().lower()][key] = value
         else:
             parts.append(part)
-    _refuse_others(text, parts)
+    _reject_unsupported(text, parts)
     fields = fields_of(parts, f"--mount {text!r}", _KNOWN, "--mount type=volume,source=data,target=/data")
     flags = {name: parse_boolean(fields.get(name, "false"), name) for name in ("readonly", "volume-nocopy")}
     return types.Mount(
@@ -70,12 +70,14 @@ def parse_mount(text: str) -> types.Mount:
     )
 
 
-def _refuse_others(text: str, parts: Iterable[str]) -> None:
+def _reject_unsupported(text: str, parts: Iterable[str]) -> None:
     for name in (part.partition("=")[0].strip().lower() for part in parts):
-        if name in _OTHERS:
-            raise InvalidArgument(f"invalid --mount {text!r}: there is no {name}", hint=_OTHERS[name])
+        if name in _UNSUPPORTED:
+            raise InvalidArgument(
+                f"invalid --mount {text!r}: {name} is not supported", hint=_UNSUPPORTED[name]
+            )
 
 
 def _absolute(source: str) -> str:
-    """`.` and `./site` begin in the folder where the command is typed."""
+    """Resolve `.` and `./PATH` against the current directory, and return other sources unchanged."""
     return os.path.abspath(source) if source == "." or source.startswith("./") else source

@@ -1,4 +1,4 @@
-"""Published ports as docker writes them, one or a range at a time: added to a service, and taken away."""
+"""Parsing of --publish, --publish-add and --publish-rm, for single ports and ranges."""
 
 from __future__ import annotations
 
@@ -15,76 +15,79 @@ _RANGE: Final = re.compile(r"(?<!\d)(\d{1,5})-(\d{1,5})(?!\d)")
 
 
 def parse_ports(text: str) -> list[types.PublishedPort]:
-    """`8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`.
+    """Parse `8080:80[/udp]`, `80`, or `published=8080,target=80[,protocol=udp][,mode=host]`.
 
-    Each number may be a range, as in `9000-9001:80-81`. All of one may lead to a single port of the tasks.
+    Each number may be a range, as in `9000-9001:80-81`. A published range may map to a single target port.
     """
-    text = text.removeprefix(":")  # no address, as docker has it
+    text = text.removeprefix(":")  # docker's syntax for an empty host address
     if "=" not in text and text.count(":") > 1:
         raise InvalidArgument(
-            f"invalid --publish {text!r}: a port is published at all addresses of the nodes",
-            hint=f"Leave the address out: {':'.join(text.rsplit(':', 2)[1:])}.",
+            f"invalid --publish {text!r}: ports are always published on all addresses of the nodes",
+            hint=f"Omit the address: {':'.join(text.rsplit(':', 2)[1:])}.",
         )
     lengths = {int(last) + 1 - int(first) for first, last in _RANGE.findall(text)} or {1}
     if len(lengths) > 1 or min(lengths) < 1:
         raise InvalidArgument(
-            f"invalid --publish {text!r}: its ranges do not fit each other", hint="Write 9000-9001:80-81."
+            f"invalid --publish {text!r}: the port ranges are reversed or differ in length",
+            hint="Write 9000-9001:80-81.",
         )
     ports = [parse_port(_RANGE.sub(partial(_step, step), text)) for step in range(*lengths)]
     if ports[0].published and len({port.published for port in ports}) < len(ports):
         raise InvalidArgument(
-            f"invalid --publish {text!r}: one published port cannot lead to several",
-            hint="Publish a range of as many: 9000-9001:80-81.",
+            f"invalid --publish {text!r}: one published port cannot map to several target ports",
+            hint="Publish a range of the same length: 9000-9001:80-81.",
         )
     return ports
 
 
 def _step(step: int, match: re.Match[str]) -> str:
-    """A number of the range, `step` after the first."""
+    """Return the port at offset `step` in the matched range."""
     return str(int(match[1]) + step)
 
 
 def change_ports(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str]) -> None:
-    """Take these away, then add those. InvalidArgument when there is none to take away.
+    """Remove and then add published ports in the spec. Raise InvalidArgument if a removal matches nothing.
 
-    A published port leads to one port of the tasks: where it is there already, it leads to the new one.
+    Adding a port that is already published replaces its target.
     """
     ports = list(spec.endpoint.ports)
     for text in removed:
-        gone = _named(text, ports)
-        if not gone:
-            there = ", ".join(map(port_text, ports))
+        matched = _matching_ports(text, ports)
+        if not matched:
+            existing = ", ".join(map(port_text, ports))
             raise InvalidArgument(
                 f"service {spec.name} publishes no port {text}",
-                hint=f"It publishes {there}: use one of these, or the tasks' own port."
-                if there
+                hint=f"It publishes {existing}. Give one of these, or a target port."
+                if existing
                 else "It publishes none.",
             )
-        ports = [port for port in ports if port not in gone]
+        ports = [port for port in ports if port not in matched]
     new = [port for text in added for port in parse_ports(text)]
-    kept = [port for port in ports if _front(port) not in set(map(_front, new))]
-    open_ = set(map(_back, kept))  # who names no published port is content with the one there is
+    kept = [port for port in ports if _published_key(port) not in set(map(_published_key, new))]
+    targets = set(map(_target_key, kept))  # a port without a published number reuses an existing mapping
     del spec.endpoint.ports[:]
-    spec.endpoint.ports.extend([*kept, *(port for port in new if port.published or _back(port) not in open_)])
+    spec.endpoint.ports.extend(
+        [*kept, *(port for port in new if port.published or _target_key(port) not in targets)]
+    )
 
 
-def _named(text: str, ports: Sequence[types.PublishedPort]) -> list[types.PublishedPort]:
-    """The ports that the text names. A number alone is the tasks' port, or else the published one."""
-    named = []
+def _matching_ports(text: str, ports: Sequence[types.PublishedPort]) -> list[types.PublishedPort]:
+    """Return the ports that match `text`. A lone number means the target port, or else the published."""
+    matching = []
     for wanted in parse_ports(text):
         mode = wanted.mode if "mode=" in text.lower() else None
         same = [port for port in ports if port.protocol == wanted.protocol and mode in (None, port.mode)]
-        behind = [port for port in same if port.target == wanted.target]
+        same_target = [port for port in same if port.target == wanted.target]
         if wanted.published:
-            named += [port for port in behind if port.published == wanted.published]
+            matching += [port for port in same_target if port.published == wanted.published]
         else:
-            named += behind or [port for port in same if port.published == wanted.target]
-    return named
+            matching += same_target or [port for port in same if port.published == wanted.target]
+    return matching
 
 
-def _front(port: types.PublishedPort) -> tuple[int, int]:
+def _published_key(port: types.PublishedPort) -> tuple[int, int]:
     return port.published, port.protocol
 
 
-def _back(port: types.PublishedPort) -> tuple[int, int, int]:
+def _target_key(port: types.PublishedPort) -> tuple[int, int, int]:
     return port.target, port.protocol, port.mode

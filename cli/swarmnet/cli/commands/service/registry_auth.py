@@ -1,5 +1,7 @@
-"""`--with-registry-auth`: what `docker login` has kept for an image's registry, in docker's own file or with
-one of its helpers (https://docs.docker.com/reference/cli/docker/login/)."""
+"""`--with-registry-auth`: read registry credentials from docker's config.json or its credential helpers.
+
+See https://docs.docker.com/reference/cli/docker/login/.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,9 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.registries import DOCKER_HUB, registry_of
 
 _HUB: Final = "https://index.docker.io/v1/"
-"""The name under which docker keeps what it knows for its own registry."""
-_IS_TOKEN: Final = "<token>"  # noqa: S105 - what helpers say in place of a user's name
-_NOTHING: Final = "credentials not found"
+"""The key under which docker stores Docker Hub credentials."""
+_IS_TOKEN: Final = "<token>"  # noqa: S105 - the username by which helpers mark an identity token
+_NOT_FOUND: Final = "credentials not found"
 _HELPER_TIMEOUT_S: Final = 30.0
 
 
@@ -28,19 +30,21 @@ def config_file(environment: Mapping[str, str] = os.environ) -> Path:
 
 
 def registry_auth(image: str, file: Path) -> RegistryAuth | None:
-    """The credentials for the image's registry, if there are any. FailedPrecondition for a file or helper
-    that does not work."""
+    """Return the credentials for the image's registry, or None if there are none.
+
+    Raise FailedPrecondition if the file is unreadable or the credential helper fails.
+    """
     try:
-        kept = json.loads(file.read_bytes())
+        config = json.loads(file.read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
         raise _unreadable(file, error) from None
     registry = registry_of(image)
     server = _HUB if registry == DOCKER_HUB else registry
-    if helper := kept.get("credHelpers", {}).get(server) or kept.get("credsStore"):
-        return _asked(helper, server)
-    for name, entry in kept.get("auths", {}).items():
+    if helper := config.get("credHelpers", {}).get(server) or config.get("credsStore"):
+        return _query_helper(helper, server)
+    for name, entry in config.get("auths", {}).items():
         if name == server or _host(name) == registry:
             try:
                 return _read(entry)
@@ -50,7 +54,7 @@ def registry_auth(image: str, file: Path) -> RegistryAuth | None:
 
 
 def _host(name: str) -> str:
-    """The registry's host. Older files have whole addresses: `https://registry.example/v2/`."""
+    """Return the host of a registry entry. Older files contain URLs such as `https://registry.example/v2/`."""
     return name.partition("://")[2].partition("/")[0] or name
 
 
@@ -60,7 +64,7 @@ def _read(entry: Mapping[str, Any]) -> RegistryAuth | None:
     return RegistryAuth(username=user, password=password, identity_token=token) if user or token else None
 
 
-def _asked(helper: str, server: str) -> RegistryAuth | None:
+def _query_helper(helper: str, server: str) -> RegistryAuth | None:
     program = f"docker-credential-{helper}"
     try:
         done = subprocess.run(
@@ -71,13 +75,13 @@ def _asked(helper: str, server: str) -> RegistryAuth | None:
             check=False,
             timeout=_HELPER_TIMEOUT_S,
         )
-        if done.returncode and _NOTHING in done.stdout:
+        if done.returncode and _NOT_FOUND in done.stdout:
             return None
         credentials = json.loads(done.stdout) if not done.returncode else {}
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
-        raise _no_help(program, server, type(error).__name__) from None
+        raise _helper_failed(program, server, type(error).__name__) from None
     if done.returncode:
-        raise _no_help(program, server, f"status {done.returncode}")
+        raise _helper_failed(program, server, f"status {done.returncode}")
     user, secret = credentials.get("Username", ""), credentials.get("Secret", "")
     if user == _IS_TOKEN:
         return RegistryAuth(identity_token=secret)
@@ -85,16 +89,15 @@ def _asked(helper: str, server: str) -> RegistryAuth | None:
 
 
 def _unreadable(file: Path, error: Exception) -> FailedPrecondition:
-    """The error for a file that cannot be read, without the cause's text, which may have some of the file in
-    it."""
+    """Return the error for an unreadable file. It omits the cause's text, which could quote credentials."""
     return FailedPrecondition(
         f"cannot read {file}: {type(error).__name__}",
-        hint="Make it anew with `docker login`, or leave out --with-registry-auth.",
+        hint="Recreate it with `docker login`, or omit --with-registry-auth.",
     )
 
 
-def _no_help(program: str, server: str, why: str) -> FailedPrecondition:
+def _helper_failed(program: str, server: str, why: str) -> FailedPrecondition:
     return FailedPrecondition(
-        f"{program} gave no credentials for {server}: {why}",
-        hint="Try `docker login`, or leave out --with-registry-auth.",
+        f"cannot get credentials for {server} from {program}: {why}",
+        hint="Run `docker login`, or omit --with-registry-auth.",
     )

@@ -1,4 +1,4 @@
-"""An option that a service has one value of, and how values are read."""
+"""Single-valued service options, and parsers for their values."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def swappiness(text: str, flag: str) -> int:
 
 
 def score(text: str, flag: str) -> int:
-    """A score. Numbers far beyond what managers take are cut, as the API's field could not hold them."""
+    """Parse an OOM score adjustment, clamped to fit the API's field. The managers check the range."""
     return min(parse_count(text.removeprefix("-"), flag), 1 << 30) * (-1 if text[:1] == "-" else 1)
 
 
 class Setting(NamedTuple):
-    """`path` is the field in the spec, `parse` takes the text and the flag's name."""
+    """A single-valued option. `path` is its field in the spec; `parse` takes the value and the flag name."""
 
     flag: str
     path: str
@@ -55,7 +55,7 @@ class Setting(NamedTuple):
         return self.flag.removeprefix("--").replace("-", "_")
 
     def option(self, more: Sequence[str] = ()) -> Callable[[F], F]:
-        """`more`: other names for it."""
+        """Return the click option, with `more` as additional flag names."""
         kind = click.Choice(list(self.choices), case_sensitive=False) if self.choices is not None else None
         flags = (*filter(None, (self.short,)), self.flag, *more)
         return click.option(*flags, self.name, type=kind, metavar=self.metavar or None, help=self.help)

@@ -1,4 +1,4 @@
-"""`swarmnet service ls|ps|inspect`: what there is of services."""
+"""`swarmnet service`: ls, ps and inspect."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @click.pass_obj
 def ps(session: Session, *, services: tuple[str, ...], format_: str, quiet: bool, filters: tuple[str, ...],
        no_trunc: bool) -> None:  # fmt: skip
-    """List the tasks of services: where they run, and why one does not.
+    """List the tasks of one or more services.
 
     \b
     Example:
@@ -86,7 +86,7 @@ def print_tasks(rows: Iterable[Row], format_: str, *, quiet: bool, no_trunc: boo
 
 
 def rows_of(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) -> list[Row]:
-    """The tasks in the answers, each once, as `service ps` and `node ps` list them."""
+    """Return a table row for each distinct task in the responses."""
     nodes = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
     hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
     tasks = {task.meta.id: task for answer in answers for task in answer.tasks}
@@ -96,11 +96,13 @@ def rows_of(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) 
 
 @click.command(cls=Verb)
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
-@click.option("--pretty", is_flag=True, help="Print it for people.")
-@click.option("-f", "--format", "format_", default="", metavar="FORMAT", help="json or a template.")
+@click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
+@click.option(
+    "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
+)
 @click.pass_obj
 def inspect(session: Session, services: tuple[str, ...], pretty: bool, format_: str) -> None:
-    """Show services in full, as JSON.
+    """Display detailed information on one or more services.
 
     \b
     Example:

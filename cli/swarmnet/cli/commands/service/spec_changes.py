@@ -1,4 +1,4 @@
-"""What the options of `service create` and `service update` that were given do to a spec."""
+"""Application of the options of `service create` and `service update` to a service spec."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from swarmnet.core.orchestrator.privileges import ALL, capability_name
 
 
 def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
-    """Puts what was given of the shared options into the spec; the rest stays as it is."""
+    """Apply the single-valued options in `given` to the spec, leaving other fields unchanged."""
     checked = any(given.get(each.name) is not None for each in SETTINGS if each.name.startswith("health_"))
     if checked and spec.health.test == [NO_CHECK]:
-        del spec.health.test[:]  # who names times wants a check again
+        del spec.health.test[:]  # a --health-* option re-enables the check
     for setting in SETTINGS:
         if given.get(setting.name) is not None:
             setting.apply(spec, given[setting.name])
     if is_job(spec) and given.get("restart_condition") == "any":
         raise job_for_ever()
     if given.get("log_driver") is not None:
-        spec.log_driver.ClearField("options")  # those of another driver
+        spec.log_driver.ClearField("options")  # they belong to the previous driver
     spec.log_driver.options.update(parse_pairs(given.get("log_opt", ()), "--log-opt"))
     if given.get("tty") is not None:
         spec.tty = given["tty"]
@@ -44,23 +44,19 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
 
 
 def _move(capabilities: Iterable[str], out: MutableSequence[str], into: MutableSequence[str]) -> None:
-    """Moves capabilities between two lists: what a task is given is no longer taken from it, and the other
-    way round."""
+    """Move capabilities from the add list to the drop list, or the reverse."""
     for text in capabilities:
         name = capability_name(text) or text
         if name in out:
             out.remove(name)
             if name == ALL:
-                continue  # back to the defaults: a task cannot have more than some of the others
+                continue  # cancelling ALL restores the default set
         if name not in into:
             into.append(name)
 
 
 def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list[str]:
-    """Puts the elements into the spec: `create` gives all there are, `update` those to add and to remove.
-
-    Returns what was to go and was not there.
-    """
+    """Apply the repeatable options in `given` to the spec. Return a warning for each unmatched removal."""
     missing = []
     for option in COLLECTIONS:
         added = given.get(key_of(option.name)) or given.get(key_of(option.name, "add")) or ()
@@ -79,7 +75,7 @@ def _drop_aliases(spec: types.ServiceSpec, networks: Sequence[str]) -> None:
 
 
 def apply_labels(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str] = ()) -> list[str]:
-    """Changes labels. Returns what `apply_collections` does."""
+    """Add and remove the spec's labels. Return a warning for each removed label that did not exist."""
     gone = [f"--label-rm {key}: service {spec.name} has none" for key in removed if key not in spec.labels]
     for key in removed:
         spec.labels.pop(key, None)

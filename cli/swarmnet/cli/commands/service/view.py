@@ -1,4 +1,4 @@
-"""Services and tasks as lists show them."""
+"""Table columns, filters and rows for services and tasks."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def service_row(view: control_pb2.ServiceView, *, no_trunc: bool) -> Row:
 def task_rows(
     tasks: Iterable[types.Task], hostnames: Mapping[str, str], hints: Mapping[str, str] = _NO_HINTS
 ) -> list[Row]:
-    """One row a task, nothing cut: by name, the newest of a name first, earlier ones marked."""
+    """Return an untruncated row for each task, sorted by name and newest first, with older tasks indented."""
     rows: list[Row] = []
     previous = ""
     newest_first = sorted(tasks, key=lambda task: -task.meta.created_at.ToNanoseconds())
@@ -98,8 +98,7 @@ def task_rows(
 
 
 def _desired(task: types.Task) -> types.TaskState.ValueType:
-    """The desired state. A task that has ended and gets no successor is left as it is; docker's word for that
-    is Shutdown."""
+    """Return the desired state to display. As in docker, an ended task without a successor is Shutdown."""
     desired = desired_state(task)
     left = task.state > types.TASK_STATE_RUNNING and desired == types.TASK_STATE_RUNNING
     return types.TASK_STATE_SHUTDOWN if left else desired
@@ -127,8 +126,7 @@ def _task_row(task: types.Task, name: str, hostnames: Mapping[str, str]) -> Row:
 
 
 def hint_lines(rows: Iterable[Row]) -> Iterator[str]:
-    """One line for each hint, with the tasks that it is about: below the table there is room for all of
-    it."""
+    """Yield one line for each distinct hint, with the tasks that it applies to, to print below the table."""
     names: dict[str, list[str]] = {}
     for row in rows:
         if row["Hint"]:
@@ -138,7 +136,7 @@ def hint_lines(rows: Iterable[Row]) -> Iterator[str]:
 
 
 def truncate_task(row: Row) -> Row:
-    """The row as a table shows it unless --no-trunc is given."""
+    """Return the row with its ID and error truncated."""
     return {**row, "ID": row["ID"][:SHORT_ID_LENGTH], "Error": _quoted(shorten(row["Error"][1:-1]))}
 
 

@@ -1,4 +1,4 @@
-"""`swarmnet stack`: services, networks, secrets and configs from files, as docker's client does it."""
+"""`swarmnet stack`: deploy services, networks, secrets and configs from Compose files."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ from swarmnet.core.ids import check_name
 
 _FILES: Final = click.option(
     "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
-    help="A stack file; - is standard input. Several are laid over each other.",
+    help="Path to a Compose file, or - for standard input. Several files are merged.",
 )  # fmt: skip
 STACKS: Final = Listing({"Name": "NAME", "Services": "SERVICES"}, shown=("Name", "Services"), quiet="Name")
 
 
 @click.group(cls=Noun)
 def stack() -> None:
-    """Deploy and remove stacks: services with their networks, secrets and configs, from files."""
+    """Manage stacks (services, networks, secrets and configs from Compose files)."""
 
 
 @stack.command()
 @_FILES
-@click.option("--prune", is_flag=True, help="Remove services that the files have no longer.")
-@click.option("--with-registry-auth", is_flag=True, help="Pull images with what `docker login` keeps here.")
+@click.option("--prune", is_flag=True, help="Remove services that are no longer in the files.")
+@click.option("--with-registry-auth", is_flag=True, help="Send the registry credentials from `docker login`.")
 @click.argument("name", metavar="STACK")
 @click.pass_obj
 def deploy(
     session: Session, *, files: tuple[str, ...], prune: bool, with_registry_auth: bool, name: str
 ) -> None:
-    """Make a stack, or change it to what its files say.
+    """Deploy a new stack or update an existing one.
 
     \b
     Example:
@@ -70,7 +70,7 @@ def deploy(
 @stack.command()
 @_FILES
 def config(files: tuple[str, ...]) -> None:
-    """Print what stack files come to: variables filled in, files laid over each other.
+    """Print the final configuration, after merging files and interpolating variables.
 
     \b
     Example:
@@ -85,10 +85,12 @@ def config(files: tuple[str, ...]) -> None:
 
 
 @stack.command()
-@click.option("--format", "format_", default="", metavar="FORMAT", help="json, table, or a template.")
+@click.option(
+    "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
+)
 @click.pass_obj
 def ls(session: Session, format_: str) -> None:
-    """List stacks, also those that docker's client made.
+    """List stacks, including those deployed with docker.
 
     \b
     Example:
@@ -124,7 +126,7 @@ def services(session: Session, *, name: str, format_: str, quiet: bool, filters:
 @click.pass_obj
 def ps(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple[str, ...],
        no_trunc: bool) -> None:  # fmt: skip
-    """List the tasks of a stack: where they run, and why one does not.
+    """List the tasks of a stack.
 
     \b
     Example:
@@ -137,10 +139,10 @@ def ps(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple
 
 
 def _views(session: Session, name: str) -> list[control_pb2.ServiceView]:
-    """The services of a stack. NotFound if there are none."""
+    """Return the services of a stack. Raise NotFound if there are none."""
     every = session.manager.ListServices(control_pb2.ListRequest()).services
     if not (views := [each for each in every if each.service.spec.labels.get(NAMESPACE) == name]):
-        raise NotFound(f"Nothing found in stack: {name}", hint="`swarmnet stack ls` lists the stacks.")
+        raise NotFound(f"Nothing found in stack: {name}", hint="Run `swarmnet stack ls` to list stacks.")
     return views
 
 
@@ -148,7 +150,7 @@ def _views(session: Session, name: str) -> list[control_pb2.ServiceView]:
 @click.argument("names", nargs=-1, required=True, metavar="STACK...")
 @click.pass_obj
 def rm(session: Session, names: tuple[str, ...]) -> None:
-    """Remove stacks: their services, secrets, configs and networks, but no volumes.
+    """Remove one or more stacks with their services, secrets, configs and networks. Volumes are kept.
 
     \b
     Example:

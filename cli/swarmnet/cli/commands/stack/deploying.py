@@ -1,4 +1,4 @@
-"""What `stack deploy` and `stack rm` ask of the managers: the same, in the same order, as docker's client."""
+"""The API calls of `stack deploy` and `stack rm`, in the same order as docker's client makes them."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from swarmnet.core.docker.compose.stack import BlobFile, Plan
 
 Auth = Callable[[types.ServiceSpec], types.RegistryAuth | None]
-_EVERY: Final = control.ListRequest()
+_LIST_ALL: Final = control.ListRequest()
 
 
 class Deployment:
-    """`folder` is where the paths of files begin."""
+    """One run of `stack deploy`. Relative paths in the stack are resolved against `folder`."""
 
     def __init__(self, manager: Manager, plan: Plan, folder: str, auth: Auth) -> None:
         self._manager = manager
@@ -36,7 +36,7 @@ class Deployment:
         self._auth = auth
 
     def run(self, *, prune: bool) -> None:
-        """Whatever is wrong with the files is found before anything is changed."""
+        """Validate the whole stack, then create or update its networks, secrets, configs and services."""
         wanted = self._plan.wanted()
         networks = [network_request(each) for each in wanted.networks]
         for network in networks:
@@ -50,10 +50,10 @@ class Deployment:
         if prune:
             remove_services(self._manager, (each for each in self._services() if each.spec.name not in names))
         self._make_networks(networks)
-        known_secrets = {each.name: each for each in self._manager.ListSecrets(_EVERY).secrets}
+        known_secrets = {each.name: each for each in self._manager.ListSecrets(_LIST_ALL).secrets}
         for blob in secrets:
             self._put_secret(blob, known_secrets.get(blob.name))
-        known_configs = {each.name: each for each in self._manager.ListConfigs(_EVERY).configs}
+        known_configs = {each.name: each for each in self._manager.ListConfigs(_LIST_ALL).configs}
         for blob in configs:
             self._put_config(blob, known_configs.get(blob.name))
         known = {each.spec.name: each for each in self._services()}
@@ -68,20 +68,20 @@ class Deployment:
 
     def _check_external(self, external: dict[str, list[str]]) -> None:
         existing = {
-            "networks": {each.name for each in self._manager.ListNetworks(_EVERY).networks},
-            "secrets": {each.name for each in self._manager.ListSecrets(_EVERY).secrets},
-            "configs": {each.name for each in self._manager.ListConfigs(_EVERY).configs},
+            "networks": {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks},
+            "secrets": {each.name for each in self._manager.ListSecrets(_LIST_ALL).secrets},
+            "configs": {each.name for each in self._manager.ListConfigs(_LIST_ALL).configs},
         }
         for kind, known in existing.items():
             if missing := [name for name in external[kind] if name not in known]:
                 noun = kind.removesuffix("s")
                 raise NotFound(
                     f'{noun} "{missing[0]}" is declared as external, but could not be found',
-                    hint=f"Make it first: `swarmnet {noun} create`.",
+                    hint=f"Create it first with `swarmnet {noun} create`.",
                 )
 
     def _make_networks(self, wanted: Iterable[control.CreateNetworkRequest]) -> None:
-        known = {each.name for each in self._manager.ListNetworks(_EVERY).networks}
+        known = {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks}
         for network in wanted:
             if network.name not in known:
                 say(f"Creating network {network.name}")
@@ -99,12 +99,13 @@ class Deployment:
             say(f"Creating config {request.name}")
             self._manager.CreateConfig(control.CreateConfigRequest(**request._asdict()))
         else:
-            now = self._manager.GetConfig(control.GetRequest(ref=known.meta.id))  # with its data
-            self._manager.UpdateConfig(config_update(request, now, now.meta.version))
+            # unlike ListConfigs, includes the data
+            current = self._manager.GetConfig(control.GetRequest(ref=known.meta.id))
+            self._manager.UpdateConfig(config_update(request, current, current.meta.version))
 
     def _ids(self) -> dict[str, str]:
-        secrets = self._manager.ListSecrets(_EVERY).secrets
-        configs = self._manager.ListConfigs(_EVERY).configs
+        secrets = self._manager.ListSecrets(_LIST_ALL).secrets
+        configs = self._manager.ListConfigs(_LIST_ALL).configs
         return {f"secrets/{each.name}": each.meta.id for each in secrets} | {
             f"configs/{each.name}": each.meta.id for each in configs
         }
@@ -112,33 +113,33 @@ class Deployment:
     def _services(self) -> Sequence[types.Service]:
         return services_of(self._manager, self._plan.name)
 
-    def _put_service(self, asked: ServiceRequest, known: dict[str, types.Service]) -> None:
-        spec, auth = asked.spec, self._auth(asked.spec)
-        if (now := known.get(spec.name)) is None:
+    def _put_service(self, request: ServiceRequest, known: dict[str, types.Service]) -> None:
+        spec, auth = request.spec, self._auth(request.spec)
+        if (current := known.get(spec.name)) is None:
             say(f"Creating service {spec.name}")
             created = self._manager.CreateService(
-                control.CreateServiceRequest(spec=spec, as_given=asked.as_given, registry_auth=auth)
+                control.CreateServiceRequest(spec=spec, as_given=request.as_given, registry_auth=auth)
             )
             warnings = created.warnings
         else:
-            say(f"Updating service {spec.name} (id: {now.meta.id})")
-            spec.force_update = now.spec.force_update  # it was no wish of the file's
+            say(f"Updating service {spec.name} (id: {current.meta.id})")
+            spec.force_update = current.spec.force_update  # Compose files cannot set this counter
             done = self._manager.UpdateService(
                 control.UpdateServiceRequest(
-                    ref=now.meta.id,
+                    ref=current.meta.id,
                     spec=spec,
-                    as_given=asked.as_given,
-                    version=now.meta.version,
+                    as_given=request.as_given,
+                    version=current.meta.version,
                     registry_auth=auth,
                 )
             )
             warnings = done.warnings
-        for warning in (*warnings, *asked.warnings):
+        for warning in (*warnings, *request.warnings):
             say(f"Warning: {warning}", err=True)
 
 
 def services_of(manager: Manager, stack: str) -> list[types.Service]:
-    found = (each.service for each in manager.ListServices(_EVERY).services)
+    found = (each.service for each in manager.ListServices(_LIST_ALL).services)
     return [each for each in found if each.spec.labels.get(NAMESPACE) == stack]
 
 
@@ -149,14 +150,18 @@ def remove_services(manager: Manager, services: Iterable[types.Service]) -> None
 
 
 def remove_stack(manager: Manager, stack: str) -> None:
-    """Removes all that the stack has; NotFound if there is nothing. Networks wait for the last task on them
-    to end."""
+    """Remove a stack's services, secrets, configs and networks. Raise NotFound if it has none.
+
+    Removing a network waits for its last task to stop.
+    """
     services = services_of(manager, stack)
-    secrets = [each for each in manager.ListSecrets(_EVERY).secrets if each.labels.get(NAMESPACE) == stack]
-    configs = [each for each in manager.ListConfigs(_EVERY).configs if each.labels.get(NAMESPACE) == stack]
-    networks = [each for each in manager.ListNetworks(_EVERY).networks if each.labels.get(NAMESPACE) == stack]
+    secrets = [each for each in manager.ListSecrets(_LIST_ALL).secrets if each.labels.get(NAMESPACE) == stack]
+    configs = [each for each in manager.ListConfigs(_LIST_ALL).configs if each.labels.get(NAMESPACE) == stack]
+    networks = [
+        each for each in manager.ListNetworks(_LIST_ALL).networks if each.labels.get(NAMESPACE) == stack
+    ]
     if not (services or secrets or configs or networks):
-        raise NotFound(f"Nothing found in stack: {stack}", hint="`swarmnet stack ls` lists the stacks.")
+        raise NotFound(f"Nothing found in stack: {stack}", hint="Run `swarmnet stack ls` to list stacks.")
     remove_services(manager, services)
     for secret in secrets:
         say(f"Removing secret {secret.name}")

@@ -1,4 +1,4 @@
-"""Stack files from disk or standard input, read as docker's client reads YAML."""
+"""Loading of Compose files from disk or standard input, with the YAML rules of docker's client."""
 
 from __future__ import annotations
 
@@ -20,41 +20,41 @@ if TYPE_CHECKING:
 STDIN: Final = "-"
 _MAX_BYTES: Final = 4 * 1024 * 1024
 _NO_BREAK: Final = re.compile(r"^ *(?:- *)?(?:[\w.-]+: *)?\u00a0", re.MULTILINE)
-"""At a line's beginning, or after the key that it begins with: YAML takes it for a letter."""
+"""Matches a no-break space in indentation or after a key, where YAML would treat it as a letter."""
 
 
 def load_stack(files: Sequence[str], environment: Mapping[str, str]) -> Stack:
-    """Reads a stack. Paths in the files begin where the first file is. InvalidArgument."""
+    """Load and merge Compose files, resolving paths against the first. Raise InvalidArgument if invalid."""
     from swarmnet.core.docker.compose.services import Place
     from swarmnet.core.docker.compose.stack import read_stack
 
     folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
     place = Place(
-        folder, os.path.expanduser("~"), environment, lambda name: _settings(folder, name, environment)
+        folder, os.path.expanduser("~"), environment, lambda name: _read_env_file(folder, name, environment)
     )
-    return read_stack([_parsed(each) for each in files], place)
+    return read_stack([_parse_file(each) for each in files], place)
 
 
 def read(folder: str, name: str) -> bytes:
-    """A file that a stack file names. InvalidArgument if it cannot be read, or is too large for any use."""
+    """Read a file relative to `folder`. Raise InvalidArgument if it is unreadable or too large."""
     path = os.path.join(folder, os.path.expanduser(name))
     try:
         with open(path, "rb") as file:
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise InvalidArgument(
-            f"cannot read {path}: {error.strerror}", hint="The stack file names it."
+            f"cannot read {path}: {error.strerror}", hint="Check the paths in the command and the stack file."
         ) from None
     if len(content) > _MAX_BYTES:
         raise InvalidArgument(f"{path} is larger than {_MAX_BYTES} bytes")
     return content
 
 
-def _settings(folder: str, name: str, environment: Mapping[str, str]) -> str:
-    """The text of an `env_file`."""
+def _read_env_file(folder: str, name: str, environment: Mapping[str, str]) -> str:
+    """Return the text of an `env_file`, and print warnings about suspicious lines."""
     text = _text(read(folder, name), name)
-    for doubt in doubts(text, name, environment):
-        say(f"Warning: {doubt}", err=True)
+    for warning in doubts(text, name, environment):
+        say(f"Warning: {warning}", err=True)
     return text
 
 
@@ -65,7 +65,7 @@ def _text(raw: bytes, name: str) -> str:
         raise InvalidArgument(f"cannot read {name}: {error}", hint=SAVE_AS_TEXT) from None
 
 
-def _parsed(file: str) -> Any:
+def _parse_file(file: str) -> Any:
     try:
         import yaml
     except ImportError:
@@ -74,21 +74,23 @@ def _parsed(file: str) -> Any:
         ) from None
     raw = sys.stdin.buffer.read(_MAX_BYTES + 1) if file == STDIN else read("", file)
     text = _text(raw, file)
-    if unseen := _NO_BREAK.search(text):
-        line = text.count("\n", 0, unseen.end()) + 1
+    if match := _NO_BREAK.search(text):
+        line = text.count("\n", 0, match.end()) + 1
         raise InvalidArgument(
-            f"line {line} of {file} has a no-break space where YAML needs a plain one",
-            hint="Text that is copied from a page may have them: type it anew.",
+            f"line {line} of {file} contains a no-break space where YAML needs a regular space",
+            hint="Text copied from a web page often has them. Retype the spaces on that line.",
         )
     try:
-        return yaml.load(text, _loader())  # noqa: S506 - a safe one
+        return yaml.load(text, _loader())  # noqa: S506 - derived from SafeLoader
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{file} is not YAML: {error}") from None
+        raise InvalidArgument(f"{file} is not valid YAML: {error}") from None
 
 
 def _loader() -> Any:
-    """PyYAML's safe loader, but that it reads words as docker's client does: `on`, `22:22` and `2026-01-01`
-    are texts. A key that is there twice is an error."""
+    """Return a safe YAML loader that behaves like docker's client.
+
+    `on`, `22:22` and `2026-01-01` are strings, and a duplicate key is an error.
+    """
     import yaml
 
     class Loader(yaml.SafeLoader):  # type: ignore[misc]
@@ -97,8 +99,10 @@ def _loader() -> Any:
         def compose_mapping_node(self, anchor: Any) -> Any:
             node = super().compose_mapping_node(anchor)
             names = [each.value for each, _ in node.value if isinstance(each, yaml.ScalarNode)]
-            if twice := {name for name in names if names.count(name) > 1}:
-                raise ValueError(f"{min(twice)} is there twice, at line {node.start_mark.line + 1} and below")
+            if duplicates := {name for name in names if names.count(name) > 1}:
+                raise ValueError(
+                    f"duplicate key {min(duplicates)} in the mapping at line {node.start_mark.line + 1}"
+                )
             return node
 
     for tag, form, first in (

@@ -1,7 +1,7 @@
-"""`swarmnet swarm backup` and `restore`: a whole swarm in one sealed file.
+"""`swarmnet swarm backup` and `restore`: the state of a swarm in one encrypted file.
 
-The passphrase stays here: a manager gets the key that is made of it for the one file, and never the file's
-contents leave a manager in clear.
+The passphrase never leaves the client. The manager gets only a key derived for this one file, and encrypts
+the backup before sending it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from swarmnet.host.manual import page
 _PIECE_BYTES: Final = 1024 * 1024
 _MAX_PASSPHRASE_BYTES: Final = 4096
 _passphrase_file = click.option("--passphrase-file", default="", metavar="FILE", type=FILE,
-                                help="File with the passphrase or recovery key; -: stdin.")  # fmt: skip
+                                help="Passphrase or recovery key file; - for stdin.")  # fmt: skip
 
 
 @click.command(cls=Verb)
@@ -37,9 +37,10 @@ _passphrase_file = click.option("--passphrase-file", default="", metavar="FILE",
 @_passphrase_file
 @click.pass_obj
 def backup(session: Session, path: str, passphrase_file: str) -> None:
-    """Write the whole state of the live swarm, its secrets included, to FILE, sealed.
+    """Write an encrypted backup of the running swarm, including its secrets, to FILE.
 
-    Without --passphrase-file a recovery key is made and printed, once: who has it and the file has the swarm.
+    Without --passphrase-file, a recovery key is generated and printed once. Anyone who has the key and the
+    file can take over the swarm.
 
     \b
     Example:
@@ -48,12 +49,12 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
     from swarmnet.core import backup as format_
 
     if os.path.lexists(path):
-        raise InvalidArgument(f"{path} exists already", hint="Give the backup a name of its own.")
+        raise InvalidArgument(f"{path} already exists", hint="Choose another file name.")
     recovery_key = "" if passphrase_file else format_.make_recovery_key(os.urandom(32)).reveal().decode()
     passphrase = SecretBytes(recovery_key.encode()) if recovery_key else _read_passphrase(passphrase_file)
     salt = os.urandom(format_.SALT_BYTES)
     request = control_pb2.BackupRequest(key=format_.derive_key(passphrase, salt).reveal(), salt=salt)
-    size = _write_new(path, _whole(session.manager.Backup(request)))
+    size = _write_new(path, _complete_data(session.manager.Backup(request)))
     with open(path, "rb") as file:
         header = format_.read_header(file.read(_PIECE_BYTES))
     say(f"Backup of swarm {header.cluster_id} as of entry {header.index} written to {path} ({size} bytes).")
@@ -61,7 +62,8 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
         say(
             f"\nTo restore it, run `swarmnet swarm restore {path}` on a fresh manager and provide this "
             f"recovery key:\n\n    {recovery_key}\n\n"
-            "Keep it apart from the file, in a password manager: without it the backup cannot be opened."
+            "Store the key in a password manager, apart from the file. The backup cannot be restored "
+            "without it."
         )
 
 
@@ -71,14 +73,14 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
 @click.option(
     "--keep-workers",
     is_flag=True,
-    help="No worker was removed since the backup was made: let all of them in at once.",
+    help="Admit all workers immediately. Use only if none was removed since the backup.",
 )
 @click.pass_obj
 def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: bool) -> None:
-    """Make the swarm of a backup anew, with this host's swarmnet-manager as its only manager.
+    """Restore a swarm from a backup, with this host as its only manager.
 
-    That manager must be outside of any swarm, and the swarm that the backup was made of must not run any
-    more: both would lead the same workers.
+    This host's swarmnet-manager must not be in a swarm. The original managers must be stopped, or both swarms
+    would control the same workers.
 
     \b
     Example:
@@ -86,10 +88,10 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     """
     from swarmnet.core import backup as format_
 
-    with _opened(path) as file:
+    with _open_file(path) as file:
         header = format_.read_header(file.read(_PIECE_BYTES))
     daemon = find_daemon(session.run_dir, "manager")
-    passphrase = _read_passphrase(passphrase_file) if passphrase_file else _asked_passphrase()
+    passphrase = _read_passphrase(passphrase_file) if passphrase_file else _prompt_passphrase()
     key = format_.derive_key(passphrase, header.salt)
     answer = daemon.call(lambda local: local.Restore, _requests(path, key, keep_workers=keep_workers))
     say(
@@ -99,50 +101,53 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     print_taken_out(answer.removed)
     if answer.unconfirmed:
         say(
-            f"- Workers that wait for your word: {', '.join(answer.unconfirmed)}. Their tasks run on. For "
-            "each one that was not removed since the backup was made:\n"
+            f"- Workers awaiting confirmation: {', '.join(answer.unconfirmed)}. Their tasks keep running. "
+            "For "
+            "each one that was not removed since the backup, run:\n"
             "  swarmnet node update --availability active WORKER"
         )
     host = host_of(answer.address)
     say(
-        "- Workers find this manager if it has the address of one they knew. Else tell them, on each one's "
-        f"host: 'swarmnet swarm reconnect {host}'. Their tasks run on, and are given up when a worker is "
-        "not back in time: 'swarmnet swarm update --reconnect-limit' says how long, by default an hour.\n\n"
+        "- Workers reconnect automatically if this manager has a previous manager's address. Otherwise run "
+        f"'swarmnet swarm reconnect {host}' on each. Their tasks keep running, but are rescheduled if a "
+        "worker does not reconnect within 'swarmnet swarm update --reconnect-limit' (default: one hour).\n\n"
         "The join tokens are new. To add managers to this swarm, run 'swarmnet swarm join-token manager'."
     )
 
 
 def print_taken_out(managers: Sequence[str], last_entry: int = 0) -> None:
-    """Prints what became of the other managers and of the keys. `last_entry` is where this manager went on
-    from."""
+    """Print which managers a restore or forced recovery removed, and that all keys were rotated.
+
+    `last_entry` is the Raft index from which this manager continued, if known.
+    """
     if managers:
         say(
-            f"- Managers taken out: {', '.join(managers)}. One that comes back is refused. Several "
-            f'together may lead the old swarm beside this one: {page("operating-managers.md")}, "Two swarms".'
+            f"- Managers removed: {', '.join(managers)}. They are refused if they return, but together they "
+            f'may keep running the old swarm. See {page("operating-managers.md")}, "Two swarms".'
         )
         if last_entry:
             say(
-                f"  Where its 'swarmnet raft status' tells a last entry after {last_entry}, it has "
+                f"  If 'swarmnet raft status' on one of them shows a last entry after {last_entry}, it has "
                 "changes that are missing here."
             )
-        say("  When it is not needed any more: 'swarmnet swarm leave --force' on it, and join it again.")
+        say("  To reuse such a host, run 'swarmnet swarm leave --force' on it and join it again.")
     say(
-        "- Every key was replaced by a new one: encrypted networks carry traffic again as soon as their "
+        "- All keys were rotated. Encrypted networks carry traffic again as soon as their "
         "workers are connected."
     )
 
 
-def _whole(pieces: Iterable[control_pb2.BackupPiece]) -> Iterator[bytes]:
+def _complete_data(pieces: Iterable[control_pb2.BackupPiece]) -> Iterator[bytes]:
     last = False
     for piece in pieces:
         yield piece.data
         last = piece.last
     if not last:
-        raise Unavailable("the backup ended before it was whole", hint="Take it again.")
+        raise Unavailable("the backup stream ended prematurely", hint="Run the backup again.")
 
 
 def _write_new(path: str, pieces: Iterable[bytes]) -> int:
-    """A file (0600) that appears under its name when it is whole and on disk; returns its size."""
+    """Atomically create a new file with mode 0600, sync it to disk, and return its size."""
     unfinished = f"{path}.{os.getpid()}.unfinished"
     try:
         with create_private(unfinished) as file:
@@ -150,11 +155,12 @@ def _write_new(path: str, pieces: Iterable[bytes]) -> int:
             file.flush()
             os.fsync(file.fileno())
             size = file.tell()
-        os.link(unfinished, path)  # unlike rename, never over another file
+        os.link(unfinished, path)  # unlike rename, link never overwrites a file
         _sync_directory(os.path.dirname(os.path.abspath(path)))
     except OSError as error:
         raise InvalidArgument(
-            f"cannot write {path}: {error.strerror}", hint="Name a file in a folder with room for it."
+            f"cannot write {path}: {error.strerror}",
+            hint="Choose a writable directory with enough free space.",
         ) from None
     finally:
         if os.path.lexists(unfinished):
@@ -172,32 +178,32 @@ def _sync_directory(path: str) -> None:
 
 def _requests(path: str, key: SecretBytes, *, keep_workers: bool) -> Iterator[local_pb2.RestoreRequest]:
     yield local_pb2.RestoreRequest(key=key.reveal(), keep_workers=keep_workers)
-    with _opened(path) as file:
+    with _open_file(path) as file:
         while piece := file.read(_PIECE_BYTES):
             yield local_pb2.RestoreRequest(data=piece)
 
 
-def _opened(path: str) -> BinaryIO:
+def _open_file(path: str) -> BinaryIO:
     try:
         return open(path, "rb")
     except OSError as error:
         raise InvalidArgument(
-            f"cannot read {path}: {error.strerror}", hint="Name a file that is there, and that you may read."
+            f"cannot read {path}: {error.strerror}", hint="Check that the file exists and is readable."
         ) from None
 
 
 def _read_passphrase(path: str) -> SecretBytes:
     if path == "-":
         return SecretBytes(sys.stdin.buffer.readline(_MAX_PASSPHRASE_BYTES).rstrip(b"\r\n"))
-    with _opened(path) as file:
+    with _open_file(path) as file:
         return SecretBytes(file.readline(_MAX_PASSPHRASE_BYTES).rstrip(b"\r\n"))
 
 
-def _asked_passphrase() -> SecretBytes:
+def _prompt_passphrase() -> SecretBytes:
     if not sys.stdin.isatty():
         raise InvalidArgument(
             "the backup's passphrase or recovery key is needed",
-            hint="Give --passphrase-file FILE, or - for stdin; on a terminal it is asked for.",
+            hint="Use --passphrase-file FILE (- for stdin), or run on a terminal to be prompted.",
         )
     text = click.prompt("Passphrase or recovery key of the backup", hide_input=True, err=True)
     return SecretBytes(str(text).strip().encode())

@@ -1,4 +1,4 @@
-"""`swarmnet swarm ca`: show the root certificate, and replace it while everything goes on."""
+"""`swarmnet swarm ca`: display and rotate the root certificate."""
 
 from __future__ import annotations
 
@@ -23,19 +23,21 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=Verb)
-@click.option("--rotate", is_flag=True, help="Replace the root certificate, and every node's with it.")
+@click.option("--rotate", is_flag=True, help="Rotate the root certificate and all node certificates.")
 @click.option(
     "--ca-cert",
     default="",
     metavar="FILE",
     type=FILE,
-    help="The new root certificate, PEM.  [default: one is made]",
+    help="New root certificate in PEM format.  [default: generated]",
 )
-@click.option("--ca-key", default="", metavar="FILE", type=FILE, help="Its private key, PEM.")
+@click.option(
+    "--ca-key", default="", metavar="FILE", type=FILE, help="Private key of the new root, in PEM format."
+)
 @click.option("--cert-expiry", callback=duration_option, metavar="TIME",
-              help="How long certificates of nodes last.")  # fmt: skip
-@click.option("-d", "--detach", is_flag=True, help="Leave at once; do not wait for the nodes.")
-@click.option("-q", "--quiet", is_flag=True, help="Print no progress.")
+              help="Validity period of node certificates.")  # fmt: skip
+@click.option("-d", "--detach", is_flag=True, help="Exit immediately instead of waiting for the nodes.")
+@click.option("-q", "--quiet", is_flag=True, help="Suppress progress output.")
 @click.pass_obj
 def ca(
     session: Session,
@@ -47,11 +49,11 @@ def ca(
     detach: bool,
     quiet: bool,
 ) -> None:
-    """Print the swarm's root certificate, or replace it.
+    """Display or rotate the swarm's root certificate.
 
-    While it is replaced the old root vouches for the new one; once every node has moved, the old one counts
-    for nothing any more, and the join tokens are new. A node that is away is waited for; `swarmnet node rm`
-    gives it up.
+    During a rotation the old root cross-signs the new one. Once every node has a new certificate, the old
+    root is no longer trusted and the join tokens change. The rotation waits for nodes that are down; remove
+    them with `swarmnet node rm` if they will not return.
 
     \b
     Example:
@@ -59,7 +61,7 @@ def ca(
     """
     given = {"--ca-cert": ca_cert, "--ca-key": ca_key, "--cert-expiry": cert_expiry, "--detach": detach}
     if not rotate:
-        _check_alone([name for name, value in given.items() if value])
+        _reject_rotation_options([name for name, value in given.items() if value])
         _print_root(session.manager)
         return
     request = control_pb2.RotateRootCertificateRequest(
@@ -78,25 +80,27 @@ def ca(
     _print_root(session.manager)
 
 
-def _check_alone(given: list[str]) -> None:
+def _reject_rotation_options(given: list[str]) -> None:
     if given:
         raise InvalidArgument(
             f"{given[0]} requires --rotate",
-            hint="`swarmnet swarm ca --rotate` replaces the root certificate.",
+            hint="Add --rotate to replace the root certificate.",
         )
 
 
 def _print_root(manager: Manager) -> None:
-    """The root goes to stdout, what is going on to stderr."""
+    """Print the root certificate to stdout, and the progress of any rotation to stderr."""
     request = control_pb2.GetClusterRequest()
     cluster = manager.GetCluster(request).cluster
     say(cluster.root_certificate_pem, nl=False)
     if cluster.HasField("root_rotation"):
         progress = RootRotation(cluster)
         progress.load(manager)
-        say("\n".join(("The root certificate is being replaced.", *progress.lines(bars=False))), err=True)
+        say("\n".join(("The root certificate is being rotated.", *progress.lines(bars=False))), err=True)
 
 
 def _pem(file: str, kind: str) -> str:
-    """`kind`: the command of openssl for it."""
-    return read_text(file, file, f"Have it in PEM: `openssl {kind} -inform DER -in {file}`.") if file else ""
+    """Read a PEM file, if one is given. `kind` is the openssl subcommand suggested for converting DER."""
+    return (
+        read_text(file, file, f"Convert it to PEM: `openssl {kind} -inform DER -in {file}`.") if file else ""
+    )

@@ -1,4 +1,4 @@
-"""`swarmnet swarm credentials`: certificates for clients on other hosts: make, list and remove them."""
+"""`swarmnet swarm credentials`: create, list and revoke client certificates."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ _CLIENTS: Final = Listing(
     },
     shown=("ID", "Name", "Access", "MadeBy", "CreatedAt", "RenewedAt", "ExpiresAt"),
 )
-_MAKE: Final = "create"
+_DEFAULT_COMMAND: Final = "create"
 
 
 class _Credentials(Noun):
-    """`swarm credentials DIR` is short for `swarm credentials create DIR`."""
+    """A command group that treats `swarm credentials DIR` as `swarm credentials create DIR`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         known = args and (args[0] == "--help" or self.get_command(ctx, args[0]) is not None)
-        return super().parse_args(ctx, args if known else [_MAKE, *args])
+        return super().parse_args(ctx, args if known else [_DEFAULT_COMMAND, *args])
 
 
 @click.group(cls=_Credentials)
 def credentials() -> None:
-    """Make, list and remove certificates that let clients on other hosts ask the managers.
+    """Manage client certificates for remote access to the managers.
 
     `swarmnet swarm credentials DIR` is short for `swarmnet swarm credentials create DIR`.
     """
@@ -51,11 +51,13 @@ def credentials() -> None:
 
 @credentials.command()
 @click.argument("folder", type=FOLDER, default=CREDENTIALS_DIR)
-@click.option("--name", default="", metavar="NAME", help="Its name in lists and events.  [default: client-N]")
-@click.option("--read-only", is_flag=True, help="It can see all but secrets, and change nothing.")
+@click.option(
+    "--name", default="", metavar="NAME", help="Client name in lists and events.  [default: client-N]"
+)
+@click.option("--read-only", is_flag=True, help="Allow only reads, and no access to secrets.")
 @click.pass_obj
 def create(session: Session, folder: str, name: str, read_only: bool) -> None:
-    """Make a certificate that lets `swarmnet` on another host ask the managers, as files in FOLDER.
+    """Create a client certificate and write its files to FOLDER.
 
     \b
     Example:
@@ -64,21 +66,21 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
     from swarmnet.cli.connection.credentials import reads_only, save
     from swarmnet.host.node.identity import make_request
 
-    mine = make_request()
-    answer = session.manager.certify(mine.pem.decode(), another=True, name=name, read_only=read_only)
+    csr = make_request()
+    answer = session.manager.certify(csr.pem.decode(), another=True, name=name, read_only=read_only)
     if read_only and not reads_only(answer.certificate_pem):
         raise FailedPrecondition(
-            "the leading manager runs 0.1.0, which cannot issue read-only certificates",
+            "the leader runs 0.1.0, which cannot issue read-only certificates",
             hint="Upgrade all managers first. No file was written.",
         )
     folder = os.path.abspath(os.path.expanduser(folder))
-    files = save(folder, mine.key, answer.certificate_pem, answer.root_certificate_pem)
+    files = save(folder, csr.key, answer.certificate_pem, answer.root_certificate_pem)
     say(
         f"export SWARMNET_HOST={','.join(answer.manager_addresses)}\n"
         f"export SWARMNET_CACERT={files.root}\n"
         f"export SWARMNET_CERT={files.certificate}\n"
         f"export SWARMNET_KEY={files.key}\n"
-        f"# or by a name: swarmnet context create --host $SWARMNET_HOST --credentials {folder} NAME"
+        f"# or create a context: swarmnet context create --host $SWARMNET_HOST --credentials {folder} NAME"
     )
 
 
@@ -86,15 +88,15 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
 @list_options("name, id, access, status")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
-    """List clients whose certificates count.
+    """List clients with valid certificates.
 
-    Those that were removed are shown with --filter status=removed, until their certificates have expired.
+    Use --filter status=removed to list removed clients whose certificates have not yet expired.
 
     \b
     Example:
       swarmnet swarm credentials ls
     """
-    del no_trunc  # removing one that was never listed takes its whole id
+    del no_trunc  # never truncate: removing an unlisted client needs its full ID
     status = "removed" if "status=removed" in filters else "valid"
     matches = Filter(
         filters,
@@ -114,9 +116,9 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
 @click.argument("clients", nargs=-1, required=True, metavar="CLIENT...")
 @click.pass_obj
 def rm(session: Session, clients: tuple[str, ...]) -> None:
-    """Remove clients, by name or id: their certificates are refused at once, and never renewed.
+    """Remove one or more clients by name or ID, revoking their certificates immediately.
 
-    The id is also in the certificate: `openssl x509 -noout -subject -in cert.pem` prints it as CN.
+    The ID is the certificate's CN: `openssl x509 -noout -subject -in cert.pem`.
 
     \b
     Example:
@@ -127,7 +129,7 @@ def rm(session: Session, clients: tuple[str, ...]) -> None:
         answer = session.manager.RemoveClient(control_pb2.GetRequest(ref=ref))
         if answer.made:
             say(
-                f"Warning: {ref} has made other clients, which still count. To remove them, too:\n"
+                f"Warning: {ref} created other clients, which remain valid. To remove them, run:\n"
                 f"    swarmnet swarm credentials rm {' '.join(answer.made)}",
                 err=True,
             )

@@ -30,7 +30,7 @@ _ROLES: Final = {"worker": types.ROLE_WORKER, "manager": types.ROLE_MANAGER}
 
 
 def _time(flag: str, what: str, default: str) -> tuple[Callable[[_F], _F], Callable[[_F], _F]]:
-    """The option of `init`, and that of `update`, where what is not given stays as it is."""
+    """Return a duration option in two forms: for `init`, showing its default, and for `update`."""
     defaults = (f" [default: {default}]", "")
     first, second = (
         click.option(flag, callback=duration_option, metavar="TIME", help=what + each) for each in defaults
@@ -38,20 +38,22 @@ def _time(flag: str, what: str, default: str) -> tuple[Callable[[_F], _F], Calla
     return first, second
 
 
-_rotation_period = _time("--key-rotation-period", "How long a key is used: 1m to 30d.", "12h")
-_rotation_deadline = _time("--key-rotation-deadline", "Fence nodes that are later: 10s to 1h.", "5m")
-_cert_expiry = _time("--cert-expiry", "How long certificates of nodes last: 1h to 3650d.", "2160h")
+_rotation_period = _time("--key-rotation-period", "Interval between key rotations: 1m to 30d.", "12h")
+_rotation_deadline = _time(
+    "--key-rotation-deadline", "Fence nodes that delay a rotation by this long: 10s to 1h.", "5m"
+)
+_cert_expiry = _time("--cert-expiry", "Validity period of node certificates: 1h to 3650d.", "2160h")
 _encrypt_by_default = click.option("--encrypt-by-default/--no-encrypt-by-default", default=None,
-                                   help="Encrypt new networks unless they are told not to.")  # fmt: skip
-_which = (
-    click.option("--manager", "kind", flag_value="manager", help="This host's swarmnet-manager."),
-    click.option("--worker", "kind", flag_value="worker", help="This host's swarmnet-worker."),
+                                   help="Encrypt new networks unless they opt out.")  # fmt: skip
+_daemon_options = (
+    click.option("--manager", "kind", flag_value="manager", help="Apply to this host's swarmnet-manager."),
+    click.option("--worker", "kind", flag_value="worker", help="Apply to this host's swarmnet-worker."),
 )
 
 
 @click.group(cls=Noun)
 def swarm() -> None:
-    """Make, join and leave a swarm, back it up and restore it."""
+    """Manage the swarm."""
 
 
 swarm.add_command(backup.backup)
@@ -68,11 +70,11 @@ swarm.add_command(credentials)
 @_cert_expiry[0]
 @_encrypt_by_default
 @click.option("--default-addr-pool", "pools", multiple=True, metavar="CIDR",
-              help="Take subnets for networks from here.  [default: 10.0.0.0/8]")  # fmt: skip
+              help="Address pool for network subnets.  [default: 10.0.0.0/8]")  # fmt: skip
 @click.option("--default-addr-pool-mask-length", "prefix", default="0", metavar="BITS",
-              help="Prefix length of these subnets.  [default: 24]")  # fmt: skip
+              help="Prefix length of subnets from the pool.  [default: 24]")  # fmt: skip
 @autolock_option
-@click.option("--force-new-cluster", is_flag=True, help="Go on alone after most managers were lost for good.")
+@click.option("--force-new-cluster", is_flag=True, help="Recover from a permanent loss of quorum.")
 @click.pass_obj
 def init(
     session: Session,
@@ -86,12 +88,13 @@ def init(
     autolock: bool | None,
     force_new_cluster: bool,
 ) -> None:
-    """Make a swarm, with this host's swarmnet-manager as its first manager.
+    """Initialize a swarm, with this host's swarmnet-manager as its first manager.
 
-    With --force-new-cluster, a manager of a swarm that lost its majority for good becomes its only manager,
-    with the state that it has. Use it once, on the manager whose journal ends last: `swarmnet raft status`.
+    With --force-new-cluster, a manager whose swarm has permanently lost its quorum becomes the only manager,
+    keeping its current state. Use it once, on the manager with the latest log entry (see `swarmnet raft
+    status`).
 
-    With --autolock, a manager that was restarted needs the unlock key that is printed: `swarm unlock`.
+    With --autolock, a restarted manager must be unlocked with `swarm unlock` and the printed key.
 
     \b
     Example:
@@ -126,10 +129,10 @@ def _print_recovered(answer: local_pb2.InitResponse) -> None:
     tail = recovered.last_index - recovered.committed_index
     say(
         f"Swarm recovered: current node ({answer.node_id}) is now its only manager.\n\n"
-        f"It went on from entry {recovered.last_index} of its journal; the managers had agreed on entry "
-        f"{recovered.committed_index}, as far as it knew.\n"
-        f"- Entries that were not known to be agreed on, and count now: {tail}.\n"
-        "- Entries that the others had agreed on without this manager are lost: the last changes may be "
+        f"It continued from Raft log entry {recovered.last_index}; the last entry known to be committed was "
+        f"{recovered.committed_index}.\n"
+        f"- Uncommitted entries that now take effect: {tail}.\n"
+        "- Entries committed without this manager are lost, so the most recent changes may be "
         "missing.",
     )
     backup.print_taken_out(recovered.removed, recovered.last_index)
@@ -145,19 +148,23 @@ def _print_join(role: str, token: str, address: str) -> None:
 
 @swarm.command()
 @click.argument("addresses", nargs=-1, required=True, metavar="HOST[:PORT]...")
-@click.option("--token", default="", metavar="TOKEN", help="As `swarm join-token` prints it; - reads stdin.")
+@click.option("--token", default="", metavar="TOKEN", help="Join token from `swarm join-token`; - for stdin.")
 @click.option(
-    "--token-file", default="", metavar="FILE", type=FILE, help="A file that holds it; - reads stdin."
+    "--token-file",
+    default="",
+    metavar="FILE",
+    type=FILE,
+    help="Read the join token from a file; - for stdin.",
 )
-@_which[0]
-@_which[1]
+@_daemon_options[0]
+@_daemon_options[1]
 @click.pass_obj
 def join(
     session: Session, *, addresses: tuple[str, ...], token: str, token_file: str, kind: Kind | None
 ) -> None:
-    """Join a swarm, as a worker or a manager: as the token and this host's daemon are.
+    """Join a swarm as a worker or manager. The token must match this host's daemon.
 
-    The token is a secret, and others on this host can read a command line: --token-file keeps it out.
+    The token is a secret. Use --token-file to hide it from other users, who can read command lines.
 
     \b
     Example:
@@ -171,16 +178,17 @@ def join(
 
 @swarm.command()
 @click.argument("addresses", nargs=-1, required=True, metavar="HOST[:PORT]...")
-@_which[0]
-@_which[1]
+@_daemon_options[0]
+@_daemon_options[1]
 @click.pass_obj
 def reconnect(session: Session, addresses: tuple[str, ...], kind: Kind | None) -> None:
-    """Tell this host's daemon where managers are, when none is where it was.
+    """Give this host's daemon new manager addresses.
 
-    Who can reach one manager is told of new addresses by itself. When all managers have new ones, tell one of
-    them where the others are, and then the workers. Tasks and traffic go on, and nothing is left or joined.
+    A node that can reach one manager learns new addresses automatically. If all managers have moved, run this
+    on one manager and then on the workers. Tasks and traffic are not interrupted, and the node stays in the
+    swarm.
 
-    The port is that of the managers' API: 2377, unless it was changed.
+    PORT is the managers' API port, 2377 by default.
 
     \b
     Example:
@@ -189,15 +197,15 @@ def reconnect(session: Session, addresses: tuple[str, ...], kind: Kind | None) -
     request = local_pb2.ReconnectRequest(addresses=addresses)
     daemon = find_daemon(session.run_dir, kind)
     answer = daemon.call(lambda local: local.Reconnect, request)
-    say(f"This {daemon.kind} looks for managers at {', '.join(answer.answered)}, too.")
+    say(f"This {daemon.kind} now also looks for managers at {', '.join(answer.answered)}.")
 
 
 def _read_token(token: str, token_file: str) -> str:
     if bool(token) == bool(token_file):
         raise InvalidArgument(
-            "a join token is needed, once",
+            "exactly one join token is required",
             hint="Give --token TOKEN or --token-file FILE. "
-            "`swarmnet swarm join-token worker` prints it on a manager.",
+            "To get it, run `swarmnet swarm join-token worker` on a manager.",
         )
     if "-" in {token, token_file}:
         return sys.stdin.readline().strip()
@@ -208,11 +216,11 @@ def _read_token(token: str, token_file: str) -> str:
 
 @swarm.command("join-token")
 @click.argument("role", type=click.Choice(list(_ROLES)))
-@click.option("--rotate", is_flag=True, help="Make a new token; the old one stops working at once.")
-@click.option("-q", "--quiet", is_flag=True, help="Print the token only.")
+@click.option("--rotate", is_flag=True, help="Rotate the token, invalidating the old one immediately.")
+@click.option("-q", "--quiet", is_flag=True, help="Only display the token.")
 @click.pass_obj
 def join_token(session: Session, role: str, rotate: bool, quiet: bool) -> None:
-    """Print the command that joins a worker or a manager.
+    """Display or rotate the join token for workers or managers.
 
     \b
     Example:
@@ -233,12 +241,12 @@ def join_token(session: Session, role: str, rotate: bool, quiet: bool) -> None:
 
 
 @swarm.command()
-@click.option("-f", "--force", is_flag=True, help="Leave even if changes of the swarm are lost by it.")
-@_which[0]
-@_which[1]
+@click.option("-f", "--force", is_flag=True, help="Leave even if swarm state would be lost.")
+@_daemon_options[0]
+@_daemon_options[1]
 @click.pass_obj
 def leave(session: Session, force: bool, kind: Kind | None) -> None:
-    """Leave the swarm: a worker stops its tasks and takes all its networks out of the kernel.
+    """Leave the swarm. A worker stops its tasks and removes its networks.
 
     \b
     Example:
@@ -256,11 +264,11 @@ def leave(session: Session, force: bool, kind: Kind | None) -> None:
 @_encrypt_by_default
 @autolock_option
 @click.option("--dispatcher-heartbeat", callback=duration_option, metavar="TIME",
-              help="A worker that is silent for three times as long is down.")  # fmt: skip
+              help="Worker heartbeat period; a worker is down after three missed heartbeats.")  # fmt: skip
 @click.option("--reconnect-limit", callback=duration_option, metavar="TIME",
-              help="How long workers keep tasks while they do not know where managers are.")  # fmt: skip
+              help="How long workers keep their tasks after all managers have moved.")  # fmt: skip
 @click.option(
-    "--task-history-limit", default=None, metavar="N", help="Keep so many ended tasks of each slot."
+    "--task-history-limit", default=None, metavar="N", help="Number of stopped tasks to retain per slot."
 )
 @click.pass_obj
 def update(
@@ -275,10 +283,10 @@ def update(
     reconnect_limit: Duration | None,
     task_history_limit: str | None,
 ) -> None:
-    """Change the settings of the swarm.
+    """Update the swarm's settings.
 
-    Certificates last as long as set from their next renewal on. A key that is in use is never used for longer
-    than was set when it was new; when the period gets shorter, it is replaced sooner.
+    A new certificate validity applies from each node's next renewal. A shorter key rotation period also
+    applies to current keys; a longer one applies only to new keys.
 
     \b
     Example:

@@ -1,4 +1,4 @@
-"""`swarmnet swarm unlock` and `unlock-key`: managers that need a key after a restart."""
+"""`swarmnet swarm unlock` and `unlock-key`: manager autolock."""
 
 from __future__ import annotations
 
@@ -17,38 +17,39 @@ from swarmnet.cli.parsing.groups import Verb
 _MAX_KEY_BYTES: Final = 4096
 autolock_option = click.option("--autolock", type=bool, is_flag=False, flag_value=True, default=None,
                                metavar="[true|false]",
-                               help="Managers need an unlock key after a restart.")  # fmt: skip
+                               help="Require an unlock key after a manager restarts.")  # fmt: skip
 
 
 @click.command(cls=Verb)
 @click.pass_obj
 def unlock(session: Session) -> None:
-    """Unlock this host's manager, which was restarted, with the swarm's unlock key.
+    """Unlock this host's manager after a restart.
 
-    The key is asked for on a terminal, and else read from stdin: others on this host can read a command line.
+    The key is prompted for on a terminal, and otherwise read from stdin. It is not an argument, because other
+    users can read command lines.
 
     \b
     Example:
       swarmnet swarm unlock
     """
-    request = local_pb2.UnlockRequest(unlock_key=_asked_key())
+    request = local_pb2.UnlockRequest(unlock_key=_read_key())
     find_daemon(session.run_dir, "manager").call(lambda daemon: daemon.Unlock, request)
 
 
-def _asked_key() -> str:
+def _read_key() -> str:
     if sys.stdin.isatty():
         return str(click.prompt("Please enter unlock key", hide_input=True, err=True)).strip()
     return sys.stdin.readline(_MAX_KEY_BYTES).strip()
 
 
 @click.command("unlock-key", cls=Verb)
-@click.option("--rotate", is_flag=True, help="Make a new key; the managers need that one from now on.")
-@click.option("-q", "--quiet", is_flag=True, help="Print the key only.")
+@click.option("--rotate", is_flag=True, help="Rotate the unlock key.")
+@click.option("-q", "--quiet", is_flag=True, help="Only display the key.")
 @click.pass_obj
 def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
-    """Print the key that unlocks this swarm's managers, or replace it by a new one.
+    """Display or rotate the unlock key.
 
-    A manager that is down while the key is replaced still needs the old one when it comes back.
+    A manager that is down during the rotation needs the old key when it returns.
 
     \b
     Example:
@@ -72,7 +73,7 @@ def known_key(session: Session) -> control_pb2.GetUnlockKeyResponse:
 
 
 def print_unlock_key(answer: control_pb2.GetUnlockKeyResponse) -> None:
-    """Prints the key in docker's words, and who does not need this key yet."""
+    """Print the unlock key with docker's instructions, and list the managers that do not use it yet."""
     say(
         "To unlock a swarm manager after it restarts, run the `swarmnet swarm unlock`\n"
         f"command and provide the following key:\n\n    {answer.unlock_key}\n\n"
@@ -85,6 +86,6 @@ def print_unlock_key(answer: control_pb2.GetUnlockKeyResponse) -> None:
 def _print_behind(managers: Sequence[str]) -> None:
     if managers:
         say(
-            f"\nNot there yet: {', '.join(sorted(managers))}. They need what they needed before until\n"
-            "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` says that they are current."
+            f"\nNot updated yet: {', '.join(sorted(managers))}. They keep their previous lock setting until\n"
+            "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` shows them as current."
         )

@@ -1,4 +1,4 @@
-"""A root certificate on its way to every node."""
+"""Progress of a root certificate rotation."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from swarmnet.cli.output.output import first_few
 from swarmnet.core.errors import Conflict
 
 _BAR_WIDTH: Final = 50
-_NAMED: Final = 10
+_MAX_NAMES: Final = 10
 
 
 class RootRotation:
-    """Done when every node uses a certificate of the new root and believes no other one."""
+    """Progress of a root rotation. It is done when all nodes have new certificates and trust only the new
+    root.
+    """
 
     kinds = (control_pb2.OBJECT_KIND_CLUSTER, control_pb2.OBJECT_KIND_NODE)
 
     def __init__(self, cluster: types.Cluster) -> None:
-        self._desired = _wanted(cluster)
+        self._desired = _desired_digest(cluster)
         self._cluster = cluster
         self._nodes: dict[str, types.Node] = {}
 
@@ -41,35 +43,42 @@ class RootRotation:
             self._nodes[event.node.meta.id] = later(self._nodes.get(event.node.meta.id), event.node)
 
     def done(self) -> bool:
-        """Whether the rotation is done. Conflict when somebody has begun another one meanwhile."""
-        if _wanted(self._cluster) != self._desired:
+        """Report whether the rotation is done. Raise Conflict if another rotation has superseded it."""
+        if _desired_digest(self._cluster) != self._desired:
             raise Conflict(
-                "another rotation of the root certificate took the place of this one",
-                hint="`swarmnet swarm ca` shows how far that one is.",
+                "this root certificate rotation was superseded by another one",
+                hint="Run `swarmnet swarm ca` to see its progress.",
             )
         rotating = self._cluster.HasField("root_rotation")
-        return not rotating and all(self._moved(each) and self._trusts(each) for each in self._nodes.values())
+        return not rotating and all(
+            self._has_new_certificate(each) and self._trusts_only_new_root(each)
+            for each in self._nodes.values()
+        )
 
     def lines(self, *, bars: bool) -> list[str]:
         nodes = self._nodes.values()
         lines = [
             f"desired root digest: {self._desired}",
-            _line("rotated TLS certificates:", sum(map(self._moved, nodes)), len(nodes), bars=bars),
-            _line("rotated CA certificates:", sum(map(self._trusts, nodes)), len(nodes), bars=bars),
+            _line(
+                "rotated TLS certificates:", sum(map(self._has_new_certificate, nodes)), len(nodes), bars=bars
+            ),
+            _line(
+                "rotated CA certificates:", sum(map(self._trusts_only_new_root, nodes)), len(nodes), bars=bars
+            ),
         ]
-        late = sorted(_named(each) for each in nodes if not self._moved(each))
+        late = sorted(_node_label(each) for each in nodes if not self._has_new_certificate(each))
         if late:
-            lines.append(f"  waiting for: {first_few(late, _NAMED)}")
+            lines.append(f"  waiting for: {first_few(late, _MAX_NAMES)}")
         return lines
 
-    def _moved(self, node: types.Node) -> bool:
+    def _has_new_certificate(self, node: types.Node) -> bool:
         return node.certificate_root == self._desired
 
-    def _trusts(self, node: types.Node) -> bool:
+    def _trusts_only_new_root(self, node: types.Node) -> bool:
         return list(node.trusted_roots) == [self._desired]
 
 
-def _wanted(cluster: types.Cluster) -> str:
+def _desired_digest(cluster: types.Cluster) -> str:
     return cluster.root_rotation.root_digest or cluster.root_digest
 
 
@@ -80,5 +89,5 @@ def _line(what: str, ready: int, count: int, *, bars: bool) -> str:
     return f"  {what:<26} [{'=' * filled + '>':<{_BAR_WIDTH + 1}}] {ready}/{count} nodes"
 
 
-def _named(node: types.Node) -> str:
+def _node_label(node: types.Node) -> str:
     return f"{node.hostname} (down)" if node.state == types.NODE_STATE_DOWN else node.hostname

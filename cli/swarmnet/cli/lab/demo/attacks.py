@@ -1,4 +1,4 @@
-"""What outsiders try, and what they get: nothing."""
+"""Demo steps in which outsiders try to join the swarm and inject packets."""
 
 from __future__ import annotations
 
@@ -12,31 +12,32 @@ from swarmnet.cli.lab.demo.steps import NETWORK, Facts, Step
 from swarmnet.cli.lab.demo.wire import Capture, inject
 
 ATTACKER: Final = "attacker"
-"""A host without swarmnet."""
-STRANGER: Final = "stranger"
-"""A host with a swarmnet-worker that nobody invited."""
+"""Name of the lab host that runs no swarmnet daemon."""
+STRANGER: Final = "outsider"
+"""Name of the lab host that runs a worker without a valid join token."""
 _DROPS: Final = (
     r"meta ipsec missing counter packets (\d+)",
     r"^\s*(\d+) +\d+ DROP .*udp.*policy match dir in",
     r"^XfrmInTmplMismatch\s+(\d+)",
 )
-"""How nftables, iptables and XFRM write down what they dropped."""
+"""Patterns for the drop counters of nftables, iptables and XFRM."""
 _INJECTED: Final = 10
-"""Packets of each kind: from the attacker's own address, and with another worker's as their source."""
+"""Number of packets to inject from the attacker's address, and again with a spoofed source."""
 
 
 def refuse_outsiders(stage: Stage, facts: Facts) -> None:
-    """The swarm refuses a process on a worker that is no task; a host without a token, and one with a wrong
-    token."""
-    said = stage.show(f"swarmnet run --network {NETWORK} host ping web", host="w1", expect=1)
-    promised = (
+    """Check that the swarm refuses a standalone process on a worker, and joins without a valid token."""
+    output = stage.show(f"swarmnet run --network {NETWORK} host ping web", host="w1", expect=1)
+    expected = (
         f"swarm-scoped network ({NETWORK}) is not compatible with `swarmnet create` or `swarmnet run`. "
         "This network can only be used by a swarm service."
     )
-    check(promised in said, "the refusal has another text")
-    check("service create" in said, "the refusal does not say what to do instead")
+    check(expected in output, "the refusal message is not the expected one")
+    check("service create" in output, "the refusal does not say what to do instead")
     _refuse_join(stage)
-    facts.append("a process on a member, a host without a token and one with a wrong token: all refused")
+    facts.append(
+        "a standalone process, a host without a token and a host with a wrong token were all refused"
+    )
 
 
 def _refuse_join(stage: Stage) -> None:
@@ -55,12 +56,11 @@ def _refuse_join(stage: Stage) -> None:
         )
     stage.lab.kill_daemon(STRANGER)
     names = [row["Hostname"] for row in stage.rows("swarmnet node ls")]
-    check(STRANGER not in names, "the stranger is a node of the swarm")
+    check(STRANGER not in names, "the outsider joined the swarm")
 
 
 def inject_plaintext(stage: Stage, facts: Facts) -> None:
-    """Sends VXLAN packets in clear, as an attacker who knows addresses, port and VNI, but no key. That the
-    packets reach the host is seen."""
+    """Inject plaintext VXLAN with the right addresses, port and VNI, and check that the host drops it."""
     tasks = stage.tasks("web")
     victim, neighbour = tasks[0], tasks[1]
     target = stage.target(NETWORK, victim, neighbour)
@@ -92,7 +92,7 @@ def inject_plaintext(stage: Stage, facts: Facts) -> None:
 
 
 def _dropped(stage: Stage, host: str) -> int:
-    """Packets that either guard of the host dropped on the way in: the firewall, or XFRM for want of ESP."""
+    """Return the number of inbound plaintext packets dropped by the host's firewall and XFRM policy."""
     counters = "nft list table inet swarmnet; iptables-legacy -w -nvxL INPUT; cat /proc/net/xfrm_stat"
     text = stage.lab.run(host, ["sh", "-c", counters]).stdout
     return sum(int(count) for pattern in _DROPS for count in re.findall(pattern, text, re.MULTILINE))

@@ -1,4 +1,4 @@
-"""`swarmnet demo`: the main job, shown in a lab on this machine."""
+"""`swarmnet demo`: a guided demonstration in a lab."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ _STORY = (sys.executable, "-m", "swarmnet.cli.lab.demo.story")
 
 @click.command()
 @click.option("--kernel", type=click.Choice(["auto", "host", "uml"]), default="auto", show_default=True,
-              help="auto: the running kernel where it has ESP, else user-mode-linux.")  # fmt: skip
+              help="auto: the running kernel if it supports ESP, else user-mode-linux.")  # fmt: skip
 @click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
               help="Keep the daemons' logs here (default: a new folder, kept on failure).")  # fmt: skip
 def demo(kernel: str, logs: Path | None) -> None:
-    """Three managers, three workers, an attacker: an encrypted network between them, and what it withstands.
+    """Run a step-by-step demo of an encrypted network with three managers, three workers and an attacker.
 
-    The last line is a JSON object of every figure, the one before `demo: ok`. Exit status 1 after any miss.
+    On success the output ends with `demo: ok` and a JSON object of all measurements. The exit status is 1 if
+    any check fails.
 
     \b
     Example:
@@ -38,14 +39,14 @@ def demo(kernel: str, logs: Path | None) -> None:
     if chosen == "uml":
         if shutil.which("iptables") is None:
             raise NotSupportedHere(
-                "user-mode-linux takes the firewall's rules from iptables only, which is not installed",
+                "user-mode-linux needs iptables for firewall rules, but it is not installed",
                 hint="apt-get install iptables",
             )
-        click.echo("This kernel has no ESP: booting Debian's user-mode-linux on the same files.")
+        click.echo("This kernel has no ESP support; booting user-mode-linux on the same file system.")
 
     def start(folder: Path) -> int:
         if chosen == "uml":
-            again = [
+            command = [
                 str(Path(sys.executable).with_name("swarmnet")),
                 "demo",
                 "--kernel",
@@ -53,7 +54,7 @@ def demo(kernel: str, logs: Path | None) -> None:
                 "--logs",
                 str(folder),
             ]
-            return uml.run(again)
+            return uml.run(command)
         wanted = runner.Wanted(3, 3, (ATTACKER, STRANGER), join=False, logs=folder)
         return runner.run(wanted, _STORY, lambda text: click.echo(f"lab: {text}"))
 

@@ -1,6 +1,6 @@
-"""Pings at a steady rate, each accounted for: what `ping -i 0.005` sends, where timers are too coarse for it.
+"""A fixed-rate pinger that tracks every reply, for systems whose timers are too coarse for `ping -i 0.005`.
 
-A sender that wakes up late sends all that is due, so that the mean rate holds on a slow machine too.
+After a late wake-up it sends all overdue pings, so that the mean rate holds on slow machines.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PAYLOAD: Final = bytes(56)
 
 
 class Pinger:
-    """Pings `address` from a network namespace, from entering the context until its end."""
+    """A context manager that pings `address` from a network namespace while it is active."""
 
     def __init__(self, namespace: str, address: str, rate_per_s: int) -> None:
         self.sent = 0
@@ -63,14 +63,13 @@ class Pinger:
         self.elapsed_s = time.monotonic() - started
 
     def _echo(self, number: int) -> bytes:
-        """An ICMP echo request (RFC 792). The sequence number has 16 bits, its upper half is in the
-        payload."""
+        """Build an ICMP echo request (RFC 792). The payload holds the full 32-bit sequence number."""
         body = struct.pack("!HHI", self._identifier, number & 0xFFFF, number) + _PAYLOAD
         sum_ = checksum(struct.pack("!BBH", _ECHO_REQUEST, 0, 0) + body)
         return struct.pack("!BBH", _ECHO_REQUEST, 0, sum_) + body
 
     def _receive(self) -> None:
-        """Receives answers until everything is answered or the last answers are overdue."""
+        """Receive replies until all have arrived after the last ping, or a timeout expires."""
         deadline: float | None = None
         while deadline is None or (self.lost and time.monotonic() < deadline):
             if self._stop.is_set() and not self._threads[0].is_alive() and deadline is None:

@@ -1,4 +1,4 @@
-"""What the demo shows: numbered steps, commands as typed, what came of them. Colours on a terminal only."""
+"""Terminal output of the demo: numbered steps, commands and results."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from click import echo, style
 
 MAX_LINES = 12
-"""The most lines that are shown of one command's output; the rest is counted."""
+"""Maximum number of output lines shown per command."""
 
 
 class Screen:
@@ -24,8 +24,10 @@ class Screen:
 
     @contextmanager
     def step(self, title: str) -> Generator[list[str]]:
-        """Shows one step. What is put into the list stands behind its ✓, or behind its ✗ after an exception,
-        which goes on up."""
+        """Print a step's title, and yield a list for its results.
+
+        The results are printed after ✓, or after ✗ if the block raises an exception.
+        """
         self._number += 1
         counter = f"[{self._number:>2}/{self._steps}]"
         echo(f"\n{style(counter, fg='cyan', bold=True)} {style(title, bold=True)}")
@@ -50,7 +52,7 @@ class Screen:
             echo(style(f"    … {len(lines) - len(shown)} more lines", dim=True))
 
     def verdict(self, text: str, colour: str) -> None:
-        """Shows the result of the whole demo."""
+        """Print the overall result of the demo."""
         echo(style(f"\n{text}", fg=colour, bold=True))
 
     def _verdict(self, mark: str, colour: str, started: float, facts: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""What every step of the demo works with: the lab, the screen, the figures, and commands run in hosts."""
+"""The context shared by the demo's steps: the lab, the screen, measurements and command helpers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _PAUSE_S: Final = 0.05
 
 
 class Miss(Exception):
-    """Something that the demo promises and did not get."""
+    """A check of the demo failed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,16 +29,16 @@ class Task:
     name: str
     host: Host
     address: str
-    """IPv4, without the prefix length."""
+    """The IPv4 address, without the prefix length."""
 
     @property
     def namespace(self) -> str:
-        """The task's network namespace, as a file in its host (worker's layout)."""
+        """The path of the task's network namespace on its host."""
         return str(RUN_DIR / "netns" / f"t-{self.id[:SHORT_ID_LENGTH]}")
 
     @property
     def mac(self) -> str:
-        """02:42: and the address, as the allocator makes it."""
+        """The task's MAC address, which the allocator derives from its IP address."""
         return ":".join(["02", "42", *(f"{int(part):02x}" for part in self.address.split("."))])
 
 
@@ -48,10 +48,10 @@ class Stage:
     screen: Screen
     figures: dict[str, Any] = field(default_factory=dict)
     manager: str = "m1"
-    """The host that cluster commands are typed on."""
+    """The host on which swarm commands are run."""
 
     def figure(self, name: str, value: float) -> float:
-        """Keeps a figure for the last line: seconds, to the millisecond, or a count."""
+        """Record a measurement for the final JSON line, rounded to three decimals, and return it."""
         self.figures[name] = round(value, 3)
         return value
 
@@ -66,27 +66,27 @@ class Stage:
         secret: str = "",
         quiet: bool = False,
     ) -> str:
-        """Types a command on a host, shows it and its output; Miss when it exits not as expected.
+        """Run a command on a host, display it with its output, and return the output.
 
-        `secret` is cut from what is shown.
+        Raise CheckFailed unless it exits with `expect`. `secret` is masked in the displayed output.
         """
         where = host or self.manager
         self.screen.command(where, shown_as or argv)
         try:
             result = self.lab.run(where, argv.split(), timeout_s=HANGING_S)
         except subprocess.TimeoutExpired as late:
-            said = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
-            self.screen.output(said.replace(secret, "…") if secret else said)
-            raise _late(shown_as or argv, where) from None
-        said = result.stdout + result.stderr
+            output = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
+            self.screen.output(output.replace(secret, "…") if secret else output)
+            raise _timed_out(shown_as or argv, where) from None
+        output = result.stdout + result.stderr
         if not quiet or result.returncode != expect:
-            self.screen.output(said.replace(secret, "…") if secret else said)
+            self.screen.output(output.replace(secret, "…") if secret else output)
         if result.returncode != expect:
-            raise Miss(f"`{shown_as or argv}` on {where} ended with {result.returncode}, not {expect}")
-        return said
+            raise Miss(f"`{shown_as or argv}` on {where} exited with {result.returncode}, not {expect}")
+        return output
 
     def watch(self, argv: str, *, host: str = "") -> None:
-        """Does what `show` does for a command with a progress bar, which draws on a terminal itself."""
+        """Run and display a command that draws a progress bar, giving it the terminal if there is one."""
         if not self.screen.is_terminal:
             self.show(argv, host=host)
             return
@@ -97,36 +97,36 @@ class Stage:
                 status = process.wait(timeout=HANGING_S)
             except subprocess.TimeoutExpired:
                 process.kill()
-                raise _late(argv, where) from None
+                raise _timed_out(argv, where) from None
         if status:
-            raise Miss(f"`{argv}` on {where} ended with {status}")
+            raise Miss(f"`{argv}` on {where} exited with {status}")
 
     def ask(self, argv: str) -> str:
-        """What a command says on standard output, unseen; Miss when it fails."""
+        """Run a command without displaying it, and return its stdout. Raise CheckFailed if it fails."""
         result = self.lab.run(self.manager, argv.split())
         if result.returncode:
             raise Miss(f"`{argv}`: {result.stderr.strip()}")
         return result.stdout
 
     def rows(self, argv: str) -> list[Mapping[str, str]]:
-        """What a list command says, unseen, one mapping a row."""
-        said = self.ask(f"{argv} --format json --no-trunc")
-        return [json.loads(line) for line in said.splitlines()]
+        """Run a list command without displaying it, and return its rows."""
+        output = self.ask(f"{argv} --format json --no-trunc")
+        return [json.loads(line) for line in output.splitlines()]
 
     def document(self, argv: str) -> Mapping[str, Any]:
-        """The one object that an inspect command shows, unseen."""
+        """Run an inspect command without displaying it, and return the first object."""
         found: list[Mapping[str, Any]] = json.loads(self.ask(argv))
         return found[0]
 
     def timed(self, name: str, action: Callable[[], object]) -> float:
-        """How long `action` took, also kept as a figure. Seconds."""
+        """Run `action`, and record and return its duration in seconds."""
         started = time.monotonic()
         action()
         return self.figure(name, time.monotonic() - started)
 
     # The swarm.
     def tasks(self, service: str) -> list[Task]:
-        """The service's running tasks, by name."""
+        """Return the service's running tasks, sorted by name."""
         return [
             Task(row["ID"], row["Name"], self.lab.host(row["Node"]), row["Addresses"].split("/")[0])
             for row in self.rows(f"swarmnet service ps {service}")
@@ -139,7 +139,7 @@ class Stage:
         return self.lab.run(task.host.name, argv, namespace=task.namespace, timeout_s=timeout_s)
 
     def namespace_of(self, task: Task) -> str:
-        """The task's network namespace, seen from here."""
+        """Return the path of the task's network namespace, as seen from this process."""
         return self.lab.network_namespace(task.host, task.namespace)
 
     def target(self, network: str, task: Task, neighbour: Task) -> Target:
@@ -155,19 +155,19 @@ class Stage:
         )
 
 
-def _late(argv: str, host: str) -> Miss:
+def _timed_out(argv: str, host: str) -> Miss:
     return Miss(f"`{argv}` on {host} did not end within {HANGING_S:g} s")
 
 
-def check(holds: bool, miss: str) -> None:
+def check(holds: bool, failure: str) -> None:
     if not holds:
-        raise Miss(miss)
+        raise Miss(failure)
 
 
-def wait_for(condition: Callable[[], bool], timeout_s: float, miss: str) -> None:
-    """Waits until `condition` holds; Miss at the deadline."""
+def wait_for(condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
+    """Wait until `condition` holds. Raise CheckFailed with `failure` on timeout."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise Miss(f"{miss} (waited {timeout_s:.0f} s)")
+            raise Miss(f"{failure} (waited {timeout_s:.0f} s)")
         time.sleep(_PAUSE_S)

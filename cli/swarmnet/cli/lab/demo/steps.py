@@ -1,4 +1,4 @@
-"""The main job, step by step: from six hosts to an encrypted network that carries a service."""
+"""The demo's steps, from six bare hosts to a service on an encrypted network."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Step:
 
 
 def hosts_up(stage: Stage, facts: Facts) -> None:
-    """Every daemon of the lab answers, in no swarm yet."""
+    """List the lab's hosts, whose daemons are running but not yet in a swarm."""
     for host in stage.lab.hosts:
         daemon = f"swarmnet-{host.kind}" if host.kind != "bare" else "(no swarmnet)"
         stage.screen.output(f"{host.name:<9} {host.address:<13} {daemon}")
@@ -43,8 +43,8 @@ def hosts_up(stage: Stage, facts: Facts) -> None:
 
 
 def init(stage: Stage, facts: Facts) -> None:
-    said = stage.figure("init_s", _timed(lambda: stage.show("swarmnet swarm init", quiet=True)))
-    facts.append(f"m1 leads a swarm of one after {said:.2f} s")
+    elapsed = stage.figure("init_s", _timed(lambda: stage.show("swarmnet swarm init", quiet=True)))
+    facts.append(f"m1 is the leader of a new swarm after {elapsed:.2f} s")
 
 
 def join(stage: Stage, facts: Facts) -> None:
@@ -66,14 +66,15 @@ def _join(stage: Stage, host: str, token: str) -> float:
 
 
 def create_network(stage: Stage, facts: Facts) -> None:
-    said: Facts = []
+    output: Facts = []
     command = f"swarmnet network create --driver overlay --opt encrypted {NETWORK}"
-    taken = stage.timed("network_create_s", lambda: said.append(stage.show(command)))
-    network_id = said[0].strip()
+    taken = stage.timed("network_create_s", lambda: output.append(stage.show(command)))
+    network_id = output[0].strip()
     check(
-        bool(re.fullmatch(rf"[0-9a-z]{{{ID_LENGTH}}}", network_id)), f"{network_id!r} is no 25-character id"
+        bool(re.fullmatch(rf"[0-9a-z]{{{ID_LENGTH}}}", network_id)),
+        f"{network_id!r} is not a 25-character ID",
     )
-    facts.append(f"an id of {len(network_id)} characters after {taken:.2f} s")
+    facts.append(f"got a {len(network_id)}-character ID after {taken:.2f} s")
 
 
 def create_service(stage: Stage, facts: Facts) -> None:
@@ -93,8 +94,7 @@ def create_service(stage: Stage, facts: Facts) -> None:
 
 
 def fetch_page(stage: Stage, facts: Facts) -> None:
-    """Tasks fetch a page from others. The underlay's bridge carries only ESP, and nothing that can be
-    read."""
+    """Fetch pages between tasks, and check that the underlay carries only ESP."""
     tasks = stage.tasks("web")
     pairs = list(zip(tasks, [*tasks[1:], tasks[0]], strict=True))
     ports = frozenset(host.name for host in stage.lab.hosts)
@@ -109,7 +109,7 @@ def fetch_page(stage: Stage, facts: Facts) -> None:
         stage.figure(name, value)
     check(seen.esp > 0, "the capture saw no ESP packet")
     check(seen.plaintext == 0, f"{seen.plaintext} plaintext packets on the underlay")
-    facts.append(f"{len(pairs)} pages between {len(tasks)} tasks; {seen.esp} ESP packets, 0 in clear")
+    facts.append(f"{len(pairs)} pages between {len(tasks)} tasks; {seen.esp} ESP packets, 0 in plaintext")
 
 
 def _fetch_when_ready(stage: Stage, client: Task, server: Task, *, show: bool = False) -> None:
@@ -129,7 +129,7 @@ def _fetch_when_ready(stage: Stage, client: Task, server: Task, *, show: bool = 
 
 
 def read_associations(stage: Stage, facts: Facts) -> None:
-    """AES-256-GCM on every host. The keys are read, measured, compared, and not shown."""
+    """Check that every SA uses AES-256-GCM with a distinct key. Keys are never displayed."""
     keys: dict[str, str] = {}
     total = 0
     for host in stage.lab.of_kind("worker"):
@@ -150,7 +150,7 @@ def read_associations(stage: Stage, facts: Facts) -> None:
 
 
 def _measure(association: str, host: str) -> tuple[str, str]:
-    """What identifies an SA, and its key; Miss unless it is AES-256-GCM with a full tag and ESN."""
+    """Return an SA's identity and key. Raise CheckFailed unless it is AES-256-GCM with a full tag and ESN."""
     sa = _SA.search(association)
     if sa is None:
         raise Miss(f"an SA on {host} is not AES-GCM")
@@ -162,12 +162,12 @@ def _measure(association: str, host: str) -> tuple[str, str]:
 
 
 def verify_encryption(stage: Stage, facts: Facts) -> None:
-    """Verifies every pair of hosts, in both directions."""
-    said = stage.show(f"swarmnet encryption verify {NETWORK}")
-    proved = [line for line in said.splitlines() if line.endswith("encrypted")]
+    """Run `encryption verify`, and check that all six directions are encrypted."""
+    output = stage.show(f"swarmnet encryption verify {NETWORK}")
+    proved = [line for line in output.splitlines() if line.endswith("encrypted")]
     stage.figure("directions_proved_encrypted", len(proved))
-    check(len(proved) == 6, f"{len(proved)} of 6 directions between 3 hosts are proved to be encrypted")
-    facts.append("6 of 6 directions proved: encrypted and decrypted by SAs, on the wire only ESP")
+    check(len(proved) == 6, f"{len(proved)} of 6 directions between 3 hosts were verified as encrypted")
+    facts.append("6 of 6 directions verified: encrypted and decrypted by SAs, only ESP on the wire")
 
 
 def rotate_keys(stage: Stage, facts: Facts) -> None:
@@ -202,7 +202,7 @@ def kill_leader(stage: Stage, facts: Facts) -> None:
     running = stage.tasks("second")
     check(len(running) == 2, f"{len(running)} of 2 tasks of the second service run")
     stage.show("swarmnet service ls")
-    facts.append(f"{leader} killed; a service of 2 was created and ran {taken:.2f} s later")
+    facts.append(f"{leader} killed; a new service with 2 tasks was running {taken:.2f} s later")
 
 
 def _ready(stage: Stage) -> int:
@@ -220,16 +220,16 @@ def _timed(action: Callable[[], object]) -> float:
 
 
 MAIN_JOB: Final[Sequence[Step]] = (
-    Step("Six hosts, an attacker and a stranger, each with a network namespace of its own", hosts_up),
-    Step("The first manager makes a swarm", init),
-    Step("The others join it by tokens", join),
-    Step("An encrypted network", create_network),
-    Step("A service of three on it", create_service),
-    Step("Tasks on different hosts fetch pages from each other; the underlay sees ESP", fetch_page),
-    Step("The kernel's security associations", read_associations),
-    Step("Every pair of hosts proves that its packets are encrypted", verify_encryption),
+    Step("Start six hosts, an attacker and an outsider, each in its own network namespace", hosts_up),
+    Step("Initialize a swarm on the first manager", init),
+    Step("Join the other hosts with tokens", join),
+    Step("Create an encrypted network", create_network),
+    Step("Create a service with three replicas on it", create_service),
+    Step("Fetch pages between tasks on different hosts; the underlay sees only ESP", fetch_page),
+    Step("Inspect the kernel's security associations", read_associations),
+    Step("Verify encryption between every pair of hosts", verify_encryption),
 )
 UNDER_STRESS: Final[Sequence[Step]] = (
-    Step("Keys rotate under 200 pings a second", rotate_keys),
-    Step("The leading manager is killed", kill_leader),
+    Step("Rotate keys under 200 pings per second", rotate_keys),
+    Step("Kill the leader", kill_leader),
 )

@@ -1,4 +1,4 @@
-"""Tells the demo, inside its lab: every step in order, and the figures at the end.
+"""Runs the demo's steps inside the lab, and prints the measurements.
 
 python -m swarmnet.cli.lab.demo.story
 """
@@ -17,8 +17,8 @@ from swarmnet.cli.lab.demo.steps import MAIN_JOB, UNDER_STRESS
 from swarmnet.cli.lab.place import Lab
 
 
-def tell() -> int:
-    """0 when everything came out as promised, else 1."""
+def main() -> int:
+    """Run all steps. Return 0 if every check passed, or else 1."""
     steps = (*MAIN_JOB, *OUTSIDERS, *UNDER_STRESS, *INJECTION)
     screen = Screen(len(steps))
     stage = Stage(Lab.load(), screen)
@@ -27,8 +27,8 @@ def tell() -> int:
         for step in steps:
             with screen.step(step.title) as facts:
                 step.act(stage, facts)
-    except (Miss, OSError, subprocess.TimeoutExpired) as miss:
-        screen.verdict(f"demo: failed: {miss}", "red")
+    except (Miss, OSError, subprocess.TimeoutExpired) as failure:
+        screen.verdict(f"demo: failed: {failure}", "red")
         return 1
     stage.figure("total_s", time.monotonic() - started)
     screen.verdict("demo: ok", "green")
@@ -37,4 +37,4 @@ def tell() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(tell())
+    sys.exit(main())

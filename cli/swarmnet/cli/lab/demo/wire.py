@@ -1,8 +1,8 @@
-"""Looking at packets and making them: raw sockets in the lab's network namespaces.
+"""Packet capture and injection with raw sockets in the lab's network namespaces.
 
-What counts as what, on the underlay:
+Packets on the underlay are classified as:
     ESP              IP protocol 50
-    plaintext VXLAN  UDP to 4789 or to an encrypted network's port (20000-24095), or whatever holds the marker
+    plaintext VXLAN  UDP to 4789 or to an encrypted network's port (20000-24095), or containing the marker
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MadeT = TypeVar("MadeT")
 
 
 def inside(namespace: str, make: Callable[[], MadeT]) -> MadeT:
-    """What `make` returns when called in a network namespace; a thread of its own goes there and ends."""
+    """Call `make` in a network namespace, on a temporary thread, and return its result."""
     results: list[MadeT] = []
     errors: list[OSError] = []
 
@@ -54,13 +54,13 @@ def inside(namespace: str, make: Callable[[], MadeT]) -> MadeT:
 
 @dataclass(slots=True)
 class Counts:
-    """Packets seen so far."""
+    """Packet counters of a capture."""
 
     frames: int = 0
     esp: int = 0
     plaintext: int = 0
     marked: int = 0
-    """Packets that hold the marker readably."""
+    """Packets that contain the marker in plaintext."""
 
     def add(self, frame: bytes) -> None:
         self.frames += 1
@@ -76,7 +76,7 @@ def is_vxlan_port(port: int) -> bool:
 
 
 def _ip_protocol_and_port(frame: bytes) -> tuple[int, int]:
-    """IP protocol and UDP destination port of an Ethernet frame; zeros where it has none."""
+    """Return an Ethernet frame's IP protocol and UDP destination port, with 0 for each that is absent."""
     if len(frame) < 34 or int.from_bytes(frame[12:14]) != _ETH_P_IP:
         return 0, 0
     protocol, header = frame[23], 14 + (frame[14] & 15) * 4
@@ -84,7 +84,7 @@ def _ip_protocol_and_port(frame: bytes) -> tuple[int, int]:
 
 
 class Capture:
-    """Counts what arrives at interfaces of a network namespace, from entering the context to leaving it."""
+    """A context manager that counts the packets arriving at interfaces of a network namespace."""
 
     def __init__(self, namespace: str, interfaces: frozenset[str]) -> None:
         self.counts = Counts()
@@ -125,7 +125,7 @@ def _sniffer() -> socket.socket:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A task, as an attacker who knows everything but the keys would aim at it."""
+    """The details of a task that an attacker needs for injection, short of the keys."""
 
     host_address: str
     vni: int
@@ -137,7 +137,7 @@ class Target:
 
 
 def inject(namespace: str, target: Target, count: int, *, spoofed_source: str = "") -> None:
-    """Sends VXLAN in clear at a task; with the address of another host as its source if one is given."""
+    """Send plaintext VXLAN packets to a task, optionally with a spoofed source address."""
     payload = encapsulated(target)
 
     def send() -> None:
@@ -155,12 +155,12 @@ def inject(namespace: str, target: Target, count: int, *, spoofed_source: str = 
 
 
 def encapsulated(target: Target) -> bytes:
-    """A VXLAN payload (RFC 7348, section 5) that the task would take for its neighbour's ping."""
+    """Build a VXLAN payload (RFC 7348, section 5) containing a forged ping from the task's neighbour."""
     return struct.pack("!II", 0x08 << 24, target.vni << 8) + _inner_frame(target)
 
 
 def _inner_frame(target: Target) -> bytes:
-    """A ping that seems to come from the task's neighbour, with the marker in it."""
+    """Build an Ethernet frame with a ping that appears to come from the neighbour and contains the marker."""
     echo = struct.pack("!BBHHH", 8, 0, 0, 0x5357, 1) + MARKER + b"\0"
     echo = echo[:2] + struct.pack("!H", checksum(echo)) + echo[4:]
     ethernet = _mac(target.task_mac) + _mac(target.neighbour_mac) + struct.pack("!H", _ETH_P_IP)
@@ -168,19 +168,19 @@ def _inner_frame(target: Target) -> bytes:
 
 
 def ipv4(source: str, destination: str, protocol: int, body: bytes) -> bytes:
-    """An IPv4 packet (RFC 791) without options."""
+    """Build an IPv4 packet (RFC 791) without options."""
     ends = IPv4Address(source).packed + IPv4Address(destination).packed
     header = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(body), 1, 0, 64, protocol, 0) + ends
     return header[:10] + struct.pack("!H", checksum(header)) + header[12:] + body
 
 
 def udp(port: int, payload: bytes) -> bytes:
-    """A UDP datagram (RFC 768). Its checksum 0 means none, as VXLAN has it (RFC 7348, section 5)."""
+    """Build a UDP datagram (RFC 768) without a checksum, as VXLAN recommends (RFC 7348, section 5)."""
     return struct.pack("!HHHH", 49152, port, 8 + len(payload), 0) + payload
 
 
 def checksum(data: bytes) -> int:
-    """The checksum of IPv4 and ICMP headers (RFC 1071); `data` has an even length."""
+    """Return the Internet checksum (RFC 1071) of `data`, which must have an even length."""
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

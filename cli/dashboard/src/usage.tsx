@@ -1,10 +1,10 @@
 import type { Host } from "./view";
 
-/** Above this share little is left. */
+/** Usage above this fraction is highlighted. */
 const HIGH = 0.9;
 
-/** What a node's host has in use. */
-export function Use({ host }: { host: Host | undefined }) {
+/** The CPU, memory and disk usage of a node's host. */
+export function Usage({ host }: { host: Host | undefined }) {
   if (!host) return null;
   const { cpu, memory, memory_total, disk, disk_total } = host;
   return (
@@ -32,7 +32,7 @@ function Line({ what, share, text }: { what: string; share: number | null; text:
   );
 }
 
-/** `3.1 of 7.8 GiB` */
+/** Format used and total bytes as `3.1 of 7.8 GiB`. */
 function of(part: number, whole: number): string {
   const units = ["KiB", "MiB", "GiB", "TiB"];
   const power = Math.min(units.length, Math.max(1, Math.floor(Math.log2(whole) / 10)));
