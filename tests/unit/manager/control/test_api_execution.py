@@ -94,7 +94,7 @@ def test_what_a_command_is_given_and_how_it_ends(host: Host) -> None:
     asked.clear()
     unknown = host.swarmnet("exec", "web.1", "ls")
     assert unknown.status == 1
-    assert "nobody knows how the command ended: its engine is away" in unknown.err
+    assert "exit status is unknown: its engine is away" in unknown.err
     assert "the input device is not a TTY" in host.swarmnet("exec", "-it", "web.1", "sh").err
     assert "Omit -d, or omit -i and -t" in host.swarmnet("exec", "-dt", "web.1", "sh").err
 
