@@ -8,7 +8,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1.control_pb2 import ListKeysRequest, RotateKeysRequest
-from swarmnet.cli.commands.network.rotation import current_epoch
+from swarmnet.cli.commands.network.key import current_epoch
 from swarmnet.cli.dashboard.reader import Reader
 from swarmnet.cli.dashboard.view import View
 from swarmnet.client.client import Client

@@ -67,7 +67,10 @@ SHOWN: Final = {
     ): "After `init --force-new-cluster` or `restore`, behind how to see whether a former manager has more.",
     ("manager/cluster/demotion.py", "this manager was demoted"): "The swarm agreed that it is none any more.",
     # Managers that are away, while a majority leads and has all changes
-    ("cli/doctor/quorum.py", " If a manager is permanently lost"): "Another manager leads, and one is silent.",
+    (
+        "cli/doctor/quorum.py",
+        " If a manager is permanently lost",
+    ): "Another manager leads, and one is silent.",
     ("manager/control/nodes.py", "Run `swarmnet swarm leave` on it first. If"): "`node rm` of a manager.",
     (
         "manager/cluster/roles.py",

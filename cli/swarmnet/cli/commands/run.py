@@ -8,8 +8,7 @@ from typing import Any
 import click
 
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
-from swarmnet.cli.commands.service.options import run_options
-from swarmnet.cli.commands.service.spec_changes import apply_collections, apply_settings
+from swarmnet.cli.commands.service.options import apply_collections, apply_settings, run_options
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.output import say

@@ -14,7 +14,7 @@ from typing import Final, Literal, TypedDict
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.members import member_rows
-from swarmnet.cli.commands.network.rotation import current_epoch
+from swarmnet.cli.commands.network.key import current_epoch
 from swarmnet.cli.commands.raft import document
 from swarmnet.cli.dashboard.gauges import Gauges
 from swarmnet.cli.dashboard.hosts import Host, hosts

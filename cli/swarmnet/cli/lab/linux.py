@@ -11,7 +11,6 @@ import signal
 from pathlib import Path
 from typing import Final
 
-CLONE_FS: Final = 0x00000200
 CLONE_NEWNS: Final = 0x00020000
 CLONE_NEWUTS: Final = 0x04000000
 CLONE_NEWPID: Final = 0x20000000

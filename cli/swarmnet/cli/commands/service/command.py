@@ -14,12 +14,14 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.convergence import Convergence
 from swarmnet.cli.commands.service.logs import logs
 from swarmnet.cli.commands.service.options import (
+    apply_collections,
+    apply_labels,
+    apply_settings,
     create_options,
     split_arguments,
     update_options,
 )
 from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
-from swarmnet.cli.commands.service.spec_changes import apply_collections, apply_labels, apply_settings
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.follow import follow
 from swarmnet.cli.output.output import act_on_each, fail_with, gather, say

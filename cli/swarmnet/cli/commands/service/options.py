@@ -9,19 +9,18 @@ from __future__ import annotations
 import os
 import posixpath
 import shlex
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, MutableSequence, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
 import click
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.commands.service.collection import Collection
 from swarmnet.cli.commands.service.mounts import parse_mount
 from swarmnet.cli.commands.service.publishing import change_ports
-from swarmnet.cli.commands.service.setting import F, Setting, count, duration, score, swappiness
+from swarmnet.cli.output.durations import parse_duration
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.arguments import parse_environment, parse_pairs
+from swarmnet.cli.parsing.arguments import parse_count, parse_environment, parse_pairs
 from swarmnet.cli.parsing.values import (
     parse_bytes,
     parse_cpus,
@@ -34,6 +33,116 @@ from swarmnet.cli.parsing.values import (
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.attached import OF_A_COMMAND
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
+from swarmnet.core.orchestrator.modes import is_job, job_for_ever
+from swarmnet.core.orchestrator.privileges import ALL, capability_name
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def duration(text: str, flag: str) -> object:
+    try:
+        return parse_duration(text)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error.message} for {flag}", hint=error.hint) from None
+
+
+def _text(text: str, _: str) -> str:
+    return text
+
+
+def swappiness(text: str, flag: str) -> int:
+    return min(parse_count(text, flag), 1 << 31)
+
+
+def score(text: str, flag: str) -> int:
+    """Parse an OOM score adjustment, clamped to fit the API's field. The managers check the range."""
+    return min(parse_count(text.removeprefix("-"), flag), 1 << 30) * (-1 if text[:1] == "-" else 1)
+
+
+class Setting(NamedTuple):
+    """A single-valued option. `path` is its field in the spec; `parse` takes the value and the flag name."""
+
+    flag: str
+    path: str
+    metavar: str
+    help: str
+    parse: Callable[[str, str], Any] = _text
+    choices: Mapping[str, int] | None = None
+    short: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.flag.removeprefix("--").replace("-", "_")
+
+    def option(self, more: Sequence[str] = ()) -> Callable[[F], F]:
+        """Return the click option, with `more` as additional flag names."""
+        kind = click.Choice(list(self.choices), case_sensitive=False) if self.choices is not None else None
+        flags = (*filter(None, (self.short,)), self.flag, *more)
+        return click.option(*flags, self.name, type=kind, metavar=self.metavar or None, help=self.help)
+
+    def apply(self, spec: types.ServiceSpec, text: str) -> None:
+        value = self.choices[text] if self.choices is not None else self.parse(text, self.flag)
+        *outer, last = self.path.split(".")
+        message: Any = spec
+        for each in outer:
+            message = getattr(message, each)
+        message.SetInParent()
+        field = getattr(message, last)
+        if hasattr(field, "CopyFrom"):
+            field.CopyFrom(value)
+        elif isinstance(value, list):
+            field[:] = value
+        else:
+            setattr(message, last, value)
+
+
+class Collection(NamedTuple):
+    """A repeatable option that edits a list in the service spec.
+
+    `--NAME-rm` removes the elements that match by `is_named`, or else by `key`. An added element replaces the
+    one with the same `place`, or else the same `key`. If `change` is set, it does the whole edit.
+    """
+
+    name: str
+    path: str
+    metavar: str
+    help: str
+    parse: Callable[[Sequence[str]], Sequence[Any]]
+    key: Callable[[Any], str] = str
+    short: str = ""
+    change: Callable[[types.ServiceSpec, Sequence[str], Sequence[str]], None] | None = None
+    is_named: Callable[[Any, str], bool] | None = None
+    place: Callable[[Any], str] | None = None
+
+    def apply(self, spec: types.ServiceSpec, added: Sequence[str], removed: Sequence[str]) -> Iterable[str]:
+        """Add and remove elements in the spec. Return the removals that matched nothing."""
+        if not added and not removed:
+            return ()
+        if self.change is not None:
+            self.change(spec, added, removed)
+            return ()
+        *outer, last = self.path.split(".")
+        message: Any = getattr(spec, outer[0]) if outer else spec
+        before, new = list(getattr(message, last)), self.parse(added)
+        kept = [each for each in before if not any(self._matches(each, text) for text in removed)]
+        message.ClearField(last)
+        getattr(message, last).extend(self._merge(kept, new))
+        return [text for text in removed if not any(self._matches(each, text) for each in before)]
+
+    def _matches(self, element: Any, text: str) -> bool:
+        return self.is_named(element, text) if self.is_named is not None else self.key(element) == text
+
+    def _merge(self, kept: Sequence[Any], new: Sequence[Any]) -> list[Any]:
+        """Merge in new elements. Replacements keep their position, because reordering restarts tasks."""
+        place = self.place or self.key
+        by_place = {place(each): each for each in new}
+        before = set(map(place, kept))
+        merged: list[Any] = []
+        for each in kept:
+            if (now := by_place.get(place(each), each)) not in merged:
+                merged.append(now)
+        return [*merged, *(each for each in new if place(each) not in before)]
+
 
 CONDITIONS: Final = {
     "any": types.RESTART_CONDITION_ANY,
@@ -70,7 +179,7 @@ def _policy(what: str) -> Iterable[Setting]:
         f"{path}.parallelism",
         "N",
         "Maximum number of tasks replaced simultaneously; 0 for all.  [default: 1]",
-        count,
+        parse_count,
     )
     yield Setting(f"{flag}-delay", f"{path}.delay", "TIME", "Delay between batches of tasks.", duration)
     yield Setting(
@@ -121,20 +230,22 @@ def _resources(flag: str, path: str, verb: str) -> Iterable[Setting]:
 
 
 SETTINGS: Final[Sequence[Setting]] = (
-    Setting("--replicas", "replicas", "N", "Number of tasks; for a job, the number of completions.", count),
+    Setting(
+        "--replicas", "replicas", "N", "Number of tasks; for a job, the number of completions.", parse_count
+    ),
     Setting(
         "--max-concurrent",
         "max_concurrent",
         "N",
         "Number of job tasks to run concurrently; 0 for all.",
-        count,
+        parse_count,
     ),
     Setting(
         "--replicas-max-per-node",
         "max_replicas_per_node",
         "N",
         "Maximum number of tasks per node; 0 for unlimited.",
-        count,
+        parse_count,
     ),
     *_resources("limit", "limits", "Limit"),
     Setting(
@@ -164,7 +275,9 @@ SETTINGS: Final[Sequence[Setting]] = (
         "DRIVER",
         "Logging driver, for tasks that run as Docker containers.",
     ),
-    Setting("--limit-pids", "limits.pids", "N", "Limit the number of processes; 0 for unlimited.", count),
+    Setting(
+        "--limit-pids", "limits.pids", "N", "Limit the number of processes; 0 for unlimited.", parse_count
+    ),
     *_resources("reserve", "reservations", "Reserve"),
     Setting(
         "--restart-condition",
@@ -185,7 +298,7 @@ SETTINGS: Final[Sequence[Setting]] = (
         "restart.max_attempts",
         "N",
         "Maximum number of restarts; 0 for unlimited.",
-        count,
+        parse_count,
     ),
     Setting(
         "--restart-window",
@@ -245,7 +358,7 @@ SETTINGS: Final[Sequence[Setting]] = (
         "health.retries",
         "N",
         "Consecutive failed checks after which a task is replaced.  [default: 3]",
-        count,
+        parse_count,
     ),
     Setting(
         "--health-start-period",
@@ -423,3 +536,72 @@ def _shared_options(
 
 def key_of(name: str, end: str = "") -> str:
     return f"{name.replace('-', '_')}_{end or 'all'}"
+
+
+def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
+    """Apply the single-valued options in `given` to the spec, leaving other fields unchanged."""
+    checked = any(given.get(each.name) is not None for each in SETTINGS if each.name.startswith("health_"))
+    if checked and spec.health.test == [NO_CHECK]:
+        del spec.health.test[:]  # a --health-* option re-enables the check
+    for setting in SETTINGS:
+        if given.get(setting.name) is not None:
+            setting.apply(spec, given[setting.name])
+    if is_job(spec) and given.get("restart_condition") == "any":
+        raise job_for_ever()
+    if given.get("log_driver") is not None:
+        spec.log_driver.ClearField("options")  # they belong to the previous driver
+    spec.log_driver.options.update(parse_pairs(given.get("log_opt", ()), "--log-opt"))
+    if given.get("tty") is not None:
+        spec.tty = given["tty"]
+    if given["no_healthcheck"]:
+        if checked:
+            raise InvalidArgument(
+                "--no-healthcheck conflicts with --health-* options", hint="Use one or the other."
+            )
+        spec.health.CopyFrom(types.HealthCheck(test=[NO_CHECK]))
+    for flag in SWITCHES:
+        name = flag.replace("-", "_")
+        if given[name] is not None:
+            setattr(spec, name, given[name])
+    _move(given["cap_drop"], spec.cap_add, spec.cap_drop)
+    _move(given["cap_add"], spec.cap_drop, spec.cap_add)
+
+
+def _move(capabilities: Iterable[str], out: MutableSequence[str], into: MutableSequence[str]) -> None:
+    """Move capabilities from the add list to the drop list, or the reverse."""
+    for text in capabilities:
+        name = capability_name(text) or text
+        if name in out:
+            out.remove(name)
+            if name == ALL:
+                continue  # cancelling ALL restores the default set
+        if name not in into:
+            into.append(name)
+
+
+def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list[str]:
+    """Apply the repeatable options in `given` to the spec. Return a warning for each unmatched removal."""
+    missing = []
+    for option in COLLECTIONS:
+        added = given.get(key_of(option.name)) or given.get(key_of(option.name, "add")) or ()
+        gone = option.apply(spec, added, given.get(key_of(option.name, "rm")) or ())
+        missing += [f"--{option.name}-rm {text}: service {spec.name} has none" for text in gone]
+        if option.name == "network":
+            _drop_aliases(spec, given.get(key_of(option.name, "rm")) or ())
+            spec.aliases.extend(parsed for text in added if (parsed := parse_network(text)).names)
+    return missing
+
+
+def _drop_aliases(spec: types.ServiceSpec, networks: Sequence[str]) -> None:
+    left = [each for each in spec.aliases if each.network not in networks]
+    del spec.aliases[:]
+    spec.aliases.extend(left)
+
+
+def apply_labels(spec: types.ServiceSpec, added: Iterable[str], removed: Iterable[str] = ()) -> list[str]:
+    """Add and remove the spec's labels. Return a warning for each removed label that did not exist."""
+    gone = [f"--label-rm {key}: service {spec.name} has none" for key in removed if key not in spec.labels]
+    for key in removed:
+        spec.labels.pop(key, None)
+    spec.labels.update(parse_pairs(added, "--label"))
+    return gone
