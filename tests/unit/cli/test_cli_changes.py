@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import grpc
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.fake_swarm import Host, make_host
+from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -24,13 +21,6 @@ from swarmnet.core.errors import (
 from swarmnet.core.limits import NETWORK_REMOVAL_S
 
 NETWORK_ID, SERVICE_ID = "n" * 25, "s" * 25
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def test_network_create_sends_its_options_and_prints_the_id(host: Host) -> None:

@@ -18,7 +18,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from tests.unit.fake_swarm import FakeSwarm, Host, make_host
+from tests.unit.fake_swarm import FakeSwarm, Host
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import control_pb2 as control
@@ -29,13 +29,6 @@ from swarmnet.cli.connection.endpoint import Endpoint, credentials_in, parse_end
 from swarmnet.core.errors import InvalidArgument, Unavailable
 
 DAY = timedelta(days=1)
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 @pytest.mark.parametrize(

@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.fake_swarm import Host, make_host
+from tests.unit.fake_swarm import Host
 
 from swarmnet.cli.connection.endpoint import credentials_in
 from swarmnet.cli.connection.session import Session
 from swarmnet.core.errors import InvalidArgument
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def target(host: Host, *options: str) -> str:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
-from tests.unit.fake_swarm import Host, make_host
+from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import encryption_pb2 as encryption
@@ -14,13 +11,6 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.text.timestamps import stamp
 
 IDS = {"w1": "a" * 25, "w2": "b" * 25}
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def end(spi: int, packets: int, **counts: int) -> encryption.TunnelEnd:

@@ -6,23 +6,15 @@ import io
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from tests.unit.cli.test_cli_service_logs import Terminal
-from tests.unit.fake_swarm import END, Host, make_host
+from tests.unit.fake_swarm import END, Host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput
 from swarmnet.cli.commands.exec_session import _output_writer
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 @pytest.mark.parametrize(

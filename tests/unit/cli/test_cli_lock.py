@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from io import StringIO
-from pathlib import Path
 
 import pytest
-from tests.unit.fake_swarm import Host, Result, make_host
+from tests.unit.fake_swarm import Host, Result
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2, types_pb2
 from swarmnet.core.errors import BadUnlockKey, FailedPrecondition, SwarmLocked
 
 KEY = "SWMKEY-1-" + "k" * 43
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def test_the_unlock_key_comes_from_stdin(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,24 +4,15 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Iterator
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.fake_swarm import Host, make_host
+from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 
 SECRET = types.Secret(meta=types.Meta(id="s" * 25, version=7), name="password", labels={"tier": "db"})
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 @pytest.mark.parametrize("source", [(), ("-",)])

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 import stat
-from collections.abc import Iterator
 from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.fake_swarm import FakeSwarm, Host, make_host
+from tests.unit.fake_swarm import FakeSwarm, Host
 from tests.unit.manager_listeners import certificate
 
 from swarmnet.api.v1 import ca_pb2, local_pb2
@@ -26,13 +25,6 @@ REFUSAL = SwarmScoped(
     "This network can only be used by a swarm service.",
     hint="swarmnet service create --name NAME --network net my-image",
 )
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def _joinable(fake: FakeSwarm) -> FakeSwarm:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
-from tests.unit.fake_swarm import Host, make_host
+from tests.unit.fake_swarm import Host
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
@@ -15,13 +12,6 @@ NAME = health.Hop(kind=health.HOP_KIND_NAME, to="web", network="net")
 ADDRESS = health.Hop(kind=health.HOP_KIND_ADDRESS, to="web", network="net", addresses=["10.0.1.2"], port=80)
 TASK = health.Hop(kind=health.HOP_KIND_TASK, to="web.1", network="net", addresses=["10.0.1.3"], port=80)
 PUBLISHED = health.Hop(kind=health.HOP_KIND_PUBLISHED, to="web", addresses=["127.0.0.1"], port=8080)
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def failed(hop: health.Hop, error: str) -> health.Hop:

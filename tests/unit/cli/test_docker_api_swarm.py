@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import serving
-from tests.unit.fake_swarm import FakeSwarm, Host, make_host
+from tests.unit.fake_swarm import FakeSwarm, Host
 
 from swarmnet.api.v1 import local_pb2 as local
 
 JOIN = {"JoinToken": "SWMTKN", "RemoteAddrs": ["192.0.2.1:2378"], "ListenAddr": "0.0.0.0:2377"}
-
-
-@pytest.fixture
-def host(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Host]:
-    yield from make_host(tmp_path, capsys, monkeypatch)
 
 
 def daemons(host: Host, *states: str) -> list[FakeSwarm]:
