@@ -75,9 +75,7 @@ def test_what_dockers_helpers_keep(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert registry_auth(IMAGE, file) == AUTH
     assert registry_auth("nginx", file) == TOKEN
     assert registry_auth("other.example/web", file) is None
-    with pytest.raises(
-        FailedPrecondition, match=r"docker-credential-missing gave no credentials for bad\.example"
-    ):
+    with pytest.raises(FailedPrecondition, match=r"for bad\.example from docker-credential-missing"):
         registry_auth("bad.example/web", file)
 
 
@@ -95,7 +93,7 @@ def test_the_command_line_sends_it_only_when_asked(host: Host, tmp_path: Path) -
     for line in ("", "--with-registry-auth"):
         assert host.swarmnet(*f"service create -d {line} {IMAGE}".split()).status == 0
     public = host.swarmnet("service", "create", "-d", "--with-registry-auth", "nginx")
-    assert "config.json has nothing for docker.io: the image is pulled without" in public.err
+    assert "config.json has no credentials for docker.io; pulling" in public.err
     own = host.swarmnet("service", "create", "-d", "--with-registry-auth", "host", "true")
     assert own.err == ""  # the host's own files are of no registry
     without, with_, none, _ = fake.requests["CreateService"]

@@ -78,5 +78,7 @@ def test_doctor_names_each_managers_group_and_hints_at_a_classical_one() -> None
     assert (
         finding.message == "gRPC: X25519MLKEM768; Raft: X25519MLKEM768 (m1), not reported (m2), X25519 (m3)"
     )
-    assert finding.word == "hint"
-    assert swarm_health.key_exchange(swarm_health.Swarm(control.RaftStatus(members=members[:2]))).word == "ok"
+    assert finding.label == "hint"
+    assert (
+        swarm_health.key_exchange(swarm_health.Swarm(control.RaftStatus(members=members[:2]))).label == "ok"
+    )
