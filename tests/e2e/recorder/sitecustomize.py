@@ -14,7 +14,7 @@ if any(argument.endswith("swarmnet-manager") for argument in sys.orig_argv):
     from swarmnet.manager.dispatcher.assignment import NodeAssignment
     from swarmnet.manager.dispatcher.session import WorkerSession, message_of
 
-    _number = WorkerSession._numbered
+    _number = WorkerSession._next_assignment
 
     def _recorded(session: WorkerSession, assignment: NodeAssignment) -> dispatcher_pb2.ManagerMessage:
         raw = message_of(assignment).assignment.SerializeToString()
@@ -22,4 +22,4 @@ if any(argument.endswith("swarmnet-manager") for argument in sys.orig_argv):
             file.write(struct.pack("!I", len(raw)) + raw)
         return _number(session, assignment)
 
-    WorkerSession._numbered = _recorded  # type: ignore[method-assign,assignment]
+    WorkerSession._next_assignment = _recorded  # type: ignore[method-assign,assignment]
