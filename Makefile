@@ -405,7 +405,7 @@ docs: setup
 	echo 'out/site/index.html'
 
 golden: setup
-	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_cli_golden.py tests/unit/core/network/firewall
+	@GOLDEN=write $(PYTEST) -q tests/unit/cli/test_golden.py tests/unit/core/network/firewall
 	git diff --stat '*golden/*'
 
 # Not after `compiled`: a core that uses a new field compiles only with the new stubs.

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab.place import host_environment
+from swarmnet.cli.lab.instance import host_environment
 
 _SOURCES: Final = str(Path(__file__).parents[2])
 

@@ -28,7 +28,7 @@ from tests.chaos.register import PipelinedRegisters, Refused, Registers, Unknown
 from tests.chaos.workload import CLIENTS, Client, Keys, Notes
 
 from swarmnet.cli.lab import cluster
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 WRITABLE_S: Final = 5.0
 _TIMEOUT_S: Final = 60.0
@@ -107,7 +107,7 @@ class Experiment:
     async def _create_swarm(self) -> None:
         await asyncio.gather(*(each.start() for each in self._machines))
         hosts = [each.host for each in self._machines]
-        await asyncio.gather(*(cluster.answers(self._lab, each) for each in hosts))
+        await asyncio.gather(*(cluster.wait_for_daemon(self._lab, each) for each in hosts))
         await cluster.init(self._lab, hosts[0])
         tokens = await cluster.join_tokens(self._lab, hosts[0])
         for host in hosts[1:]:

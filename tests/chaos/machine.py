@@ -26,7 +26,7 @@ from tests.chaos.relay import Cable, Quality
 from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.place import RUN_DIR, STATE_DIR, Host, Lab
+from swarmnet.cli.lab.instance import RUN_DIR, STATE_DIR, Host, Lab
 
 DISK_BYTES: Final = 96 * 1024 * 1024
 _OPTIONS: Final = (("grpc.max_reconnect_backoff_ms", 200), ("grpc.initial_reconnect_backoff_ms", 50))

@@ -20,7 +20,7 @@ from tests.e2e.labs import Swarm, eventually, running, typed_on
 from tests.e2e.typed import Result
 
 from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 TIMEOUT_S: Final = 600.0  # only a drill that fails waits so long
 _SLEEP: Final = "sleep 86417"

@@ -15,7 +15,7 @@ from tests.e2e.pauses import pauses
 from tests.e2e.typed import Result, retire_soon, typed
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, HEARTBEAT_PERIOD_S
 
 SWARMNET: Final = str(Path(sys.executable).with_name("swarmnet"))

@@ -19,11 +19,11 @@ from tests.kv.servers import command
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.api.v1 import control_pb2, local_pb2
-from swarmnet.cli.connection.channels import refusal
+from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Daemon
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.connection.manager import Manager
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.worker.network.kvstore.stores.address import PORTS, SHORTEST_TTL_S
 
@@ -89,7 +89,7 @@ class Hosts:
         return Endpoint(path=f"{self.lab.root()}{self.lab.run_dir(host)}/worker.sock")
 
     def _answers(self, host: str, *, has_store: bool) -> bool:
-        if refusal(self._endpoint(host)):
+        if connect_error(self._endpoint(host)):
             return False
         try:
             with closing(self.ask(host)) as managers:

@@ -15,7 +15,7 @@ from tests.e2e.labs import Swarm, eventually, running, typed_on
 from tests.e2e.test_roles import inspected, is_manager, is_worker, leader, local, nodes
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 ROOT: Final = Path(__file__).parents[2]
 KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.e2e.labs import Swarm, eventually, running, typed_on
 
-from swarmnet.cli.lab.place import Kind, Lab
+from swarmnet.cli.lab.instance import Kind, Lab
 
 KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.e2e.labs import Swarm, eventually
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 
 def _fork_servers(lab: Lab, host: str) -> list[str]:

@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.labs import SWARMNET, run_dir, running
 from tests.e2e.typed import retire_soon
 
-from swarmnet.cli.lab.place import HOSTS, Lab
+from swarmnet.cli.lab.instance import HOSTS, Lab
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.kernel

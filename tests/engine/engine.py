@@ -15,7 +15,7 @@ from typing import Final
 
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 IMAGE: Final = "tools:1"
 """busybox under the names of its tools."""

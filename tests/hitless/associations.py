@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping
 from types import TracebackType
 from typing import Final, NamedTuple, Self
 
-from swarmnet.cli.lab.demo.wire import inside
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab.demo.wire import in_namespace
+from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core.network.datapath.xfrm import Policy, Sa
 from swarmnet.core.network.keys.derivation import split_spi
 from swarmnet.worker.network.ipsec import xfrm
@@ -45,7 +45,7 @@ class Monitor:
     """From entering the context to its end. Must begin before a host has its first SA."""
 
     def __init__(self, lab: Lab, hosts: tuple[Host, ...]) -> None:
-        self._sockets = {inside(lab.network_namespace(host), _listener): host.name for host in hosts}
+        self._sockets = {in_namespace(lab.network_namespace(host), _listener): host.name for host in hosts}
         self._known: dict[str, set[_Id]] = {host.name: set() for host in hosts}
         self._of_host: dict[tuple[str, int], Counter[int]] = defaultdict(Counter)
         self._of_network: dict[int, Counter[int]] = defaultdict(Counter)
@@ -136,7 +136,7 @@ def _id_at(body: bytes, offset: int) -> _Id:
 
 def listed(lab: Lab, host: Host) -> tuple[list[Sa], list[Policy]]:
     """The SAs and policies of the host as `ip xfrm` would list them, without keys."""
-    netlink = inside(lab.network_namespace(host), lambda: Netlink(NETLINK_XFRM))
+    netlink = in_namespace(lab.network_namespace(host), lambda: Netlink(NETLINK_XFRM))
     try:
         return [sa for sa, _ in xfrm.list_sas(netlink)], xfrm.list_policies(netlink)
     finally:

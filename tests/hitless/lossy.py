@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.limits import BOOTSTRAP_PORT, GOSSIP_PORT, MANAGER_PORT, RAFT_PORT
 
 LOST_PERCENT: Final = 20

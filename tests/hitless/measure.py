@@ -17,7 +17,7 @@ from tests.hitless.ledger import Field, Ledger
 from tests.hitless.streams import Plan
 from tests.hitless.swarm import Broken
 
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab.instance import Host, Lab
 
 _ON_ITS_WAY_S: Final = 5.0
 """No datagram is longer on its way than this: what has not come by then is lost."""

@@ -17,7 +17,7 @@ from typing import Final, Self
 from tests.hitless.swarm import Swarm, eventually
 
 from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.place import Host
+from swarmnet.cli.lab.instance import Host
 
 _KINDS: Final = ("leader", "manager", "worker", "two workers", "leader and worker")
 _DEAD_S: Final = (0.1, 1.5)

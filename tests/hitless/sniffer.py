@@ -13,7 +13,7 @@ import threading
 from types import TracebackType
 from typing import Final, Self
 
-from swarmnet.cli.lab.demo.wire import Counts, inside
+from swarmnet.cli.lab.demo.wire import Counts, in_namespace
 
 _ETH_P_ALL: Final = 3
 _SO_RCVBUFFORCE: Final = 33
@@ -48,7 +48,7 @@ class Sniffer:
 
     def __init__(self) -> None:
         self.counts = Counts()
-        self._socket = inside("/proc/self/ns/net", _open)
+        self._socket = in_namespace("/proc/self/ns/net", _open)
         self._dropped = 0
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._read, daemon=True)

@@ -28,7 +28,7 @@ from tests.hitless.sniffer import Sniffer
 from tests.hitless.stage import NETWORKS, Stage
 from tests.hitless.swarm import Broken, Swarm, eventually
 
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core.limits import MAX_LIVE_EPOCHS
 
 GRACE_S: Final = 1

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from tests.hitless.ledger import Field, Ledger
 
-from swarmnet.cli.lab.demo.wire import MARKER, inside
+from swarmnet.cli.lab.demo.wire import MARKER, in_namespace
 
 PORT: Final = 7000
 HEAD: Final = struct.Struct("!IIQ")
@@ -58,7 +58,9 @@ class Plan:
 
     def sockets(self, port: int) -> dict[str, socket.socket]:
         """A UDP socket in each task."""
-        return {name: inside(namespace, lambda: _bound(port)) for name, (namespace, _) in self.tasks.items()}
+        return {
+            name: in_namespace(namespace, lambda: _bound(port)) for name, (namespace, _) in self.tasks.items()
+        }
 
 
 def _bound(port: int) -> socket.socket:

@@ -11,7 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import control_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab.instance import Host, Lab
 
 TIMEOUT_S: Final = 600.0
 _CALL_S: Final = 10.0

@@ -24,7 +24,7 @@ from tests.hitless.swarm import Broken, Swarm, eventually
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.lab.place import HOSTS, Host, Lab
+from swarmnet.cli.lab.instance import HOSTS, Host, Lab
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.host.directories import RELEASE_FILE
 

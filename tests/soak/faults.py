@@ -20,7 +20,7 @@ from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
 from swarmnet.cli.lab import cables
-from swarmnet.cli.lab.place import Host
+from swarmnet.cli.lab.instance import Host
 
 _DEAD_S: Final = (0.1, 3.0)
 _SHORT_S: Final = (0.5, 5.0)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from swarmnet.cli.lab.place import HOSTS, Host, Lab
+from swarmnet.cli.lab.instance import HOSTS, Host, Lab
 from swarmnet.core.limits import MANAGER_PORT
 
 Footprint: TypeAlias = Mapping[tuple[str, str], int]

@@ -16,7 +16,7 @@ from tests.soak.judge import Silences, settled
 from tests.soak.picture import Picture
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.control import BlockingCall
 from swarmnet.core.errors import DeadlineExceeded, InUse, NotFound, OutcomeUnknown, SwarmnetError, Unavailable

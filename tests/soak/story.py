@@ -30,7 +30,7 @@ from tests.soak.services import SHARED, Services, spec_of
 from tests.soak.web import CALLERS, INGRESS, WEB, Web
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 FIGURES: Final = "figures.jsonl"
 BROKEN: Final = "broken"

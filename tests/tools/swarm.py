@@ -10,13 +10,13 @@ from typing import Final, cast
 
 from tests.tools.client import Docker
 from tests.unit.control_api import HERE, MadeUpManagers, make_api
-from tests.unit.docker_gateway import Straight
+from tests.unit.docker_gateway import DirectClient
 from tests.unit.local_raft import service
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway
-from swarmnet.cli.docker_api.listening import unix_socket
+from swarmnet.cli.docker_api.listeners import unix_socket
 from swarmnet.cli.docker_api.server import serving
 from swarmnet.client.client import Client
 from swarmnet.manager.store import Store
@@ -53,7 +53,7 @@ async def serve(
     store: Store, folder: Path, program: str = CLIENTS[0], engine: str = ""
 ) -> AsyncIterator[Docker]:
     """`swarmnet docker-api` on that swarm; `engine`: the socket of one, if there is to be any."""
-    swarm = Straight(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
     path = folder / "docker.sock"
     with unix_socket(str(path)) as listening:
         async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):

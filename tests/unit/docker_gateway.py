@@ -20,7 +20,7 @@ from swarmnet.client.control import A, Control, Q, Rpc, Stream
 from swarmnet.manager.store import Store
 
 
-class Straight(Control):
+class DirectClient(Control):
     """A client that calls a manager's API methods directly, and records the requests in `asked`."""
 
     def __init__(self, api: Any) -> None:
@@ -52,7 +52,7 @@ class Docker:
     """An Engine API client, with access to the swarm behind it."""
 
     http: TestClient[Any, Any]
-    swarm: Straight
+    swarm: DirectClient
     store: Store
 
     async def get(self, path: str, **query: str) -> Answer:
@@ -75,7 +75,7 @@ async def _answer(found: ClientResponse) -> Answer:
 async def serving(
     store: Store, engine: str = "", *, read_only: bool = False, run_dir: str = ""
 ) -> AsyncIterator[Docker]:
-    swarm = Straight(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(store, MadeUpManagers({HERE: True, "node-m2": False})))
     gateway = Gateway(cast("Client", swarm), Engine(engine), run_dir, read_only)
     async with TestClient(TestServer(application(gateway, Clients(gateway.swarm)))) as http:
         yield Docker(http, swarm, store)

@@ -45,7 +45,7 @@ class FakeSwarm(grpc.GenericRpcHandler):
         self.requests: dict[str, list[Any]] = defaultdict(list)
         self.deadlines_s: dict[str, float] = {}
         """The remaining deadline of the last call of each rpc."""
-        self.tells_to_renew = False
+        self.requests_renewal = False
         self.events: queue.Queue[Any] = queue.Queue()
         self.pieces: Sequence[Message | SwarmnetError] = []
         self.dialogue: Callable[[Iterator[Any], grpc.ServicerContext], Iterator[Message]] | None = None
@@ -94,7 +94,7 @@ class FakeSwarm(grpc.GenericRpcHandler):
     def _answer(self, name: str, request: Message, context: grpc.ServicerContext) -> Message:
         self.requests[name].append(request)
         self.deadlines_s[name] = context.time_remaining()
-        if self.tells_to_renew:
+        if self.requests_renewal:
             context.set_trailing_metadata(((status.RENEW, "1"),))
         script = self.answers[name]
         response = script.pop(0) if len(script) > 1 else script[0]

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import print_error, say
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.output.printing import echo, print_error
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import Internal, InvalidArgument, SwarmnetError
 from swarmnet.host.imports import hollow
 
@@ -55,7 +55,7 @@ _SECTIONS: Final[Mapping[str, Mapping[str, _Lazy]]] = {
         ),
         "volume": _Lazy("swarmnet.cli.commands.volume:volume", "Manage volumes."),
         "inspect": _Lazy(
-            "swarmnet.cli.commands.objects:inspect", "Display detailed information on any object."
+            "swarmnet.cli.commands.inspect:inspect", "Display detailed information on any object."
         ),
         "run": _Lazy("swarmnet.cli.commands.run:run", "Run a standalone command on an attachable network."),
         "attach": _Lazy(
@@ -108,7 +108,7 @@ _VERBS: Final = frozenset({"create", "ls", "rm", "update"})
 """Subcommands that users may type without their group. Suggesting a group requires importing all."""
 
 
-class LazyGroup(Noun):
+class LazyGroup(CommandGroup):
     """A command group that imports a subcommand only when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -122,9 +122,9 @@ class LazyGroup(Noun):
         assert isinstance(command, click.Command)
         return command
 
-    def guesses(self, ctx: click.Context, typed: str) -> list[str]:
+    def suggest(self, ctx: click.Context, typed: str) -> list[str]:
         if typed not in _VERBS:
-            return super().guesses(ctx, typed)
+            return super().suggest(ctx, typed)
         nouns = {name: self.get_command(ctx, name) for name in _COMMANDS}
         groups = {name: noun for name, noun in nouns.items() if isinstance(noun, click.Group)}
         return [f"{name} {typed}" for name, group in groups.items() if typed in group.list_commands(ctx)]
@@ -154,7 +154,7 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
     if wanted:
         from importlib.metadata import version
 
-        say(f"swarmnet {version('swarmnet')}")
+        echo(f"swarmnet {version('swarmnet')}")
         ctx.exit()
 
 
@@ -212,7 +212,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _silence_stdout()
         return 1
     except click.exceptions.NoArgsIsHelpError as error:
-        say(error.format_message(), err=True)
+        echo(error.format_message(), err=True)
     except click.ClickException as error:
         print_error(SwarmnetError(error.format_message(), hint=_see_help(error)))
     except SwarmnetError as error:

@@ -11,7 +11,16 @@ import click
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import ago, rfc3339
-from swarmnet.cli.output.output import Listing, Row, fail_with, gather, labels_text, ordered, print_pairs, say
+from swarmnet.cli.output.printing import (
+    Listing,
+    Row,
+    collect_results,
+    echo,
+    exit_on_errors,
+    labels_text,
+    print_pairs,
+    sorted_map,
+)
 from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.core.errors import InvalidArgument
 
@@ -37,7 +46,7 @@ template_driver = click.option(
 )
 
 
-def content(file: str) -> bytes:
+def read_content(file: str) -> bytes:
     """Read a file, or standard input for `-`. Raise InvalidArgument if it cannot be read."""
     if file == "-":
         return sys.stdin.buffer.read()
@@ -69,7 +78,7 @@ def blob_document(blob: Blob, **more: str) -> Mapping[str, Any]:
         "UpdatedAt": rfc3339(blob.meta.updated_at),
         "Spec": {
             "Name": blob.name,
-            "Labels": ordered(blob.labels),
+            "Labels": sorted_map(blob.labels),
             **({"Templating": {"Name": blob.template_driver}} if blob.template_driver else {}),
             **more,
         },
@@ -81,18 +90,18 @@ pretty = click.option("--pretty", is_flag=True, help="Print in a human-friendly 
 
 def print_blobs(refs: Iterable[str], find: Callable[[str], Blob]) -> None:
     """Print secrets or configs for `inspect --pretty`. Only configs include their data."""
-    found, errors = gather(refs, find)
+    found, errors = collect_results(refs, find)
     for blob in found:
         lines = (
             ("ID", blob.meta.id),
             ("Name", blob.name),
-            ("Labels", ordered(blob.labels)),
+            ("Labels", sorted_map(blob.labels)),
             ("Driver", blob.template_driver),
             ("Created at", rfc3339(blob.meta.created_at)),
             ("Updated at", rfc3339(blob.meta.updated_at)),
         )
         print_pairs((heading, value) for heading, value in lines if value)
         if isinstance(blob, types.Config):
-            say(f"Data:\n{blob.data.decode(errors='replace')}")
-        say()
-    fail_with(errors)
+            echo(f"Data:\n{blob.data.decode(errors='replace')}")
+        echo()
+    exit_on_errors(errors)

@@ -15,20 +15,20 @@ from swarmnet.cli.commands.blobs import (
     FILTERS,
     blob_document,
     blob_row,
-    content,
     pretty,
     print_blobs,
+    read_content,
     template_driver,
 )
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import act_on_each, check_pretty, inspect_each, list_options, say
+from swarmnet.cli.output.printing import act_on_each, check_pretty, echo, inspect_each, list_options
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import FILE, parse_pairs
 from swarmnet.cli.parsing.filters import Filter
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def config() -> None:
     """Manage configs."""
 
@@ -49,9 +49,9 @@ def create(session: Session, *, name: str, file: str, labels: tuple[str, ...], d
       swarmnet config create --label tier=web site.conf ./site.conf
     """
     request = control_pb2.CreateConfigRequest(
-        name=name, data=content(file), labels=parse_pairs(labels, "--label"), template_driver=driver
+        name=name, data=read_content(file), labels=parse_pairs(labels, "--label"), template_driver=driver
     )
-    say(session.manager.CreateConfig(request).id)
+    echo(session.manager.CreateConfig(request).id)
 
 
 @config.command()

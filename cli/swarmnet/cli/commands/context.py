@@ -10,10 +10,10 @@ import click
 from swarmnet.cli.connection.contexts import DEFAULT, Context
 from swarmnet.cli.connection.endpoint import credentials_in, parse_endpoints
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import Listing, Row, act_on_each, gather, inspect_each, say
+from swarmnet.cli.output.printing import Listing, Row, act_on_each, collect_results, echo, inspect_each
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import FOLDER
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InUse, InvalidArgument
 
 CONTEXTS: Final = Listing(
@@ -36,7 +36,7 @@ _credentials = click.option("--credentials", default=None, metavar="DIR", type=F
                             help="Directory from `swarm credentials` to copy.")  # fmt: skip
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def context() -> None:
     """Manage contexts (named connections to swarms).
 
@@ -64,9 +64,9 @@ def create(
         raise InvalidArgument("a context needs a host", hint="Give --host HOST:2377 or --host unix:///PATH.")
     created = _with_changes(Context(name), host, credentials, description)
     session.contexts.save(created)
-    say(name)
+    echo(name)
     if created.credentials is None and not parse_endpoints(host)[0].path:
-        say(
+        echo(
             "Warning: the context has no client certificate. Run `swarmnet swarm credentials DIR` on a "
             "manager, then "
             f"`swarmnet context update --credentials DIR {name}`",
@@ -91,7 +91,7 @@ def update(
     """
     changed = _with_changes(session.contexts.get(name), host, credentials, description)
     session.contexts.save(changed, replace=True)
-    say(name)
+    echo(name)
 
 
 def _with_changes(
@@ -124,12 +124,12 @@ def ls(session: Session, format_: str, quiet: bool) -> None:
 
 
 def _row(session: Session, name: str) -> Row:
-    found, errors = gather([name], session.contexts.get)
+    found, errors = collect_results([name], session.contexts.get)
     context = found[0] if found else Context(name)
     return {
         "Name": name,
         "Description": context.description,
-        "Endpoint": context.host if name != DEFAULT else session.own_manager,
+        "Endpoint": context.host if name != DEFAULT else session.local_manager,
         "Error": errors[0].message if errors else "",
         "Current": str(name == session.context).lower(),
     }
@@ -154,7 +154,7 @@ def inspect(session: Session, contexts: tuple[str, ...], format_: str) -> None:
         return {
             "Name": context.name,
             "Description": context.description,
-            "Endpoint": context.host or session.own_manager,
+            "Endpoint": context.host or session.local_manager,
             "Certificate": context.credentials.certificate if context.credentials else "",
         }
 
@@ -194,7 +194,7 @@ def show(session: Session) -> None:
     Example:
       swarmnet context show
     """
-    say(session.context or DEFAULT)
+    echo(session.context or DEFAULT)
 
 
 @context.command()
@@ -208,10 +208,10 @@ def use(session: Session, name: str) -> None:
       swarmnet context use prod
     """
     session.contexts.use(name)
-    say(name)
-    if overriding := session.overriding():
-        say(
-            f"Warning: {overriding} overrides the active context. To use {name!r}, give --context {name}, "
-            f"or unset {overriding}.",
+    echo(name)
+    if overriding_variable := session.overriding_variable():
+        echo(
+            f"Warning: {overriding_variable} overrides the active context. To use {name!r}, give --context {name}, "
+            f"or unset {overriding_variable}.",
             err=True,
         )

@@ -18,9 +18,9 @@ from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.contexts import create_private
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.store.secrecy import redact
 from swarmnet.core.text.timestamps import stamp
@@ -54,7 +54,7 @@ _COMMANDS: Final = (
 """Diagnostic commands to run on the host. None of them prints keys or process arguments."""
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def debug() -> None:
     """Collect diagnostics."""
 
@@ -87,9 +87,9 @@ def dump(session: Session, file: str) -> None:
         raise InvalidArgument(f"{file} already exists", hint="Choose another file name.") from None
     except OSError as error:
         raise InvalidArgument(f"cannot write {file}: {error.strerror}", hint="Choose another path.") from None
-    say(file)
+    echo(file)
     if errors:
-        say(f"Warning: {len(errors)} items could not be collected; see errors.txt in the archive.", err=True)
+        echo(f"Warning: {len(errors)} items could not be collected; see errors.txt in the archive.", err=True)
 
 
 def _add(bundle: tarfile.TarFile, name: str, text: str) -> None:

@@ -15,11 +15,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
-from swarmnet.cli.output.follow import RETRY_DELAYS_S
-from swarmnet.cli.output.formatting import write
-from swarmnet.cli.output.output import Document
+from swarmnet.cli.output.formatting import print_line
+from swarmnet.cli.output.printing import Document
+from swarmnet.cli.output.progress import RETRY_DELAYS_S
 from swarmnet.cli.parsing.filters import Filter, Matcher
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, OutcomeUnknown, SwarmnetError, Unavailable
 from swarmnet.core.text.plain import plain
 
@@ -30,7 +30,7 @@ _TYPES: Final = {
 }
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option(
     "--since",
     metavar="TIME",
@@ -68,7 +68,7 @@ def events(
     for event in chain(stored, _stream_events(session.manager, request)):
         for document in documents(event):
             if wanted(document):
-                write(show(document))
+                print_line(show(document))
 
 
 def _is_future(until: str, now: float) -> bool:

@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Final, TextIO
 
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
-from swarmnet.cli.commands.service.logs import readable
+from swarmnet.cli.commands.service.logs import sanitize_line
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
@@ -33,7 +33,7 @@ _INCOMPLETE: Final = re.compile(
 """Matches an incomplete UTF-8 character, colour sequence or CR LF at the end of a chunk."""
 
 
-def talk(manager: Manager, spec: ExecSpec) -> int:
+def run_session(manager: Manager, spec: ExecSpec) -> int:
     """Run the command in its task, relay its input and output, and return its exit status."""
     if spec.tty and (size := _size()) is not None:
         spec.size.CopyFrom(size)
@@ -186,7 +186,7 @@ def _output_writer(stream: TextIO, *, raw: bool) -> Callable[[bytes], None]:
         whole, held = held + data, b""
         if data and (incomplete := _INCOMPLETE.search(whole)):
             whole, held = whole[: incomplete.start()], incomplete[0]
-        _write(stream, b"\n".join(map(readable, whole.split(b"\n"))))
+        _write(stream, b"\n".join(map(sanitize_line, whole.split(b"\n"))))
 
     return show
 

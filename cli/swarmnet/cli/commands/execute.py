@@ -10,7 +10,7 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1.execution_pb2 import ExecSpec
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import (
     env_file_option,
@@ -18,11 +18,11 @@ from swarmnet.cli.parsing.arguments import (
     read_environment,
     without_dashes,
 )
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, NotAManager, NotSupportedHere, SwarmnetError
 
 
-@click.command("exec", cls=Verb, context_settings={"allow_interspersed_args": False})
+@click.command("exec", cls=DockerCommand, context_settings={"allow_interspersed_args": False})
 @click.option("-i", "--interactive", is_flag=True, help="Keep standard input open.")
 @click.option("-t", "--tty", is_flag=True, help="Allocate a pseudo-TTY.")
 @click.option("-d", "--detach", is_flag=True, help="Run the command in the background.")
@@ -77,10 +77,10 @@ def execute(session: Session, *, interactive: bool, tty: bool, detach: bool, env
         workdir=workdir,
         detach=detach,
     )
-    from swarmnet.cli.commands.exec_session import talk
+    from swarmnet.cli.commands.exec_session import run_session
 
     try:
-        status = talk(session.manager, spec)
+        status = run_session(session.manager, spec)
     except (NotAManager, NotSupportedHere) as error:
         status = _exec_legacy(session, spec, error)
     sys.exit(status)
@@ -104,12 +104,12 @@ def _exec_legacy(session: Session, spec: ExecSpec, refusal: SwarmnetError) -> in
         stream.buffer.write(_for_terminal(data) if stream.isatty() else data)
         stream.flush()
     if done.truncated:
-        say("Warning: the output was truncated", err=True)
+        echo("Warning: the output was truncated", err=True)
     return done.exit_code
 
 
 def _for_terminal(data: bytes) -> bytes:
     """Escape control characters other than colours, as `service logs` does."""
-    from swarmnet.cli.commands.service.logs import readable
+    from swarmnet.cli.commands.service.logs import sanitize_line
 
-    return b"\n".join(map(readable, data.split(b"\n")))
+    return b"\n".join(map(sanitize_line, data.split(b"\n")))

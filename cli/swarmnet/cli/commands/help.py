@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from swarmnet.cli.output.output import say
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.output.printing import echo
+from swarmnet.cli.parsing.groups import DockerCommand
 
 
 def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
@@ -17,7 +17,7 @@ def _complete(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[s
     return [name for name in commands if name.startswith(incomplete)]
 
 
-@click.command("help", cls=Verb)
+@click.command("help", cls=DockerCommand)
 @click.argument("path", nargs=-1, metavar="[COMMAND]...", shell_complete=_complete)
 @click.pass_context
 def help_(ctx: click.Context, path: tuple[str, ...]) -> None:
@@ -27,7 +27,7 @@ def help_(ctx: click.Context, path: tuple[str, ...]) -> None:
     Example:
       swarmnet help service create
     """
-    say(_context(ctx.find_root(), path).get_help())
+    echo(_context(ctx.find_root(), path).get_help())
 
 
 def _context(context: click.Context, path: tuple[str, ...]) -> click.Context:

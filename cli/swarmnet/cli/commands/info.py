@@ -10,16 +10,16 @@ from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.cli.connection.daemons import Kind, find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import quorum
-from swarmnet.cli.output.formatting import write
-from swarmnet.cli.output.output import first_few, print_pairs
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.output.formatting import print_line
+from swarmnet.cli.output.printing import first_few, print_pairs
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.compat.version import format_version
 from swarmnet.core.errors import SwarmnetError, Unavailable
 
 _ROLES: Final = {types_pb2.ROLE_MANAGER: "manager", types_pb2.ROLE_WORKER: "worker"}
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("--manager", "kind", flag_value="manager", help="Select the manager if both daemons run.")
 @click.option("--worker", "kind", flag_value="worker", help="Select the worker if both daemons run.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; only set the exit status.")
@@ -45,7 +45,7 @@ def info(session: Session, *, kind: Kind | None, quiet: bool, format_: str) -> N
     if format_:
         from swarmnet.cli.output.template import parse
 
-        write(parse("{{json .}}" if format_ == "json" else format_).render(_document(local_info)))
+        print_line(parse("{{json .}}" if format_ == "json" else format_).render(_document(local_info)))
     elif not quiet:
         print_pairs([*_summary(local_info), *_manager_problems(session, local_info)])
     if local_info.state == "error":
@@ -75,7 +75,7 @@ def _manager_problems(session: Session, info: local_pb2.LocalInfo) -> list[tuple
     from swarmnet.cli.connection.endpoint import parse_endpoints
     from swarmnet.cli.connection.manager import Manager
 
-    manager = Manager(parse_endpoints(session.own_manager))
+    manager = Manager(parse_endpoints(session.local_manager))
     try:
         finding = quorum.managers(manager.GetRaftStatus(control_pb2.GetRaftStatusRequest()))
     except SwarmnetError as error:

@@ -11,13 +11,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.logs import Printer, log_options, print_logs
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import NotFound, NotSupportedHere
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.plain import plain
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("refs", nargs=-1, metavar="[SERVICE|TASK]...", shell_complete=names.services)
 @log_options
 @click.option("--no-log-prefix", is_flag=True, help="Do not prefix lines with the task name.")

@@ -12,9 +12,9 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.node import role_word
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import Listing, Row, list_options
+from swarmnet.cli.output.printing import Listing, Row, list_options
 from swarmnet.cli.parsing.filters import Filter, Matcher
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.text.timestamps import seconds
 
 MEMBERS: Final = Listing(
@@ -39,7 +39,7 @@ FILTERS: Final[Mapping[str, Matcher[Row]]] = {
 }
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @list_options("name, id, role, status")
 @click.pass_obj
 def members(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:

@@ -12,24 +12,24 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
-from swarmnet.cli.output.output import (
+from swarmnet.cli.output.printing import (
     Listing,
     Row,
     act_on_each,
     check_pretty,
-    fail_with,
-    gather,
+    collect_results,
+    echo,
+    exit_on_errors,
     inspect_each,
     labels_text,
     list_options,
-    ordered,
     print_pairs,
-    say,
+    sorted_map,
 )
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import NotFound
 
 NODES: Final = Listing(
@@ -94,7 +94,7 @@ def _state_name(node: types.Node) -> str:
     return types.NodeState.Name(node.state).removeprefix("NODE_STATE_").lower()
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def node() -> None:
     """Manage swarm nodes."""
 
@@ -152,16 +152,16 @@ def ps(session: Session, *, nodes: tuple[str, ...], format_: str, quiet: bool, f
     Example:
       swarmnet node ps w1
     """
-    from swarmnet.cli.commands.service.show import print_tasks, rows_of
+    from swarmnet.cli.commands.service.show import fetch_task_rows, print_tasks
     from swarmnet.cli.commands.service.view import TASK_FILTERS
 
     matches = Filter(filters, TASK_FILTERS)
-    ids, errors = gather(nodes or ("self",), lambda ref: _find(session, ref).node.meta.id)
+    ids, errors = collect_results(nodes or ("self",), lambda ref: _find(session, ref).node.meta.id)
     if ids:
         request = control_pb2.ListTasksRequest(nodes=ids)
-        rows = filter(matches, rows_of(session, [session.manager.ListTasks(request)]))
+        rows = filter(matches, fetch_task_rows(session, [session.manager.ListTasks(request)]))
         print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)
-    fail_with(errors)
+    exit_on_errors(errors)
 
 
 @node.command()
@@ -181,11 +181,11 @@ def inspect(session: Session, nodes: tuple[str, ...], pretty: bool, format_: str
     if not check_pretty(pretty, format_):
         inspect_each(nodes, lambda ref: document(_find(session, ref)), format_)
         return
-    found, errors = gather(nodes, lambda ref: _find(session, ref))
+    found, errors = collect_results(nodes, lambda ref: _find(session, ref))
     for view in found:
         print_pairs(_summary(view))
-        say()
-    fail_with(errors)
+        echo()
+    exit_on_errors(errors)
 
 
 @node.command()
@@ -242,7 +242,7 @@ def update(
         accept_certificate=accept_certificate,
     )
     session.manager.UpdateNode(request)
-    say(node_ref)
+    echo(node_ref)
 
 
 @node.command()
@@ -349,7 +349,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
         "CreatedAt": rfc3339(node.meta.created_at),
         "UpdatedAt": rfc3339(node.meta.updated_at),
         "Spec": {
-            "Labels": ordered(node.labels),
+            "Labels": sorted_map(node.labels),
             "Role": _desired_role_name(node),
             "Availability": _availability_name(node),
         },
@@ -362,7 +362,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
                 resource.kind: list(resource.names) or resource.count
                 for resource in capabilities.generic_resources
             },
-            "EngineLabels": ordered(capabilities.engine_labels),
+            "EngineLabels": sorted_map(capabilities.engine_labels),
             "ESP": capabilities.esp,
             "ESPReason": capabilities.esp_reason,
             "Index": node.index,
@@ -377,7 +377,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
         },
         "Status": {
             "State": _state_name(node),
-            "Message": remark(node),
+            "Message": status_message(node),
             "Addr": node.address,
             "DataPathAddr": node.data_path_address,
             "Fenced": node.fenced,
@@ -394,7 +394,7 @@ def document(view: control_pb2.NodeView) -> Mapping[str, Any]:
     return shown
 
 
-def remark(node: types.Node) -> str:
+def status_message(node: types.Node) -> str:
     """Return the node's status message, or an empty string if it has no problem."""
     return node.message or node.capabilities.unreachable or (_NAME_TAKEN if node.name_taken else "")
 
@@ -415,7 +415,7 @@ def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
     node, capabilities = view.node, view.node.capabilities
     status = {
         "State": _state_name(node).capitalize(),
-        "Message": remark(node),
+        "Message": status_message(node),
         "Availability": _availability_name(node).capitalize(),
         "Address": node.address,
     }
@@ -424,7 +424,7 @@ def _summary(view: control_pb2.NodeView) -> list[tuple[str, object]]:
         ("Hostname", node.hostname),
         ("Role", _role_summary(node)),
         ("Joined at", rfc3339(node.meta.created_at)),
-        ("Labels", ordered(node.labels)),
+        ("Labels", sorted_map(node.labels)),
         ("Status", status),
     ]
     if view.manager_status:

@@ -7,14 +7,14 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.show import print_tasks
-from swarmnet.cli.commands.service.view import EARLIER, TASK_FILTERS, task_rows
+from swarmnet.cli.commands.service.view import HISTORY_PREFIX, TASK_FILTERS, task_rows
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import list_options
+from swarmnet.cli.output.printing import list_options
 from swarmnet.cli.parsing.filters import Filter
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("-a", "--all", "everything", is_flag=True, help="Also show tasks that have stopped.")
 @list_options("name, id, node, desired-state")
 @click.pass_obj
@@ -35,7 +35,7 @@ def ps(session: Session, *, everything: bool, format_: str, quiet: bool, filters
         if not task.spec.mesh and (everything or task.state <= types.TASK_STATE_RUNNING)
     ]
     rows = [
-        {**row, "Name": row["Name"].removeprefix(EARLIER)}
+        {**row, "Name": row["Name"].removeprefix(HISTORY_PREFIX)}
         for row in task_rows(tasks, {view.node.meta.id: view.node.hostname for view in nodes}, answer.hints)
     ]
     rows.sort(key=lambda row: (not row["Node"], row["Node"]))

@@ -8,10 +8,10 @@ import click
 
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.formatting import write
-from swarmnet.cli.output.output import Listing, Row, print_pairs, say
+from swarmnet.cli.output.formatting import print_line
+from swarmnet.cli.output.printing import Listing, Row, echo, print_pairs
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 
 UNKNOWN: Final = "-"
 MEMBERS: Final = Listing(
@@ -30,7 +30,7 @@ MEMBERS: Final = Listing(
 )
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def raft() -> None:
     """Inspect Raft and transfer leadership."""
 
@@ -57,10 +57,10 @@ def status(session: Session, format_: str) -> None:
         from swarmnet.cli.output.template import parse
 
         template = "{{json .}}" if format_ == "json" else format_
-        write(parse(template).render(shown))
+        print_line(parse(template).render(shown))
         return
     print_pairs(_summary(shown))
-    say()
+    echo()
     MEMBERS.print([_row(each) for each in shown["Managers"]])
 
 
@@ -78,7 +78,7 @@ def transfer_leader(session: Session, node: str) -> None:
     """
     request = control_pb2.TransferLeadershipRequest(ref=node)
     answer = session.manager.TransferLeadership(request)
-    say(f"Leader: {answer.leader_id}")
+    echo(f"Leader: {answer.leader_id}")
 
 
 def document(status: control_pb2.RaftStatus) -> dict[str, Any]:

@@ -11,10 +11,10 @@ from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.cli.commands.service.options import apply_collections, apply_settings, run_options
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, read_environment, without_dashes
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Internal, InvalidArgument, Unavailable
 
 
@@ -27,7 +27,7 @@ def _single_network(_: click.Context, __: click.Parameter, networks: tuple[str, 
     return networks[0]
 
 
-@click.command(cls=Verb, context_settings={"allow_interspersed_args": False})
+@click.command(cls=DockerCommand, context_settings={"allow_interspersed_args": False})
 @click.option("--network", "--net", required=True, multiple=True, callback=_single_network, metavar="NETWORK",
               shell_complete=names.networks, help="Network to connect to.")  # fmt: skip
 @click.option("--name", default="", metavar="NAME", help="DNS name for others on the network.")
@@ -66,7 +66,7 @@ def run(
         sys.stdout.buffer.write(event.output)
         sys.stdout.buffer.flush()
         if event.message:
-            say(event.message if event.ended else f"Waiting: {event.message}", err=True)
+            echo(event.message if event.ended else f"Waiting: {event.message}", err=True)
         if event.ended:
             sys.exit(event.exit_code or (1 if event.message else 0))
 

@@ -12,11 +12,11 @@ import click
 
 from swarmnet.api.v1 import control_pb2, usage_pb2
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.doctor.findings import DEGRADED
-from swarmnet.cli.output.follow import Screen
-from swarmnet.cli.output.output import Listing, Row, say
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED
+from swarmnet.cli.output.printing import Listing, Row, echo
+from swarmnet.cli.output.progress import Screen
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.cli.parsing.values import size_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.text.timestamps import seconds
@@ -42,7 +42,7 @@ _OPTIONAL_COLUMNS: Final = ("ID", "MemPerc", "Node")
 _SHORTEST_NAME: Final = 8
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("tasks", nargs=-1, metavar="[TASK|SERVICE...]", shell_complete=names.services)
 @click.option("--no-stream", is_flag=True, help="Print one sample and exit.")
 @click.option("--no-trunc", is_flag=True, help="Do not truncate output.")
@@ -73,9 +73,9 @@ def stats(session: Session, tasks: Sequence[str], *, no_stream: bool, no_trunc: 
     USAGES.print(rows, format_=format_)
     errors = {each.name: each.error for each in now.values() if each.error}
     for name, error in errors.items():
-        say(f"No statistics for {name}: {error}", err=True)
+        echo(f"No statistics for {name}: {error}", err=True)
     if errors:
-        raise SystemExit(DEGRADED)
+        raise SystemExit(EXIT_DEGRADED)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,12 +7,12 @@ import click
 from swarmnet.api.v1.local_pb2 import GetInfoRequest
 from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.formatting import write
-from swarmnet.cli.output.output import print_pairs
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.output.formatting import print_line
+from swarmnet.cli.output.printing import print_pairs
+from swarmnet.cli.parsing.groups import DockerCommand
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option(
     "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."
 )
@@ -42,9 +42,9 @@ def version(session: Session, *, format_: str) -> None:
         components = [{"Name": name, "Version": release} for name, release in daemons.items()]
         server = {"Version": next(iter(daemons.values()), ""), "Components": components}
         document = {"Client": {"Version": own, "Context": session.context}, "Server": server}
-        write(parse("{{json .}}" if format_ == "json" else format_).render(document))
+        print_line(parse("{{json .}}" if format_ == "json" else format_).render(document))
     else:
         client = {"Version": own, **({"Context": session.context} if session.context else {})}
         print_pairs([("Client", client), *([("Server", daemons)] if daemons else [])])
-    if not daemons and session.asks_own_host:
+    if not daemons and session.uses_local_daemon:
         find_daemon(session.run_dir)  # raises an error that explains why none is reachable

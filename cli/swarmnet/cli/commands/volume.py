@@ -10,19 +10,19 @@ import click
 
 from swarmnet.api.v1 import control_pb2, volumes_pb2
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import (
+from swarmnet.cli.output.printing import (
     Listing,
     act_on_each,
+    echo,
     inspect_each,
     labels_text,
     list_options,
-    ordered,
-    say,
+    sorted_map,
 )
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.booleans import parse_boolean
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 
 VOLUMES: Final = Listing(
     {
@@ -52,7 +52,7 @@ def _driver(volume: volumes_pb2.Volume) -> str:
     return volume.driver or "local"
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def volume() -> None:
     """Manage volumes, which `--mount type=volume` creates on nodes."""
 
@@ -71,7 +71,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     matches = Filter(filters, _FILTERS)
     answer = session.manager.ListVolumes(control_pb2.ListVolumesRequest())
     for warning in answer.warnings:
-        say(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     rows = [
         {
             "Driver": _driver(volume),
@@ -109,7 +109,7 @@ def inspect_one(session: Session, name: str, node: str = "") -> Mapping[str, Any
     return {
         "Name": volume.name,
         "Driver": _driver(volume),
-        "Labels": ordered(volume.labels),
+        "Labels": sorted_map(volume.labels),
         "Scope": "local",
         "Node": {"ID": volume.node_id, "Hostname": volume.hostname},
         "Executor": volume.executor,

@@ -60,7 +60,7 @@ class Unary(Protocol[_Request_contra, _Response_co]):
     def __call__(self, request: _Request_contra, /, timeout: float | None = None) -> _Response_co: ...
 
 
-def refusal(endpoint: Endpoint) -> str:
+def connect_error(endpoint: Endpoint) -> str:
     """Try to connect to the endpoint. Return the error text, or an empty string on success."""
     try:
         if endpoint.path:
@@ -144,9 +144,9 @@ def to_error(error: grpc.RpcError, endpoint: Endpoint, credentials: Credentials 
 def _connection_error(endpoint: Endpoint, credentials: Credentials | None, details: str) -> Unavailable:
     if credentials is None:
         return Unavailable(f"The connection to {endpoint} was lost: {details}", hint="Try again.")
-    from swarmnet.cli.connection.credentials import complaint
+    from swarmnet.cli.connection.credentials import diagnose_credentials
 
-    why = complaint(credentials)
+    why = diagnose_credentials(credentials)
     if not why and "handshake failed" in details.lower():
         why = (
             f"it is not a manager of the swarm in {credentials.root}, or the root certificate has been "

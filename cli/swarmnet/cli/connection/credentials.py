@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from swarmnet.cli.connection.contexts import write_private
 from swarmnet.cli.connection.endpoint import Credentials, credentials_in
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.identity.certificates import is_anchored
 from swarmnet.core.secret import SecretBytes
@@ -62,7 +62,7 @@ def renew(certify: Callable[[str], IssueCertificateResponse], credentials: Crede
             write_private(credentials.certificate, answer.certificate_pem.encode())
     except (OSError, ValueError, TypeError, SwarmnetError) as error:
         why = error.message if isinstance(error, SwarmnetError) else str(error)
-        say(
+        echo(
             f"Warning: cannot renew {credentials.certificate}: {why}\n"
             "Run `swarmnet swarm credentials DIR` on a manager to create new credentials.",
             err=True,
@@ -82,7 +82,7 @@ def _locked(file: str) -> Iterator[bool]:
         os.close(descriptor)
 
 
-def complaint(credentials: Credentials) -> str:
+def diagnose_credentials(credentials: Credentials) -> str:
     """Return why a manager would reject these credentials, or an empty string if they look valid."""
     try:
         certificate = x509.load_pem_x509_certificate(Path(credentials.certificate).read_bytes())
@@ -103,7 +103,7 @@ def complaint(credentials: Credentials) -> str:
     return ""
 
 
-def reads_only(certificate_pem: str) -> bool:
+def is_read_only(certificate_pem: str) -> bool:
     """Report whether a client certificate grants only read access."""
     certificate = x509.load_pem_x509_certificate(certificate_pem.encode())
     units = certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)

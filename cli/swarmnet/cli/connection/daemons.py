@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, cast
 
-from swarmnet.cli.connection.channels import Unary, invoke, open_channel, refusal, to_error, unreachable
+from swarmnet.cli.connection.channels import Unary, connect_error, invoke, open_channel, to_error, unreachable
 from swarmnet.cli.connection.endpoint import Endpoint
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
@@ -42,10 +42,12 @@ class Daemon:
                     f"Interrupted: swarmnet-{self.kind} may still complete the request. Check `swarmnet "
                     "info`."
                 )
-                say(f"\n{message}", err=True, nl=False)  # click ends the line
+                echo(f"\n{message}", err=True, nl=False)  # click ends the line
                 raise
 
-    def ask(self, rpc: Callable[[EndpointsStub], Unary[RequestT, ResponseT]], request: RequestT) -> ResponseT:
+    def call_endpoints(
+        self, rpc: Callable[[EndpointsStub], Unary[RequestT, ResponseT]], request: RequestT
+    ) -> ResponseT:
         """Call a method of the worker's Endpoints service."""
         from swarmnet.api.v1.local_pb2_grpc import EndpointsStub
 
@@ -102,7 +104,7 @@ class Daemon:
 
 def running_daemons(run_dir: str) -> list[Kind]:
     """Return the kinds of daemon that accept connections on this host."""
-    return [kind for kind in KINDS if not refusal(Endpoint(path=f"{run_dir}/{kind}.sock"))]
+    return [kind for kind in KINDS if not connect_error(Endpoint(path=f"{run_dir}/{kind}.sock"))]
 
 
 def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
@@ -111,7 +113,7 @@ def find_daemon(run_dir: str, wanted: Kind | None = None) -> Daemon:
     Raise Unavailable if none is running, or InvalidArgument if both are and `wanted` is None.
     """
     endpoints = {kind: Endpoint(path=f"{run_dir}/{kind}.sock") for kind in KINDS if wanted in {None, kind}}
-    refusals = {kind: refusal(endpoint) for kind, endpoint in endpoints.items()}
+    refusals = {kind: connect_error(endpoint) for kind, endpoint in endpoints.items()}
     running = [kind for kind, why in refusals.items() if not why]
     if len(running) == 1:
         return Daemon(running[0], endpoints[running[0]])

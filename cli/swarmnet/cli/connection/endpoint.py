@@ -26,7 +26,7 @@ def credentials_in(folder: str) -> Credentials:
     return Credentials(f"{folder}/ca.pem", f"{folder}/cert.pem", f"{folder}/key.pem")
 
 
-def trusts_several(credentials: Credentials) -> bool:
+def has_multiple_roots(credentials: Credentials) -> bool:
     """Report whether the root certificate file contains more than one certificate."""
     return read_pem(credentials.root).count(b"-----BEGIN CERTIFICATE-----") > 1
 

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from swarmnet.cli.connection.channels import (
     NOT_A_MANAGER,
+    connect_error,
     invoke,
     open_channel,
-    refusal,
     to_error,
     unreachable,
 )
-from swarmnet.cli.connection.endpoint import Credentials, Endpoint, trusts_several
-from swarmnet.cli.output.output import say
+from swarmnet.cli.connection.endpoint import Credentials, Endpoint, has_multiple_roots
+from swarmnet.cli.output.printing import echo
 from swarmnet.client.blocking import BlockingClient
 from swarmnet.client.control import A, Control, Dialogue, Q, Rpc, Stream
 from swarmnet.client.tries import PASSING, UNDONE, Tries
@@ -73,7 +73,7 @@ class _Dial:
     def _select_endpoint(self) -> None:
         """Move a reachable endpoint to the front of the list. Raise an error if there is none."""
         if len(self.endpoints) == 1:
-            if not (why := refusal(self.endpoints[0])):
+            if not (why := connect_error(self.endpoints[0])):
                 return
         else:
             from swarmnet.client.nearest import first_in_reach
@@ -83,7 +83,7 @@ class _Dial:
                 position = [str(each) for each in self.endpoints].index(address)
                 self.endpoints = self.endpoints[position:] + self.endpoints[:position]
                 return
-        if self._worker_socket and not refusal(Endpoint(path=self._worker_socket)):
+        if self._worker_socket and not connect_error(Endpoint(path=self._worker_socket)):
             if self._switch_to_cluster_store():
                 return
             raise NotAManager(NOT_A_MANAGER)
@@ -95,7 +95,7 @@ class _Dial:
         from swarmnet.cli.connection.daemons import Daemon
 
         worker, self._worker_socket = Endpoint(path=self._worker_socket), ""
-        if not worker.path or refusal(worker):
+        if not worker.path or connect_error(worker):
             return False
         try:
             info = Daemon("worker", worker).call(lambda local: local.GetInfo, GetInfoRequest())
@@ -125,7 +125,7 @@ class Manager(Control):
             answer = self._client.invoke(rpc, request, timeout_s)
         except KeyboardInterrupt:
             if not rpc.reads:
-                say(f"\n{INTERRUPTED}", err=True, nl=False)  # click ends the line
+                echo(f"\n{INTERRUPTED}", err=True, nl=False)  # click ends the line
             raise
         self._answered = True
         return answer
@@ -154,7 +154,7 @@ class Manager(Control):
         credentials = self._credentials
         if credentials is None or not self._answered:
             return None
-        return credentials if self._client.should_renew or trusts_several(credentials) else None
+        return credentials if self._client.should_renew or has_multiple_roots(credentials) else None
 
     def changes(self, kinds: Sequence[control_pb2.ObjectKind.ValueType]) -> Generator[control_pb2.WatchEvent]:
         """Start a watch and return its events. The stream raises Unavailable when the connection is lost."""

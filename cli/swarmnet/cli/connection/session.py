@@ -43,15 +43,15 @@ class Session:
         return Contexts(os.path.expanduser(CREDENTIALS_DIR))
 
     @property
-    def own_manager(self) -> str:
+    def local_manager(self) -> str:
         """The address of this host's manager."""
         return f"unix://{self.run_dir}/manager.sock"
 
     @property
-    def own_run_dir(self) -> str:
+    def local_run_dir(self) -> str:
         """The local run directory if commands go to this host's manager, or else an empty string."""
         endpoints, _ = self._resolve()
-        return self.run_dir if str(endpoints[0]) == self.own_manager else ""
+        return self.run_dir if str(endpoints[0]) == self.local_manager else ""
 
     @cached_property
     def context(self) -> str:
@@ -60,7 +60,7 @@ class Session:
             return ""
         return self._context or self._environment.get("SWARMNET_CONTEXT") or self.contexts.current()
 
-    def overriding(self) -> str:
+    def overriding_variable(self) -> str:
         """Return the environment variable that overrides `context use`, or an empty string."""
         return next(
             (each for each in ("SWARMNET_HOST", "SWARMNET_CONTEXT") if self._environment.get(each)), ""
@@ -72,11 +72,11 @@ class Session:
         from swarmnet.cli.connection.manager import Manager
 
         endpoints, credentials = self._resolve()
-        worker_socket = f"{self.run_dir}/worker.sock" if self.asks_own_host else ""
+        worker_socket = f"{self.run_dir}/worker.sock" if self.uses_local_daemon else ""
         return Manager(endpoints, credentials, worker_socket=worker_socket)
 
     @property
-    def asks_own_host(self) -> bool:
+    def uses_local_daemon(self) -> bool:
         """True if no option, variable or context selects a manager, so that the local daemon is used."""
         return not self._host and not self.contexts.get(self.context).host
 
@@ -96,7 +96,7 @@ class Session:
             endpoints = parse_endpoints(self._host)
             return endpoints, None if endpoints[0].path else self._credentials()
         chosen = self.contexts.get(self.context)
-        return parse_endpoints(chosen.host or self.own_manager), chosen.credentials
+        return parse_endpoints(chosen.host or self.local_manager), chosen.credentials
 
     def _credentials(self) -> Credentials | None:
         given = [self._environment.get(name, "") for name in _VARIABLES]

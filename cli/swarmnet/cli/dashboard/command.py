@@ -17,8 +17,8 @@ from swarmnet.cli.dashboard.stream import Stream
 from swarmnet.cli.dashboard.tail import Tail
 from swarmnet.cli.lab.outside import has_own_kernel, is_lab, outside
 from swarmnet.cli.lab.port_forwarding import publish
-from swarmnet.cli.output.output import say
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.output.printing import echo
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.loop import GrpcLoop
 
@@ -26,7 +26,7 @@ PORT: Final = 8377
 _FROM_A_LAB: Final = "Open this address in a browser on the machine that runs the lab."
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("--port", type=click.IntRange(0, 65535), default=PORT, show_default=True, metavar="PORT",
               help="Loopback port to listen on; 0 picks a free one.")  # fmt: skip
 @click.pass_obj
@@ -62,7 +62,7 @@ async def _serve(session: Session, port: int) -> None:
             public_port = publish(server.server_port, port) if has_own_kernel() else server.server_port
             click.echo(f"http://{ADDRESS}:{public_port}/#{token}")
             if is_lab():
-                say(_FROM_A_LAB, err=True)
+                echo(_FROM_A_LAB, err=True)
             try:
                 await reader.run()
             finally:

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.gateway import answer, body_of, filters_of, gateway_of, version_of
+from swarmnet.cli.docker_api.gateway import body_of, filters_of, gateway_of, json_response, version_of
 from swarmnet.core.docker.blobs import TESTS, blob_document, blob_request, config_update, secret_update
 from swarmnet.core.docker.filters import select
 
@@ -38,12 +38,12 @@ async def list_blobs(request: web.Request) -> web.Response:
         blobs += (await swarm.ListSecrets(_LIST_ALL)).secrets
     else:
         blobs += (await swarm.ListConfigs(_LIST_ALL)).configs
-    return answer(select(map(blob_document, blobs), filters, TESTS))
+    return json_response(select(map(blob_document, blobs), filters, TESTS))
 
 
 @ROUTES.get("/{kind:secrets|configs}/{ref}")
 async def get_blob(request: web.Request) -> web.Response:
-    return answer(blob_document(await _find(request)))
+    return json_response(blob_document(await _find(request)))
 
 
 @ROUTES.post("/{kind:secrets|configs}/create")
@@ -53,7 +53,7 @@ async def create_blob(request: web.Request) -> web.Response:
         id_ = (await swarm.CreateSecret(control.CreateSecretRequest(**fields))).id
     else:
         id_ = (await swarm.CreateConfig(control.CreateConfigRequest(**fields))).id
-    return answer({"ID": id_}, 201)
+    return json_response({"ID": id_}, 201)
 
 
 @ROUTES.post("/{kind:secrets|configs}/{ref}/update")

@@ -29,9 +29,9 @@ from swarmnet.core.errors import (
 from swarmnet.core.limits import CLOCK_SKEW_S, MAX_CLIENTS
 from swarmnet.host.cancellation import Cancellable
 
-ASK_AGAIN_S: Final = 5.0
+CACHE_TTL_S: Final = 5.0
 """How long a verdict is cached. A polling client costs the managers one call per interval."""
-KEPT_S: Final = 60.0
+MAX_STALE_S: Final = 60.0
 """How long the last acceptance remains valid while no manager is reachable."""
 _TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 1.0
@@ -73,7 +73,7 @@ class Clients:
             raise _error(verdict.refusal)
 
     @contextmanager
-    def following(self, peer: Peer | None) -> Iterator[None]:
+    def revocable(self, peer: Peer | None) -> Iterator[None]:
         """Run a streaming response, and interrupt it with Unauthenticated if the client is revoked.
 
         Does nothing if `peer` is None, as for clients without a swarm certificate.
@@ -125,17 +125,17 @@ class Clients:
         now, revocations = self._clock(), self._revocations
         try:
             await self._check_at_managers(peer)
-            verdict = _Verdict(None, now, now + ASK_AGAIN_S)
+            verdict = _Verdict(None, now, now + CACHE_TTL_S)
         except Unauthenticated as error:
-            verdict = _Verdict((error.message, error.hint), now, now + ASK_AGAIN_S)
+            verdict = _Verdict((error.message, error.hint), now, now + CACHE_TTL_S)
         except SwarmnetError as error:
             before = self._known.get(peer)
-            if before is None or (before.refusal is None and now >= before.at + KEPT_S):
+            if before is None or (before.refusal is None and now >= before.at + MAX_STALE_S):
                 raise Unavailable(
                     f"cannot check the certificate of client {peer.id} with a manager: {error.message}",
                     hint="Run `swarmnet status` on a manager.",
                 ) from None
-            verdict = replace(before, refresh_at=self._clock() + ASK_AGAIN_S)
+            verdict = replace(before, refresh_at=self._clock() + CACHE_TTL_S)
         # the response may predate a revocation
         if verdict.refusal is None and revocations != self._revocations:
             return await self._refresh(peer)
@@ -170,12 +170,12 @@ def _error(refusal: tuple[str, str]) -> Unauthenticated:
 def client_of(transport: asyncio.BaseTransport | None) -> Peer | None:
     """Return the peer of a connection, or None if it presented no swarm client certificate."""
     certificate = transport.get_extra_info("peercert") if transport is not None else None
-    if transport is None or CLIENT_ROLE not in said_of(certificate, "organizationalUnitName"):
+    if transport is None or CLIENT_ROLE not in subject_values(certificate, "organizationalUnitName"):
         return None
-    return Peer("".join(said_of(certificate, "commonName")), transport.get_extra_info("peercert_der"))
+    return Peer("".join(subject_values(certificate, "commonName")), transport.get_extra_info("peercert_der"))
 
 
-def said_of(certificate: dict[str, Any] | None, what: str) -> list[str]:
+def subject_values(certificate: dict[str, Any] | None, what: str) -> list[str]:
     """Return the values of the field `what` in the certificate's subject."""
     subject = (certificate or {}).get("subject", ())
     return [value for part in subject for name, value in part if name == what]

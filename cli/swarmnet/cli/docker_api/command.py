@@ -14,19 +14,19 @@ import click
 
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, NotSupportedHere
 from swarmnet.host.loop import GrpcLoop
 from swarmnet.host.supervisor import notify
 
 if TYPE_CHECKING:
-    from swarmnet.cli.docker_api.listening import Tls
+    from swarmnet.cli.docker_api.listeners import Tls
 
 _ENGINE: Final = "unix:///run/docker.sock"
 _FILE: Final = click.Path(dir_okay=False)
 
 
-@click.command("docker-api", cls=Verb)
+@click.command("docker-api", cls=DockerCommand)
 @click.option("--listen", multiple=True, metavar="ADDRESS",
               help="Address to listen on: unix:///PATH, or tcp://HOST:2376 with TLS. Repeatable.  "
                    "[default: unix:///run/swarmnet/docker.sock]")  # fmt: skip
@@ -68,12 +68,13 @@ def docker_api(
         raise NotSupportedHere(
             "docker-api needs aiohttp, which is not installed", hint="pip install 'swarmnet[docker-api]'"
         ) from None
-    from swarmnet.cli.docker_api.listening import Tls, handed_over, parse_place
+    from swarmnet.cli.docker_api.listeners import Tls, inherited_sockets, parse_listen_address
 
-    inherited = handed_over()
+    inherited = inherited_sockets()
     named = listen or (f"unix://{session.run_dir}/docker.sock",)
     addresses = [
-        parse_place(each) for each in dict.fromkeys((*named, *(f"unix://{path}" for path in inherited)))
+        parse_listen_address(each)
+        for each in dict.fromkeys((*named, *(f"unix://{path}" for path in inherited)))
     ]
     tls = _tls(Tls(tlscacert, tlscert, tlskey), addresses)
     engine_path = "" if read_only or not engine else _engine(engine, addresses)
@@ -94,9 +95,9 @@ def _tls(files: Tls, endpoints: list[Endpoint]) -> Tls | None:
 
 
 def _engine(address: str, endpoints: list[Endpoint]) -> str:
-    from swarmnet.cli.docker_api.listening import parse_place
+    from swarmnet.cli.docker_api.listeners import parse_listen_address
 
-    path = parse_place(address).path
+    path = parse_listen_address(address).path
     if not path:
         raise InvalidArgument("--engine must be a unix socket on this host", hint=f"For example: {_ENGINE}.")
     if os.path.realpath(path) in {os.path.realpath(each.path) for each in endpoints if each.path}:
@@ -117,7 +118,7 @@ async def _serve(
 ) -> None:
     from swarmnet.cli.docker_api.engine import Engine
     from swarmnet.cli.docker_api.gateway import Gateway
-    from swarmnet.cli.docker_api.listening import ReloadingContext, address_of, listening_at
+    from swarmnet.cli.docker_api.listeners import ReloadingContext, address_of, listening_at
     from swarmnet.cli.docker_api.server import serving
 
     ended = asyncio.Event()
@@ -125,7 +126,7 @@ async def _serve(
     context = ReloadingContext(tls) if tls is not None else None
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(session.client())
-        gateway = Gateway(client, Engine(engine), session.own_run_dir, read_only, session.run_dir)
+        gateway = Gateway(client, Engine(engine), session.local_run_dir, read_only, session.run_dir)
         for address in endpoints:
             listening = inherited.get(address.path) or stack.enter_context(listening_at(address))
             secured = None if address.path else context

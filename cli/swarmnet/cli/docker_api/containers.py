@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.daemons import find_daemon, running_daemons
-from swarmnet.cli.docker_api.gateway import Gateway, answer, body_of, gateway_of
+from swarmnet.cli.docker_api.gateway import Gateway, body_of, gateway_of, json_response
 from swarmnet.core.docker.containers import networks_of, not_for_containers
 from swarmnet.core.docker.engine_attachments import TASK_LABEL, Asked
 from swarmnet.core.errors import FailedPrecondition, NotAManager, NotFound, Unavailable
@@ -66,7 +66,7 @@ async def _create_on(request: web.Request, network: types.Network, asked: Asked)
         return response
     document = json.loads(response.text or "{}")
     warnings = [*(document.get("Warnings") or ()), *asked.warnings()]
-    return answer(document | {"Warnings": warnings}, response.status)
+    return json_response(document | {"Warnings": warnings}, response.status)
 
 
 async def _holder(gateway: Gateway, task_id: str) -> str:

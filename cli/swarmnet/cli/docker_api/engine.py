@@ -38,7 +38,7 @@ class Reply(NamedTuple):
     document: Any
 
 
-class Greeting(NamedTuple):
+class PingResult(NamedTuple):
     """The result of pinging the engine.
 
     `api` is the highest API version that both the engine and swarmnet support. `builder` is "2" if `docker
@@ -55,22 +55,22 @@ class Engine:
     def __init__(self, path: str) -> None:
         self.path = path
 
-    def absent(self) -> Unavailable:
+    def unavailable_error(self) -> Unavailable:
         where = f"none responds at {self.path}" if self.path else "none is configured"
         return Unavailable(
             f"this needs a Docker engine on the host of `swarmnet docker-api`, and {where}",
             hint=_STOPPED if self.path and os.path.exists(self.path) else _WITHOUT,
         )
 
-    async def greeting(self) -> Greeting:
+    async def negotiate(self) -> PingResult:
         """Ping the engine. Return swarmnet's defaults if it does not respond."""
         try:
             async with self._request("GET", "/_ping", timeout=_PING) as found:
                 headers = found.headers
                 version = parse_version(headers.get("Api-Version", ""))
-                return Greeting(common(version), headers.get("Builder-Version", ""))
+                return PingResult(common_version(version), headers.get("Builder-Version", ""))
         except Unavailable:
-            return Greeting(NEWEST)
+            return PingResult(NEWEST)
 
     async def ask(
         self, method: str, path: str, query: Mapping[str, str] | None = None, document: object = None
@@ -114,7 +114,7 @@ class Engine:
     @asynccontextmanager
     async def _request(self, method: str, path: str, **options: Any) -> AsyncIterator[ClientResponse]:
         if not self.path:
-            raise self.absent()
+            raise self.unavailable_error()
         try:
             async with (
                 ClientSession(connector=UnixConnector(self.path)) as session,
@@ -122,18 +122,18 @@ class Engine:
             ):
                 yield response
         except (ClientError, TimeoutError, OSError):
-            raise self.absent() from None
+            raise self.unavailable_error() from None
 
     async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Open a raw connection to the engine. Raise Unavailable if that fails."""
         if not self.path:
-            raise self.absent()
+            raise self.unavailable_error()
         try:
             return await asyncio.open_unix_connection(self.path)
         except OSError:
-            raise self.absent() from None
+            raise self.unavailable_error() from None
 
 
-def common(engine: Version | None) -> Version:
+def common_version(engine: Version | None) -> Version:
     """Return the highest API version that both sides support, since requests are forwarded unchanged."""
     return min(NEWEST, engine) if engine is not None else NEWEST

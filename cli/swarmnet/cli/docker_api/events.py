@@ -10,7 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.docker_api.gateway import filters_of, following, gateway_of
+from swarmnet.cli.docker_api.gateway import filters_of, gateway_of, revocable_stream
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.streams import EVENT_TESTS, event_documents, parse_moment, removal_document
 from swarmnet.core.errors import SwarmnetError, Unauthenticated
@@ -44,7 +44,7 @@ async def show_events(request: web.Request) -> web.StreamResponse:
 
     senders = [asyncio.create_task(send_swarm_events()), asyncio.create_task(send_engine_events())]
     try:
-        with following(request):
+        with revocable_stream(request):
             await _wait_for_senders(senders)
     except Unauthenticated as error:
         await response.write(json.dumps(removal_document(str(error), time.time_ns())).encode() + b"\n")

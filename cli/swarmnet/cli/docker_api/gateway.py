@@ -47,19 +47,19 @@ def gateway_of(request: web.Request) -> Gateway:
     return request.app[GATEWAY]
 
 
-def following(request: web.Request) -> AbstractContextManager[None]:
+def revocable_stream(request: web.Request) -> AbstractContextManager[None]:
     """Return a context for a streaming response that raises Unauthenticated if the client is revoked."""
-    return request.app[CLIENTS].following(client_of(request.transport))
+    return request.app[CLIENTS].revocable(client_of(request.transport))
 
 
-def answer(body: object, status: int = 200) -> web.Response:
+def json_response(body: object, status: int = 200) -> web.Response:
     """Return a JSON response. The content type has no charset, or Go's client would not parse errors."""
     headers = {"Content-Type": "application/json"}
     return web.Response(body=json.dumps(body).encode() + b"\n", status=status, headers=headers)
 
 
-def refusal(status: int, message: str) -> web.Response:
-    return answer({"message": message}, status)
+def error_response(status: int, message: str) -> web.Response:
+    return json_response({"message": message}, status)
 
 
 async def body_of(request: web.Request) -> object:

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.gateway import Gateway, answer, body_of, filters_of, gateway_of
+from swarmnet.cli.docker_api.gateway import Gateway, body_of, filters_of, gateway_of, json_response
 from swarmnet.core.docker.containers import not_for_containers
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.networks import (
@@ -45,8 +45,8 @@ async def list_networks(request: web.Request) -> web.Response:
     except (NotAManager, Unavailable):
         if not local:
             raise
-        return answer(local)
-    return answer(select(map(network_document, networks), filters, TESTS, CHOICES) + local)
+        return json_response(local)
+    return json_response(select(map(network_document, networks), filters, TESTS, CHOICES) + local)
 
 
 async def _local(gateway: Gateway, request: web.Request) -> list[Document]:
@@ -68,8 +68,8 @@ async def get_network(request: web.Request) -> web.Response:
     if network is None:
         return await _relay(request, ref)
     if for_service:
-        return answer(network_document(network))
-    return answer(network_document(network, await _endpoints(gateway, network.meta.id)))
+        return json_response(network_document(network))
+    return json_response(network_document(network, await _endpoints(gateway, network.meta.id)))
 
 
 async def _find(gateway: Gateway, ref: str) -> types.Network | None:
@@ -111,7 +111,7 @@ async def create_network(request: web.Request) -> web.Response:
     if is_local(body):
         return await gateway.engine.relay(request)
     created = await gateway.swarm.CreateNetwork(network_request(body))
-    return answer({"Id": created.id, "Warning": ""}, 201)
+    return json_response({"Id": created.id, "Warning": ""}, 201)
 
 
 @ROUTES.delete("/networks/{ref}")
@@ -155,14 +155,14 @@ async def prune_networks(request: web.Request) -> web.Response:
     except (NotAManager, Unavailable):
         if local is None:
             raise
-        return answer({"NetworksDeleted": local or None})
+        return json_response({"NetworksDeleted": local or None})
     unused = list(filter(wanted, networks))
     ended = await asyncio.gather(*(_prune(gateway, each) for each in unused), return_exceptions=True)
     for error in ended:
         if isinstance(error, BaseException):  # reported after the other removals have finished
             raise error
     gone = [network.name for network, is_gone in zip(unused, ended, strict=True) if is_gone]
-    return answer({"NetworksDeleted": [*gone, *(local or [])] or None})
+    return json_response({"NetworksDeleted": [*gone, *(local or [])] or None})
 
 
 async def _prune_local(gateway: Gateway, request: web.Request) -> list[str] | None:

@@ -11,11 +11,11 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.docker_api.gateway import (
     Gateway,
-    answer,
     body_of,
     filters_of,
     gateway_of,
     is_true,
+    json_response,
     version_of,
 )
 from swarmnet.core.docker.filters import select
@@ -30,7 +30,7 @@ async def list_nodes(request: web.Request) -> web.Response:
     """List nodes with their trusted root, which `docker swarm ca --rotate` polls to detect completion."""
     filters, gateway = filters_of(request), gateway_of(request)
     found, root = await asyncio.gather(gateway.swarm.ListNodes(control.ListNodesRequest()), _root(gateway))
-    return answer(select((node_document(each, root) for each in found.nodes), filters, TESTS, CHOICES))
+    return json_response(select((node_document(each, root) for each in found.nodes), filters, TESTS, CHOICES))
 
 
 async def _root(gateway: Gateway) -> str:
@@ -49,7 +49,7 @@ async def get_node(request: web.Request) -> web.Response:
     swarm = gateway_of(request).swarm
     view = await swarm.GetNode(control.GetRequest(ref=request.match_info["ref"]))
     cluster = await swarm.GetCluster(control.GetClusterRequest())
-    return answer(node_document(view, cluster.cluster.root_certificate_pem))
+    return json_response(node_document(view, cluster.cluster.root_certificate_pem))
 
 
 @ROUTES.post("/nodes/{ref}/update")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from swarmnet.cli.connection.credentials import CLIENT_ROLE
-from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, said_of
+from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, subject_values
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.core.docker.refusals import in_dockers_words, status_of
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
@@ -25,7 +25,7 @@ _TIMEOUT_S: Final = 60.0
 """Maximum time to wait for the request head."""
 
 
-class Doors:
+class Router:
     """A protocol factory that routes incoming connections. `handlers` creates aiohttp's protocol."""
 
     def __init__(self, handlers: Callable[[], asyncio.Protocol], engine: Engine, clients: Clients) -> None:
@@ -53,7 +53,7 @@ class Doors:
 
 
 class _Connection(asyncio.Protocol):
-    def __init__(self, router: Doors) -> None:
+    def __init__(self, router: Router) -> None:
         self._router = router
         self._buffer = b""
         self._client: Peer | None = None
@@ -120,11 +120,11 @@ class _Connection(asyncio.Protocol):
 
 def _is_allowed(certificate: dict[str, Any] | None) -> bool:
     """Report whether the certificate may use this API. Node certificates of the swarm's CA may not."""
-    units = said_of(certificate, "organizationalUnitName")
+    units = subject_values(certificate, "organizationalUnitName")
     return all(unit == CLIENT_ROLE or not unit.startswith(_ROLES) for unit in units)
 
 
-async def _proxy(transport: asyncio.Transport, prefix: bytes, router: Doors) -> None:
+async def _proxy(transport: asyncio.Transport, prefix: bytes, router: Router) -> None:
     loop = asyncio.get_running_loop()
     try:
         from_engine, to_engine = await router.engine.connect()
@@ -140,7 +140,7 @@ async def _proxy(transport: asyncio.Transport, prefix: bytes, router: Doors) -> 
     transport.resume_reading()
     upload, response_prefix = asyncio.create_task(_copy(from_client, to_engine)), bytearray()
     try:
-        with router.clients.following(client_of(transport)):
+        with router.clients.revocable(client_of(transport)):
             await _copy(
                 from_engine, to_client, response_prefix
             )  # the connection ends when the engine's response does

@@ -18,9 +18,9 @@ from aiohttp.typedefs import Handler
 
 from swarmnet.cli.docker_api import blobs, containers, events, networks, nodes, services, swarm, system, tasks
 from swarmnet.cli.docker_api.clients import Clients
-from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, gateway_of, refusal
-from swarmnet.cli.docker_api.router import Doors
-from swarmnet.cli.docker_api.tls import Secured
+from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, error_response, gateway_of
+from swarmnet.cli.docker_api.router import Router
+from swarmnet.cli.docker_api.tls import TlsProtocol
 from swarmnet.core.docker.read_only import forbidden
 from swarmnet.core.docker.refusals import NO_PAGE, NOT_A_MANAGER, in_dockers_words, status_of
 from swarmnet.core.docker.versions import NEWEST, complaint, split_path
@@ -47,8 +47,8 @@ async def serving(
     runner = web.AppRunner(application(gateway, clients), access_log=None, handler_cancellation=True)
     await runner.setup()
     assert runner.server is not None
-    router = Doors(runner.server, gateway.engine, clients)
-    protocol_factory = router if tls is None else partial(Secured, tls, router)
+    router = Router(runner.server, gateway.engine, clients)
+    protocol_factory = router if tls is None else partial(TlsProtocol, tls, router)
     server = await asyncio.get_running_loop().create_server(protocol_factory, sock=listening)
     if tls is not None:
         router.begin(clients.run())
@@ -72,17 +72,17 @@ def _routes() -> Iterator[web.RouteDef]:
 async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     version, _ = split_path(request.path)
     if version is not None and (why := complaint(version, NEWEST)):
-        return refusal(400, why)
+        return error_response(400, why)
     if gateway_of(request).read_only and (why := forbidden(request.method, request.path)):
-        return refusal(403, why)
+        return error_response(403, why)
     try:
         return await handler(request)
     except SwarmnetError as error:
-        return refusal(status_of(error), _error_message(request, error))
+        return error_response(status_of(error), _error_message(request, error))
     except web.HTTPRequestEntityTooLarge:
-        return refusal(413, f"the request is larger than {MAX_MESSAGE_BYTES} bytes")
+        return error_response(413, f"the request is larger than {MAX_MESSAGE_BYTES} bytes")
     except web.HTTPException as error:
-        return refusal(404 if error.status == 405 else error.status, NO_PAGE)
+        return error_response(404 if error.status == 405 else error.status, NO_PAGE)
 
 
 def _error_message(request: web.Request, error: SwarmnetError) -> str:

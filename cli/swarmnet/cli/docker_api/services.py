@@ -10,7 +10,14 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.gateway import answer, body_of, filters_of, gateway_of, is_true, version_of
+from swarmnet.cli.docker_api.gateway import (
+    body_of,
+    filters_of,
+    gateway_of,
+    is_true,
+    json_response,
+    version_of,
+)
 from swarmnet.core.docker.blobs import registry_auth
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.networks import BUILT_IN, not_for_services
@@ -30,13 +37,15 @@ async def list_services(request: web.Request) -> web.Response:
     filters, status = filters_of(request), is_true(request, "status")
     found = (await gateway_of(request).swarm.ListServices(control.ListRequest())).services
     chosen = select((each for each in found if not each.service.spec.mesh), filters, TESTS)
-    return answer([_filtered(request, service_document(each, status=status)) for each in chosen])
+    return json_response([_filtered(request, service_document(each, status=status)) for each in chosen])
 
 
 @ROUTES.get("/services/{ref}")
 async def get_service(request: web.Request) -> web.Response:
     found = await _find(request)
-    return answer(_filtered(request, service_document(found, defaults=is_true(request, "insertDefaults"))))
+    return json_response(
+        _filtered(request, service_document(found, defaults=is_true(request, "insertDefaults")))
+    )
 
 
 async def _find(request: web.Request) -> control.ServiceView:
@@ -59,7 +68,7 @@ async def create_service(request: web.Request) -> web.Response:
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
     warnings = [*map(in_dockers_words, created.warnings), *parsed.warnings]
-    return answer({"ID": created.id} | ({"Warnings": warnings} if warnings else {}), 201)
+    return json_response({"ID": created.id} | ({"Warnings": warnings} if warnings else {}), 201)
 
 
 @ROUTES.post("/services/{ref}/update")
@@ -71,14 +80,14 @@ async def update_service(request: web.Request) -> web.Response:
     swarm, ref, version = gateway_of(request).swarm, request.match_info["ref"], version_of(request, "service")
     if request.query.get("rollback") == "previous":
         await swarm.RollbackService(control.GetRequest(ref=ref, version=version))
-        return answer({"Warnings": None})
+        return json_response({"Warnings": None})
     parsed, auth = service_request(await body_of(request)), _auth(request)
     wanted = control.UpdateServiceRequest(
         ref=ref, spec=parsed.spec, as_given=parsed.as_given, version=version, registry_auth=auth
     )
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
-    return answer({"Warnings": [*map(in_dockers_words, done.warnings), *parsed.warnings] or None})
+    return json_response({"Warnings": [*map(in_dockers_words, done.warnings), *parsed.warnings] or None})
 
 
 @contextmanager

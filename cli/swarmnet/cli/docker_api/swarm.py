@@ -12,7 +12,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
-from swarmnet.cli.docker_api.gateway import answer, body_of, gateway_of, is_true, version_of
+from swarmnet.cli.docker_api.gateway import body_of, gateway_of, is_true, json_response, version_of
 from swarmnet.core.docker.cluster import cluster_document
 from swarmnet.core.docker.reading import Fields
 from swarmnet.core.docker.swarm_requests import (
@@ -35,7 +35,7 @@ async def get_swarm(request: web.Request) -> web.Response:
     cluster = (await swarm.GetCluster(control.GetClusterRequest())).cluster
     tokens = await swarm.GetJoinTokens(control.GetJoinTokensRequest())
     known = {"Worker": tokens.worker, "Manager": tokens.manager}
-    return answer(cluster_document(cluster) | {"JoinTokens": known})
+    return json_response(cluster_document(cluster) | {"JoinTokens": known})
 
 
 @ROUTES.get("/swarm/unlockkey")
@@ -43,8 +43,8 @@ async def get_unlock_key(request: web.Request) -> web.Response:
     """Return the unlock key, which is empty if autolock is off."""
     swarm = gateway_of(request).swarm
     if not (await swarm.GetCluster(control.GetClusterRequest())).cluster.autolock:
-        return answer({"UnlockKey": ""})
-    return answer({"UnlockKey": (await swarm.GetUnlockKey(control.GetUnlockKeyRequest())).unlock_key})
+        return json_response({"UnlockKey": ""})
+    return json_response({"UnlockKey": (await swarm.GetUnlockKey(control.GetUnlockKeyRequest())).unlock_key})
 
 
 @ROUTES.post("/swarm/update")
@@ -69,7 +69,7 @@ async def init_swarm(request: web.Request) -> web.Response:
     body = await body_of(request)
     message = init_request(body, _addresses_of(await _info(request, "manager")))
     response = await _call(request, "manager", lambda daemon: daemon.Init, message)
-    return answer(response.node_id)
+    return json_response(response.node_id)
 
 
 def _addresses_of(daemon: local.LocalInfo) -> Addresses:

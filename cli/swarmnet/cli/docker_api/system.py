@@ -14,7 +14,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.docker_api.engine import Engine
-from swarmnet.cli.docker_api.gateway import Gateway, answer, gateway_of
+from swarmnet.cli.docker_api.gateway import Gateway, gateway_of, json_response
 from swarmnet.core.docker.cluster import (
     engineless_info,
     no_swarm_info,
@@ -34,7 +34,7 @@ _TIMEOUT_S: Final = 3.0
 @ROUTES.get("/_ping")
 async def ping(request: web.Request) -> web.Response:
     """Respond without contacting a manager. Clients ping before every command to get the API version."""
-    api, builder = await gateway_of(request).engine.greeting()
+    api, builder = await gateway_of(request).engine.negotiate()
     headers = {"Api-Version": str(api), "Swarm": "active/manager", **_NO_CACHE}
     if builder:
         headers["Builder-Version"] = builder
@@ -44,8 +44,10 @@ async def ping(request: web.Request) -> web.Response:
 @ROUTES.get("/version")
 async def show_version(request: web.Request) -> web.Response:
     host, engine = os.uname(), gateway_of(request).engine
-    (api, _), engine_version = await engine.greeting(), await _get_from_engine(engine, "/version")
-    return answer(version_document(engine_version, api, host.release, host.machine, version("swarmnet")))
+    (api, _), engine_version = await engine.negotiate(), await _get_from_engine(engine, "/version")
+    return json_response(
+        version_document(engine_version, api, host.release, host.machine, version("swarmnet"))
+    )
 
 
 @ROUTES.get("/info")
@@ -54,7 +56,7 @@ async def info(request: web.Request) -> web.Response:
     engine_info = await _get_from_engine(gateway.engine, "/info") or engineless_info(
         host.nodename, host.release, host.machine, version("swarmnet")
     )
-    return answer(engine_info | {"Swarm": await _swarm(gateway)})
+    return json_response(engine_info | {"Swarm": await _swarm(gateway)})
 
 
 @ROUTES.get("/distribution/{image:host(:latest)?}/json")
@@ -62,7 +64,7 @@ async def find_image(request: web.Request) -> web.Response:
     """Return an empty descriptor for the `host` image, whose digest clients request before creating a
     service.
     """
-    return answer({"Descriptor": {"mediaType": "", "digest": "", "size": 0}, "Platforms": []})
+    return json_response({"Descriptor": {"mediaType": "", "digest": "", "size": 0}, "Platforms": []})
 
 
 async def _get_from_engine(engine: Engine, path: str) -> Document | None:

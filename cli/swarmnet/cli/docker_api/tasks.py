@@ -9,7 +9,14 @@ from aiohttp import web
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.gateway import Gateway, answer, filters_of, following, gateway_of, is_true
+from swarmnet.cli.docker_api.gateway import (
+    Gateway,
+    filters_of,
+    gateway_of,
+    is_true,
+    json_response,
+    revocable_stream,
+)
 from swarmnet.core.docker.filters import select
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
@@ -44,7 +51,7 @@ async def list_tasks(request: web.Request) -> web.Response:
     by_id = {each.service.meta.id: each.service for each in known.services}
     shown = (each for each in listed.tasks if each.service_id in by_id and not each.spec.mesh)
     chosen = select(shown, filters, task_tests(by_id), CHOICES)
-    return answer(await _documents(gateway_of(request), chosen, awaited=_WAITING in filters))
+    return json_response(await _documents(gateway_of(request), chosen, awaited=_WAITING in filters))
 
 
 async def _documents(gateway: Gateway, tasks: list[types.Task], *, awaited: bool = False) -> list[Document]:
@@ -67,7 +74,7 @@ async def _network_names(gateway: Gateway, tasks: list[types.Task]) -> dict[str,
 async def get_task(request: web.Request) -> web.Response:
     gateway = gateway_of(request)
     found = await _find(gateway, request.match_info["ref"])
-    return answer((await _documents(gateway, [found]))[0])
+    return json_response((await _documents(gateway, [found]))[0])
 
 
 async def _find(gateway: Gateway, ref: str) -> types.Task:
@@ -90,7 +97,7 @@ async def show_logs(request: web.Request) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": kind})
     await response.prepare(request)
     try:
-        with following(request):
+        with revocable_stream(request):
             await _write_logs(request, response, logs_request, origins)
     except SwarmnetError as failure:
         await response.write(error_frame(in_dockers_words(str(failure))))

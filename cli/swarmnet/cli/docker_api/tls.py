@@ -16,7 +16,7 @@ _PIECE_BYTES: Final = 1 << 16
 _HANDSHAKE_S: Final = 60.0
 
 
-class Secured(asyncio.Protocol):
+class TlsProtocol(asyncio.Protocol):
     """Terminates TLS on a TCP connection. `make` creates the inner protocol after the handshake."""
 
     def __init__(self, context: Callable[[], SSLContext], make: Callable[[], asyncio.BaseProtocol]) -> None:
@@ -111,7 +111,7 @@ class _PlaintextTransport(asyncio.Transport):
     """
 
     def __init__(
-        self, tls: Secured, raw: asyncio.Transport, protocol: asyncio.BaseProtocol, extra: dict[str, Any]
+        self, tls: TlsProtocol, raw: asyncio.Transport, protocol: asyncio.BaseProtocol, extra: dict[str, Any]
     ) -> None:
         super().__init__()
         self._tls, self._raw, self._protocol, self._peer = tls, raw, protocol, extra

@@ -9,15 +9,15 @@ import click
 from swarmnet.api.v1 import control_pb2
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import host_checks, swarm_health
-from swarmnet.cli.doctor.findings import DEGRADED, Finding, degraded, print_findings
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import FailedPrecondition, SwarmLocked, Unavailable
 
 STATE_DIR = "/var/lib/swarmnet"
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("--host-only", is_flag=True, help="Only check this host, not the swarm.")
 @click.option(
     "--format", "format_", default="", metavar="FORMAT", help="Output format: json, table or a Go template."
@@ -37,8 +37,8 @@ def doctor(session: Session, *, host_only: bool, format_: str) -> None:
     if not host_only:
         findings += _swarm(session)
     print_findings(findings, format_)
-    if degraded(findings):
-        raise SystemExit(DEGRADED)
+    if is_degraded(findings):
+        raise SystemExit(EXIT_DEGRADED)
 
 
 def _swarm(session: Session) -> Iterator[Finding]:

@@ -8,10 +8,10 @@ from typing import Final, Literal, TypeAlias
 
 import click
 
-from swarmnet.cli.output.output import Listing, say
+from swarmnet.cli.output.printing import Listing, echo
 from swarmnet.core.text.plain import plain
 
-DEGRADED: Final = 2
+EXIT_DEGRADED: Final = 2
 """Exit status if there is a warning or problem. Status 1 means that the command itself failed."""
 State: TypeAlias = Literal["ok", "warning", "problem"]
 _COLOURS: Final = {"ok": "green", "hint": "cyan", "warning": "yellow", "problem": "red"}
@@ -47,12 +47,12 @@ class Finding:
         assert self.state == "ok" or self.fix, f"no fix for: {self.message}"
 
 
-def judge(subject: str, message: str, wrong: str, fix: str, state: State = "problem") -> Finding:
+def make_finding(subject: str, message: str, wrong: str, fix: str, state: State = "problem") -> Finding:
     """Return an "ok" finding with `message` if `wrong` is empty, else one with `wrong` and `fix`."""
     return Finding(subject, wrong, state, fix) if wrong else Finding(subject, message)
 
 
-def degraded(findings: Iterable[Finding]) -> bool:
+def is_degraded(findings: Iterable[Finding]) -> bool:
     return any(each.state != "ok" for each in findings)
 
 
@@ -76,4 +76,4 @@ def print_findings(findings: Sequence[Finding], format_: str) -> None:
         state = click.style(f"{finding.label:<7}", fg=_COLOURS[finding.label])
         click.echo(f"{state}  {plain(finding.name):<{widest}}  {plain(finding.message)}")
         if finding.fix:
-            say(f"{'':<{widest + 11}}-> {finding.fix}")
+            echo(f"{'':<{widest + 11}}-> {finding.fix}")

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import local_pb2
-from swarmnet.cli.connection.channels import refusal
+from swarmnet.cli.connection.channels import connect_error
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.doctor import other_firewalls, programs
-from swarmnet.cli.doctor.findings import Finding, State, judge
+from swarmnet.cli.doctor.findings import Finding, State, make_finding
 from swarmnet.cli.doctor.quorum import mebibytes
 from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
@@ -86,7 +86,7 @@ def host_findings(run_dir: str, state_dir: str) -> Iterator[Finding]:
     """Check this host and yield the findings, in the order in which to fix them."""
     running = running_daemons(run_dir)
     names = " and ".join(f"swarmnet-{kind}" for kind in running)
-    yield judge(
+    yield make_finding(
         "daemons",
         f"{names} are running" if len(running) > 1 else f"{names} is running",
         "" if running else "no daemon is running",
@@ -149,7 +149,7 @@ def _capabilities() -> Finding:
     have = int(status.partition("CapEff:")[2].split()[0], 16)
     missing = [name for name, bit in _CAPABILITIES.items() if not have >> bit & 1]
     fix = "Grant them to the container, or to the systemd unit with CapabilityBoundingSet=."
-    return judge(
+    return make_finding(
         "capabilities",
         "all that a worker needs are present",
         f"missing: {', '.join(missing)}" if missing else "",
@@ -160,7 +160,9 @@ def _capabilities() -> Finding:
 def _programs() -> Finding:
     missing = programs.missing()
     wrong = f"not installed: {', '.join(missing)}; the kernel was not checked" if missing else ""
-    return judge("programs", "all that a worker needs are installed", wrong, programs.remedy(missing))
+    return make_finding(
+        "programs", "all that a worker needs are installed", wrong, programs.install_command(missing)
+    )
 
 
 def _firewall(works: Callable[[str], bool]) -> Finding:
@@ -179,7 +181,7 @@ def _firewall(works: Callable[[str], bool]) -> Finding:
             "this kernel does not accept firewall rules",
             "modprobe -a nf_tables ip_tables iptable_filter",
         )
-    return judge(
+    return make_finding(
         "firewall", "the kernel accepts firewall rules", "" if taken else f"{wrong}: no network works", fix
     )
 
@@ -206,10 +208,12 @@ def _kernel(works: Callable[[str], bool]) -> Iterator[Finding]:
         if missing
         else ""
     )
-    yield judge("kernel", "VXLAN, bridges, veth pairs and filters work", wrong, f"modprobe -a {modules}")
+    yield make_finding(
+        "kernel", "VXLAN, bridges, veth pairs and filters work", wrong, f"modprobe -a {modules}"
+    )
     esp = "" if has_esp() else "no AES-256-GCM ESP: tasks of encrypted networks are not placed here"
     fix = "modprobe -a xfrm_user esp4 esp6 gcm seqiv; or run a kernel that has them."
-    yield judge("ESP", "AES-256-GCM ESP works", esp, fix)
+    yield make_finding("ESP", "AES-256-GCM ESP works", esp, fix)
 
 
 def _old_kernel(running: Sequence[str]) -> Iterator[Finding]:
@@ -236,7 +240,7 @@ def _ports(running: Sequence[str]) -> Finding:
         if port.daemon not in running and not _is_free(port)
     ]
     fix = "Find the processes with `ss -lntup`, or choose other ports (see the daemons' --help)."
-    return judge(
+    return make_finding(
         "ports", "none is used by another program", f"in use: {', '.join(taken)}" if taken else "", fix
     )
 
@@ -272,14 +276,14 @@ def _mtu(underlay: tuple[str, int], running: Sequence[str]) -> Finding:
     except FailedPrecondition as error:
         return Finding("MTU", error.message, "problem", error.hint)
     fix = f"ip link set {link} mtu {_ETHERNET_MTU}, if the whole path between the hosts supports it."
-    return judge("MTU", tasks, tasks if mtu < _ETHERNET_MTU else "", fix, "warning")
+    return make_finding("MTU", tasks, tasks if mtu < _ETHERNET_MTU else "", fix, "warning")
 
 
 def _clock() -> Finding:
     synchronized = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _TIME_ERROR
     wrong = "" if synchronized else "not synchronized"
     fix = "Run a time service: apt-get install chrony."
-    return judge("clock", "synchronized", wrong, fix, "warning")
+    return make_finding("clock", "synchronized", wrong, fix, "warning")
 
 
 def _disk(state_dir: str) -> Finding:
@@ -301,12 +305,12 @@ def _disk(state_dir: str) -> Finding:
         return Finding("disk", wrong, "warning", fix)
     message = f"fsync in {folder} takes {took_s * 1000:.1f} ms; {free}"
     fix = "Use a faster disk: managers wait for an fsync on every change."
-    return judge("disk", message, message if took_s > _SLOW_DISK_S else "", fix, "warning")
+    return make_finding("disk", message, message if took_s > _SLOW_DISK_S else "", fix, "warning")
 
 
 def _engine_path() -> str:
     """Return the socket path of a running Docker engine, or an empty string."""
-    return next((path for path in _ENGINES if not refusal(Endpoint(path=path))), "")
+    return next((path for path in _ENGINES if not connect_error(Endpoint(path=path))), "")
 
 
 def _engine() -> Finding:

@@ -15,7 +15,7 @@ def missing(names: Iterable[str] = PACKAGES) -> list[str]:
     return [name for name in names if shutil.which(name) is None]
 
 
-def remedy(names: Iterable[str]) -> str:
+def install_command(names: Iterable[str]) -> str:
     return f"apt-get install {' '.join(dict.fromkeys(PACKAGES.get(name, name) for name in names))}"
 
 
@@ -23,5 +23,5 @@ def require(*names: str) -> None:
     """Raise NotSupportedHere, naming the packages to install, if any of the programs is missing."""
     if lacking := missing(names or PACKAGES):
         raise NotSupportedHere(
-            f"required programs are not installed: {', '.join(lacking)}", hint=remedy(lacking)
+            f"required programs are not installed: {', '.join(lacking)}", hint=install_command(lacking)
         )

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.doctor.findings import Finding, judge
+from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.host.manual import page
 
 PAGE: Final = "operating-managers.md"
@@ -51,7 +51,7 @@ def managers(raft: control.RaftStatus) -> Finding:
     fix = _first_fix(raft, unreachable)
     if any(each.absence == control.RAFT_ABSENCE_SILENT for each in unreachable):
         fix += " If a manager is permanently lost, remove it with `swarmnet node rm --force`."
-    return judge("managers", leads, f"{leads}{why}" if unreachable else "", fix, "warning")
+    return make_finding("managers", leads, f"{leads}{why}" if unreachable else "", fix, "warning")
 
 
 def _removed(raft: control.RaftStatus, by: str) -> Finding:
@@ -99,7 +99,7 @@ def _described(member: control.RaftMemberStatus) -> str:
     return f"{_name(member)} ({why}{where})" if why else _name(member)
 
 
-def doubles(raft: control.RaftStatus) -> Iterator[Finding]:
+def duplicate_managers(raft: control.RaftStatus) -> Iterator[Finding]:
     """Yield a finding if two hosts use the same manager identity."""
     if found := [each for each in raft.members if each.double]:
         message = ", ".join(

@@ -9,16 +9,16 @@ import click
 
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.doctor import swarm_health
-from swarmnet.cli.doctor.findings import DEGRADED, Finding, degraded, print_findings
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED, Finding, is_degraded, print_findings
 from swarmnet.cli.output.durations import now_s, parse_duration_ns
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 
 _POLL_INTERVAL_S: Final = 0.5
 """Polling interval. A watch would not report whether managers are reachable."""
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("--wait", is_flag=True, help="Wait until the swarm is healthy.")
 @click.option(
     "--wait-duration", default="5m", metavar="TIME", show_default=True, help="Maximum time to wait."
@@ -40,12 +40,12 @@ def status(session: Session, *, wait: bool, wait_duration: str, format_: str) ->
     while True:
         try:
             findings: list[Finding] = list(swarm_health.findings(swarm_health.read(session.manager), now_s()))
-            if not degraded(findings) or not wait or time.monotonic() > until:
+            if not is_degraded(findings) or not wait or time.monotonic() > until:
                 break
         except (Unavailable, OutcomeUnknown):
             if not wait or time.monotonic() > until:
                 raise
         time.sleep(_POLL_INTERVAL_S)
     print_findings(findings, format_)
-    if degraded(findings):
-        raise SystemExit(DEGRADED)
+    if is_degraded(findings):
+        raise SystemExit(EXIT_DEGRADED)

@@ -10,9 +10,9 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.doctor import quorum
-from swarmnet.cli.doctor.findings import Finding, judge
+from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.cli.output.durations import human_duration, until
-from swarmnet.cli.output.output import counted, first_few
+from swarmnet.cli.output.printing import first_few, pluralize
 from swarmnet.core.compat.version import describe_node, format_version, nodes_below, supported_version
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.identity.key_exchange import HYBRID, is_post_quantum
@@ -83,7 +83,7 @@ def _node_events(manager: Manager) -> Iterator[types.Event]:
 def findings(swarm: Swarm, now_s: float) -> Iterator[Finding]:
     """Yield the findings of `swarmnet status`. Without a leader, only those about managers are available."""
     yield quorum.managers(swarm.raft)
-    yield from quorum.doubles(swarm.raft)
+    yield from quorum.duplicate_managers(swarm.raft)
     yield from quorum.disks(swarm.raft)
     if swarm.raft.leader_id:
         yield _workers(swarm)
@@ -175,7 +175,9 @@ def _workers(swarm: Swarm) -> Finding:
         return Finding(
             "workers", wrong, "warning", "Run `swarmnet swarm join-token worker` to see how to add one."
         )
-    return judge("workers", count, wrong, _workers_fix(swarm, [e for e in swarm.workers if e not in ready]))
+    return make_finding(
+        "workers", count, wrong, _workers_fix(swarm, [e for e in swarm.workers if e not in ready])
+    )
 
 
 def _workers_fix(swarm: Swarm, not_ready: Sequence[types.Node]) -> str:
@@ -224,7 +226,7 @@ def _kernels(swarm: Swarm) -> Finding:
     ready = [each for each in swarm.workers if each.state == types.NODE_STATE_READY]
     lacking = [each for each in ready if not each.capabilities.esp]
     able = f"{len(ready) - len(lacking)} of {len(ready)} workers can encrypt"
-    count = f"{able}, {counted(encrypted, 'encrypted network')}"
+    count = f"{able}, {pluralize(encrypted, 'encrypted network')}"
     if not lacking or not encrypted:
         return Finding("encryption", count)
     why, _, remedy = lacking[0].capabilities.esp_reason.partition("\n")
@@ -245,20 +247,20 @@ def _keys(swarm: Swarm, now_s: float) -> Finding:
         message = f"{len(rotating)} of {len(swarm.keys)} are being rotated"
         wrong = f"{message}, waiting for {', '.join(late)}" if late else ""
         fix = "Wait, or check `swarmnet key ls`. Nodes that miss the deadline are fenced."
-        return judge("keys", message, wrong, fix, "warning")
+        return make_finding("keys", message, wrong, fix, "warning")
     first = min(timed, key=seconds, default=None)
     next_ = f", next rotation {until(first, now_s)}" if first is not None else ""
-    return Finding("keys", f"{counted(len(swarm.keys), 'scope')}, each with one key{next_}")
+    return Finding("keys", f"{pluralize(len(swarm.keys), 'scope')}, each with one key{next_}")
 
 
 def _services(swarm: Swarm) -> Finding:
     short = [each for each in swarm.services if each.running < each.desired]
     running = sum(each.running for each in swarm.services)
     desired = sum(each.desired for each in swarm.services)
-    count = f"{running} of {desired} tasks of {counted(len(swarm.services), 'service')} are running"
+    count = f"{running} of {desired} tasks of {pluralize(len(swarm.services), 'service')} are running"
     names = ", ".join(f"{each.service.spec.name} {each.running}/{each.desired}" for each in short)
     fix = f"Run `swarmnet service ps {short[0].service.spec.name}` to see why." if short else ""
-    return judge("services", count, f"{count}: {names}" if short else "", fix)
+    return make_finding("services", count, f"{count}: {names}" if short else "", fix)
 
 
 def _unserved_ports(swarm: Swarm) -> Iterator[Finding]:
@@ -287,7 +289,7 @@ def _certificates(swarm: Swarm, now_s: float) -> Finding:
     message = f"none expires within {first}"
     fix = "Renewal is automatic. Check the log of that node's daemon for the cause."
     wrong = f"not renewed in time: {', '.join(late)}; the first expires in {first}" if late else ""
-    return judge("certificates", message, wrong, fix)
+    return make_finding("certificates", message, wrong, fix)
 
 
 def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
@@ -298,7 +300,7 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
         for node in answered
         if abs(seconds(node.clock_ahead)) > CLOCK_SKEW_S
     ]
-    yield judge(
+    yield make_finding(
         "clocks",
         f"{len(answered)} workers' clocks agree with the leader's",
         f"offset from the leader's clock: {', '.join(skewed)}" if skewed else "",
@@ -309,7 +311,7 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
         for node in answered
         if seconds(node.disk_sync) > SLOW_DISK_S
     ]
-    yield judge(
+    yield make_finding(
         "workers' disks",
         f"fsync takes at most {max((seconds(e.disk_sync) for e in answered), default=0) * 1000:.1f} ms",
         f"slow to sync: {', '.join(slow)}" if slow else "",
@@ -317,7 +319,7 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
         "warning",
     )
     releases = sorted({each.version for each in answered})
-    yield judge(
+    yield make_finding(
         "releases",
         f"all workers run {', '.join(releases) or 'none'}",
         f"workers run different versions: {', '.join(releases)}" if len(releases) > 1 else "",
@@ -336,4 +338,4 @@ def host_findings(health: control.GetHealthResponse) -> Iterator[Finding]:
         f"no gossip contact: {', '.join([*disconnected, *incomplete])}" if disconnected or incomplete else ""
     )
     fix = "Open port 7946, TCP and UDP, between all workers."
-    yield judge("gossip", f"all {len(answered)} workers see each other", wrong, fix)
+    yield make_finding("gossip", f"all {len(answered)} workers see each other", wrong, fix)

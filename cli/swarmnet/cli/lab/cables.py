@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 
 from swarmnet.cli.lab.hosts import UNDERLAY
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 
 
 def disconnect(lab: Lab, host: str) -> None:

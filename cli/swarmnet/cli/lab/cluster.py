@@ -12,8 +12,8 @@ import grpc.aio
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlStub
 from swarmnet.api.v1.local_pb2_grpc import LocalStub
-from swarmnet.cli.lab.place import Host, Lab
-from swarmnet.cli.output.output import counted
+from swarmnet.cli.lab.instance import Host, Lab
+from swarmnet.cli.output.printing import pluralize
 from swarmnet.core import status
 from swarmnet.core.errors import DeadlineExceeded, Unavailable
 from swarmnet.core.grpc_channels import DIRECT
@@ -39,8 +39,8 @@ async def _form(lab: Lab, join: bool, report: Callable[[str], None]) -> None:
     managers, workers = lab.of_kind("manager"), lab.of_kind("worker")
     started = time.monotonic()
     for host in (*managers, *workers):  # sequentially, so that each gets the full timeout
-        await answers(lab, host)
-    daemons = f"{counted(len(managers), 'manager')} and {counted(len(workers), 'worker')}"
+        await wait_for_daemon(lab, host)
+    daemons = f"{pluralize(len(managers), 'manager')} and {pluralize(len(workers), 'worker')}"
     report(f"{daemons} started in {_since(started)}")
     if not join or not managers:
         return
@@ -50,13 +50,13 @@ async def _form(lab: Lab, join: bool, report: Callable[[str], None]) -> None:
         await join_host(lab, host, tokens.manager, tokens.manager_address)
     turn = asyncio.Semaphore(_MAX_CONCURRENT_JOINS)
     await asyncio.gather(*(_join_in_turn(turn, lab, host, tokens) for host in workers))
-    await all_ready(lab, managers[0], len(managers) + len(workers))
+    await wait_until_ready(lab, managers[0], len(managers) + len(workers))
     on_a_host = f"`swarmnet lab exec {managers[0].name} -- COMMAND`"
     report(f"swarm ready after {_since(started)}; run a command on a host with {on_a_host}")
     report("for a web view, run `swarmnet dashboard`")
 
 
-async def answers(lab: Lab, host: Host) -> local_pb2.LocalInfo:
+async def wait_for_daemon(lab: Lab, host: Host) -> local_pb2.LocalInfo:
     """Wait until the host's daemon responds, and return its info."""
 
     async def attempt() -> local_pb2.LocalInfo | None:
@@ -88,7 +88,7 @@ async def _enter_swarm(
     lab: Lab, host: Host, call: Callable[[LocalAsyncStub], Awaitable[object]], what: str
 ) -> None:
     async def attempt() -> bool | None:
-        if (state := (await answers(lab, host)).state) != "inactive":
+        if (state := (await wait_for_daemon(lab, host)).state) != "inactive":
             return state == "active" or None  # an earlier request took effect, but its response was lost
         async with _channel(lab, host) as channel:
             return None if await _result_or_none(call(LocalStub(channel))) is None else True
@@ -115,7 +115,7 @@ async def _join_in_turn(
         await join_host(lab, host, tokens.worker, tokens.manager_address)
 
 
-async def all_ready(lab: Lab, host: Host, count: int) -> None:
+async def wait_until_ready(lab: Lab, host: Host, count: int) -> None:
     """Wait until the managers report `count` nodes as ready."""
     async with _channel(lab, host) as channel:
 

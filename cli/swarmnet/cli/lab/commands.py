@@ -12,10 +12,10 @@ import click
 
 from swarmnet.cli.lab import cables, runner, uml
 from swarmnet.cli.lab import kernel as kernels
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.cli.lab.profiles import PROFILES
 from swarmnet.cli.parsing.arguments import without_dashes
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 
 _COMMAND_SETTINGS: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}
 _KERNEL_OPTION: Final = click.option(
@@ -47,7 +47,7 @@ def _lab_options(command: CommandT) -> CommandT:
     return command
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def lab() -> None:
     """Run a test swarm on this machine, with network namespaces as hosts.
 
@@ -164,7 +164,7 @@ def _run(
     chosen = kernels.choose(cast("kernels.Kernel", kernel))
 
     def start(folder: Path) -> int:
-        config = runner.Wanted(
+        config = runner.LabConfig(
             managers, workers, hosts, join=not no_join, both=both, logs=folder, likes=likes
         )
         if chosen == "host":
@@ -174,7 +174,7 @@ def _run(
     return runner.with_logs(logs, start)
 
 
-def _uml_command(config: runner.Wanted) -> list[str]:
+def _uml_command(config: runner.LabConfig) -> list[str]:
     """Return the command line that starts the same lab inside user-mode-linux."""
     argv = [sys.executable, "-m", "swarmnet.cli.lab", "run", "--kernel", "host"]
     argv += ["--managers", str(config.managers), "--workers", str(config.workers)]

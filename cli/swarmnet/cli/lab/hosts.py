@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
 
-from swarmnet.cli.lab import control_groups, linux
-from swarmnet.cli.lab.place import HOSTS, RUN_DIR, STATE_DIR, Host, Kind
+from swarmnet.cli.lab import cgroups, linux
+from swarmnet.cli.lab.instance import HOSTS, RUN_DIR, STATE_DIR, Host, Kind
 from swarmnet.core.errors import InvalidArgument
 
 UNDERLAY: Final = "underlay"
@@ -27,7 +27,7 @@ MAX_OF_A_KIND: Final = 10
 MAX_BARE: Final = 200
 
 
-class Site(NamedTuple):
+class HostPlan(NamedTuple):
     """The plan for a host that has not been created yet."""
 
     name: str
@@ -35,7 +35,7 @@ class Site(NamedTuple):
     address: str
 
 
-def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[Site, ...]:
+def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[HostPlan, ...]:
     """Assign names and addresses to a lab's hosts. Raise InvalidArgument for too many hosts or a bad name."""
     if not (0 <= managers <= MAX_OF_A_KIND and 0 <= workers <= MAX_OF_A_KIND and len(bare) <= MAX_BARE):
         raise InvalidArgument(f"a lab has at most {MAX_OF_A_KIND} managers and {MAX_OF_A_KIND} workers")
@@ -45,7 +45,7 @@ def plan(managers: int, workers: int, bare: Sequence[str]) -> tuple[Site, ...]:
         ("bare", list(bare)),
     ]
     hosts = tuple(
-        Site(name, kind, f"{_PREFIX}{_FIRST[kind] + position}")
+        HostPlan(name, kind, f"{_PREFIX}{_FIRST[kind] + position}")
         for kind, names in named
         for position, name in enumerate(names)
     )
@@ -62,7 +62,7 @@ def _check_names(names: Sequence[str]) -> None:
             )
 
 
-def make(sites: Sequence[Site], folder: Path) -> tuple[Host, ...]:
+def make(sites: Sequence[HostPlan], folder: Path) -> tuple[Host, ...]:
     """Create the hosts, connect them to the underlay, and return them once they are up."""
     names = "".join(f"{site.address} {site.name}\n" for site in sites)
     (folder / "etc-hosts").write_text(f"127.0.0.1 localhost\n{names}")
@@ -99,7 +99,7 @@ def _run_holder(name: str, folder: Path, status_fd: int) -> NoReturn:
         linux.unshare(linux.CLONE_NEWNET | linux.CLONE_NEWNS | linux.CLONE_NEWUTS)
         linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
         socket.sethostname(name)
-        control_groups.mount_sys(name)
+        cgroups.mount_sys(name)
         for source, target in ((folder / "run", RUN_DIR), (folder / "state", STATE_DIR)):
             target.mkdir(parents=True, exist_ok=True)
             linux.mount(source, target, flags=linux.MS_BIND)

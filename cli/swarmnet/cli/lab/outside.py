@@ -19,7 +19,7 @@ _HANDLE: Final = Path("/run/outside")
 _ONLY_IN_UML: Final = Path("/proc/exitcode")
 
 
-def leave_open(namespace: int) -> None:
+def mount_machine_namespace(namespace: int) -> None:
     """Bind-mount the machine's network namespace, given as a file descriptor, into the new lab."""
     _HANDLE.touch()
     linux.mount(f"/proc/self/fd/{namespace}", _HANDLE, flags=linux.MS_BIND)

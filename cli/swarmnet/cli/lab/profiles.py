@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, Unavailable
 
 _RULES: Final = Path(__file__).with_name("rules")
@@ -67,7 +67,7 @@ PROFILES: Final[Mapping[str, str]] = {
 }
 
 
-def chosen(likes: Iterable[str], hosts: Sequence[str]) -> dict[str, str]:
+def parse_profiles(likes: Iterable[str], hosts: Sequence[str]) -> dict[str, str]:
     """Parse --like values (PROFILE for all hosts, or HOST=PROFILE), and return the profile of each host."""
     profiles: dict[str, str] = {}
     for each in likes:

@@ -25,13 +25,13 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from swarmnet.cli.lab import control_groups, hosts, linux, outside, profiles, scratch
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab import cgroups, hosts, linux, outside, profiles, scratch
+from swarmnet.cli.lab.instance import Lab
 from swarmnet.core.errors import SwarmnetError
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class LabConfig:
     """The options of `lab run`."""
 
     managers: int
@@ -45,17 +45,17 @@ class Wanted:
     likes: tuple[str, ...] = ()
     """The --like values, which select profiles from profiles.py."""
 
-    def sites(self) -> tuple[hosts.Site, ...]:
+    def sites(self) -> tuple[hosts.HostPlan, ...]:
         return hosts.plan(self.managers, self.workers, self.bare)
 
     def profiles(self) -> dict[str, str]:
-        return profiles.chosen(self.likes, [site.name for site in self.sites()])
+        return profiles.parse_profiles(self.likes, [site.name for site in self.sites()])
 
 
-def run(wanted: Wanted, command: Sequence[str], report: Callable[[str], None]) -> int:
+def run(wanted: LabConfig, command: Sequence[str], report: Callable[[str], None]) -> int:
     """Start a lab, run `command` in it, and return its exit status."""
     wanted.profiles()
-    with scratch.folder("swarmnet-lab-") as folder, control_groups.own(folder.name):
+    with scratch.folder("swarmnet-lab-") as folder, cgroups.lab_cgroups(folder.name):
         linux.unshare(linux.CLONE_NEWPID)
         pid = os.fork()
         if pid == 0:
@@ -99,7 +99,7 @@ def _kill_on_signal(pid: int) -> Generator[None]:
 
 
 def _run_init(
-    wanted: Wanted, folder: Path, command: Sequence[str], report: Callable[[str], None]
+    wanted: LabConfig, folder: Path, command: Sequence[str], report: Callable[[str], None]
 ) -> NoReturn:
     status = 1
     try:
@@ -121,11 +121,11 @@ def _run_init(
         os._exit(status)
 
 
-def _build(sites: Sequence[hosts.Site], folder: Path, logs: Path) -> Lab:
+def _build(sites: Sequence[hosts.HostPlan], folder: Path, logs: Path) -> Lab:
     with open("/proc/self/ns/net", "rb") as machine:
         linux.unshare(linux.CLONE_NEWNS | linux.CLONE_NEWNET)
         _mount(folder.name)
-        outside.leave_open(machine.fileno())
+        outside.mount_machine_namespace(machine.fileno())
     (folder / "pids").mkdir()
     made = hosts.make(sites, folder)
     lab = Lab(folder, logs, Path("/proc/self/ns/pid").stat().st_ino, made)
@@ -136,7 +136,7 @@ def _build(sites: Sequence[hosts.Site], folder: Path, logs: Path) -> Lab:
 def _mount(name: str) -> None:
     linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
     linux.mount("proc", "/proc", "proc")
-    control_groups.mount_sys(name)
+    cgroups.mount_sys(name)
     linux.mount("lab", "/run", "tmpfs", options="mode=755")
     Path("/run/netns").mkdir()
 
@@ -163,7 +163,7 @@ def _in_child(action: Callable[[], int]) -> int:
             return _exit_status(status)
 
 
-def _form(lab: Lab, wanted: Wanted, report: Callable[[str], None]) -> int:
+def _form(lab: Lab, wanted: LabConfig, report: Callable[[str], None]) -> int:
     from swarmnet.cli.lab import cluster
 
     cluster.form(lab, join=wanted.join, report=report)

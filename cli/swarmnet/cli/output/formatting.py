@@ -9,12 +9,12 @@ import click
 from swarmnet.core.text.plain import CONTROL, plain
 
 
-def exact(text: str) -> str:
+def escape_if_terminal(text: str) -> str:
     """Return the text unchanged for a pipe, or with control characters escaped if stdout is a terminal."""
     return plain(text, "\t\n") if sys.stdout.isatty() else text
 
 
-def write(text: str) -> None:
+def print_line(text: str) -> None:
     """Print a line verbatim. A pipe gets bytes, because click would strip escape sequences from text."""
     click.echo(text if sys.stdout.isatty() else text.encode(errors="surrogateescape"))
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from swarmnet.cli.output.formatting import exact, to_json, to_text
+from swarmnet.cli.output.formatting import escape_if_terminal, to_json, to_text
 from swarmnet.core.errors import InvalidArgument
 
 _ACTION: Final = re.compile(r"(?:\s*\{\{-|\{\{)\s*(.*?)\s*(?:-\}\}\s*|\}\})", re.DOTALL)
@@ -165,7 +165,7 @@ def _render_part(part: _Part, data: object) -> str:
     if isinstance(part, str):
         return part
     if not isinstance(part, _Block):
-        return exact(to_text(_evaluate(part, data)))
+        return escape_if_terminal(to_text(_evaluate(part, data)))
     subject = _evaluate(part.subject, data)
     if part.keyword == "if":
         return _render(part.body if _is_true(subject) else part.otherwise, data)

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.docker.env_files import doubts, settings_in
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.saved_text import saved_text
@@ -78,7 +78,7 @@ def read_environment(file: str) -> list[str]:
     text = read_text(file, f"--env-file {file!r}")
     settings = parse_environment(settings_in(text, file), os.environ)
     for warning in doubts(text, file, os.environ):
-        say(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     return settings
 
 

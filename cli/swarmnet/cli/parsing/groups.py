@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import click
 
-from swarmnet.cli.parsing.booleans import WORDS, parse_boolean
+from swarmnet.cli.parsing.booleans import BOOLEANS, parse_boolean
 from swarmnet.core.errors import InvalidArgument
 
 _ALIASES: Final[Mapping[str, str]] = {"list": "ls", "remove": "rm"}
@@ -21,7 +21,7 @@ def _path(ctx: click.Context) -> str:
     return ctx.command_path.partition(" ")[2]
 
 
-class Verb(click.Command):
+class DockerCommand(click.Command):
     """A click command that accepts docker's option syntax, such as `--detach=false`."""
 
     def make_parser(self, ctx: click.Context) -> Any:
@@ -42,7 +42,7 @@ class Verb(click.Command):
             return
         match(letters[:-1], state)
         last = f"-{letters[-1]}={value}"
-        is_switch = not options[-1].takes_value and value in WORDS
+        is_switch = not options[-1].takes_value and value in BOOLEANS
         state.rargs[:0] = self._expand_boolean(last) if is_switch else [last]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -77,10 +77,10 @@ class Verb(click.Command):
         return [name] if parse_boolean(value, name) else opposite[:1]
 
 
-class Noun(click.Group):
+class CommandGroup(click.Group):
     """A click group that accepts docker's aliases and suggests corrections for unknown commands."""
 
-    command_class = Verb
+    command_class = DockerCommand
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         return super().get_command(ctx, cmd_name) or super().get_command(ctx, _ALIASES.get(cmd_name, ""))
@@ -103,12 +103,12 @@ class Noun(click.Group):
 
             if hint := COMMANDS.get(f"{_path(ctx)} {args[0]}".strip()):
                 raise InvalidArgument(error.message, hint=hint) from None
-            if not (suggestions := self.guesses(ctx, args[0])):
+            if not (suggestions := self.suggest(ctx, args[0])):
                 raise
-            guesses = " or ".join(map(repr, suggestions))
-            raise click.UsageError(f"{error.message} Did you mean {guesses}?", ctx) from None
+            suggest = " or ".join(map(repr, suggestions))
+            raise click.UsageError(f"{error.message} Did you mean {suggest}?", ctx) from None
 
-    def guesses(self, ctx: click.Context, typed: str) -> list[str]:
+    def suggest(self, ctx: click.Context, typed: str) -> list[str]:
         """Return the commands to suggest for an unknown command name."""
         from difflib import get_close_matches
 

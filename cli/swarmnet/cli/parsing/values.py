@@ -71,10 +71,10 @@ def parse_ulimit(text: str) -> types.Ulimit:
 
 def _fields(text: str, what: str, known: Collection[str], example: str) -> dict[str, str]:
     what = f"{what} {text!r}"
-    return fields_of(columns_of(text, what), what, known, example)
+    return parse_fields(split_csv(text, what), what, known, example)
 
 
-def columns_of(text: str, what: str) -> list[str]:
+def split_csv(text: str, what: str) -> list[str]:
     """Split an option value as one line of CSV. `what` names the option in errors."""
     try:
         return next(csv.reader([text], strict=True), [])
@@ -85,7 +85,7 @@ def columns_of(text: str, what: str) -> list[str]:
         ) from None
 
 
-def fields_of(parts: Iterable[str], what: str, known: Collection[str], example: str) -> dict[str, str]:
+def parse_fields(parts: Iterable[str], what: str, known: Collection[str], example: str) -> dict[str, str]:
     """Parse `a=b`, `c` into {"a": "b", "c": "true"}. Raise InvalidArgument for unknown or duplicate names."""
     fields: dict[str, str] = {}
     for part in parts:
@@ -98,14 +98,14 @@ def fields_of(parts: Iterable[str], what: str, known: Collection[str], example: 
     return fields
 
 
-def choice_of(fields: Mapping[str, str], name: str, choices: Mapping[str, int], default: str) -> int:
+def parse_choice(fields: Mapping[str, str], name: str, choices: Mapping[str, int], default: str) -> int:
     value = fields.get(name, default).lower()
     if value not in choices:
         raise InvalidArgument(f"invalid {name} {fields[name]!r}", hint=f"Use one of: {', '.join(choices)}.")
     return choices[value]
 
 
-def number_of(text: str, what: str, base: int, most: int) -> int:
+def parse_number(text: str, what: str, base: int, most: int) -> int:
     try:
         number = int(text, base)
     except ValueError:
@@ -133,7 +133,7 @@ def parse_file(text: str) -> types.FileReference:
         gid=fields.get("gid", ""),
     )
     if "mode" in fields:
-        reference.mode = number_of(fields["mode"], "mode", 8, 0o7777)
+        reference.mode = parse_number(fields["mode"], "mode", 8, 0o7777)
     return reference
 
 
@@ -152,14 +152,14 @@ def parse_port(text: str) -> types.PublishedPort:
         fields = {"target": target, "published": published if colon else "0"}
         if slash:
             fields["protocol"] = protocol
-    target_port = number_of(fields.get("target", "0"), "target port", 10, 65535)
+    target_port = parse_number(fields.get("target", "0"), "target port", 10, 65535)
     if not target_port:
         raise InvalidArgument(f"invalid --publish {text!r}: target is required", hint="Write 8080:80.")
     return types.PublishedPort(
-        published=number_of(fields.get("published", "0"), "published port", 10, 65535),
+        published=parse_number(fields.get("published", "0"), "published port", 10, 65535),
         target=target_port,
-        protocol=choice_of(fields, "protocol", _PROTOCOLS, "tcp"),  # type: ignore[arg-type]
-        mode=choice_of(fields, "mode", _PUBLISHED, "ingress"),  # type: ignore[arg-type]
+        protocol=parse_choice(fields, "protocol", _PROTOCOLS, "tcp"),  # type: ignore[arg-type]
+        mode=parse_choice(fields, "mode", _PUBLISHED, "ingress"),  # type: ignore[arg-type]
     )
 
 
@@ -168,7 +168,7 @@ def parse_network(text: str) -> types.NetworkAliases:
     if "=" not in text:
         return types.NetworkAliases(network=text)
     network = types.NetworkAliases()
-    for part in columns_of(text, f"--network {text!r}"):
+    for part in split_csv(text, f"--network {text!r}"):
         name, _, value = (each.strip() for each in part.partition("="))
         if name == "name" and value and not network.network:
             network.network = value

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
 from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
-from tests.unit.docker_gateway import Straight, serving
+from tests.unit.docker_gateway import DirectClient, serving
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
@@ -163,7 +163,7 @@ async def test_the_read_only_docker_socket_shows_no_secret_field(swarm: Store) -
     assert await leaking_routes(swarm, read_only=True) == set()
 
 
-class Watchable(Straight):
+class Watchable(DirectClient):
     async def watch(self, *kinds: int, after: int = 0) -> AsyncGenerator[control.WatchEvent]:
         yield control.WatchEvent(task=types.Task(spec=types.ServiceSpec(command=[MARK])))
         await asyncio.Event().wait()

@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.cli.test_cli_connection import Relay
+from tests.unit.cli.connection.test_connection import Relay
 
 from swarmnet.client import managers
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN

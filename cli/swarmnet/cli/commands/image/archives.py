@@ -12,14 +12,14 @@ from typing import BinaryIO, Final, NamedTuple
 
 from swarmnet.core.errors import InvalidArgument
 
-PORTION_BYTES: Final = 1 << 20
+CHUNK_BYTES: Final = 1 << 20
 _SUFFIXES: Final = re.compile(r"(\.(tar|tgz|tzst|gz|zst|oci))+$", re.IGNORECASE)
 
 
 class Source(NamedTuple):
     """An open image archive. `size_bytes` is None if unknown; `origin` is the name for an unnamed image."""
 
-    portions: Iterator[bytes]
+    chunks: Iterator[bytes]
     size_bytes: int | None = None
     origin: str = ""
 
@@ -55,7 +55,7 @@ def open_source(name: str) -> Source:
 
 def _read(file: BinaryIO) -> Iterator[bytes]:
     with file:
-        while piece := file.read(PORTION_BYTES):
+        while piece := file.read(CHUNK_BYTES):
             yield piece
 
 
@@ -67,7 +67,7 @@ def _tar_stream(folder: Path, files: Iterable[Path]) -> Iterator[bytes]:
             entry.size = left = os.fstat(file.fileno()).st_size
             yield entry.tobuf()
             while left:
-                piece = file.read(min(left, PORTION_BYTES))
+                piece = file.read(min(left, CHUNK_BYTES))
                 if not piece:
                     raise InvalidArgument(f"{path} was truncated while being read", hint="Try again.")
                 left -= len(piece)
@@ -80,7 +80,7 @@ def _rechunk(pieces: Iterable[bytes]) -> Iterator[bytes]:
     held = bytearray()
     for piece in pieces:
         held += piece
-        if len(held) >= PORTION_BYTES:
-            yield bytes(held[:PORTION_BYTES])
-            del held[:PORTION_BYTES]
+        if len(held) >= CHUNK_BYTES:
+            yield bytes(held[:CHUNK_BYTES])
+            del held[:CHUNK_BYTES]
     yield bytes(held)

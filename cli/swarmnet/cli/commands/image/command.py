@@ -11,14 +11,14 @@ import click
 from swarmnet.api.v1 import control_pb2, images_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.image.archives import Source, open_source
-from swarmnet.cli.commands.image.loading import Loading, Send, through
+from swarmnet.cli.commands.image.upload import Send, Upload, manager_sender
 from swarmnet.cli.connection.daemons import Daemon, find_daemon, running_daemons
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import ago
-from swarmnet.cli.output.output import Listing, Row, act_on_each, fail_with, list_options, say
+from swarmnet.cli.output.printing import Listing, Row, act_on_each, echo, exit_on_errors, list_options
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.cli.parsing.values import size_text
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 
@@ -42,7 +42,7 @@ _SHORT_ID: Final = 12
 _HERE: Final = "this node"
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def image() -> None:
     """Manage images on nodes that run tasks without a Docker engine."""
 
@@ -73,15 +73,15 @@ def load(
         raise InvalidArgument("conflicting options: --all and --node", hint="Give one of them.")
     source = open_source(archive or "-")
     if everywhere or nodes:
-        send, targets = through(session.manager), _target_nodes(session, nodes)
+        send, targets = manager_sender(session.manager), _target_nodes(session, nodes)
     else:
         send, targets = _to_daemon(find_daemon(session.run_dir, "worker")), {"": _HERE}
-    loading = Loading(send, targets, name=name, origin=source.origin)
+    loading = Upload(send, targets, name=name, origin=source.origin)
     _upload(loading, source, hidden=quiet or not sys.stderr.isatty())
     _print_result(loading)
 
 
-def _upload(loading: Loading, source: Source, *, hidden: bool) -> None:
+def _upload(loading: Upload, source: Source, *, hidden: bool) -> None:
     """Run the upload with a progress bar, which is indeterminate if the size is unknown."""
     unknown: Iterator[int] = (size for size in range(0))
     with click.progressbar(
@@ -94,7 +94,7 @@ def _upload(loading: Loading, source: Source, *, hidden: bool) -> None:
     ) as bar:
         sent = 0
         try:
-            for size in loading.run(source.portions):
+            for size in loading.run(source.chunks):
                 sent += size
                 bar.update(size, sent)
         except OSError as error:
@@ -110,7 +110,7 @@ def _target_nodes(session: Session, refs: Sequence[str]) -> dict[str, str]:
     workers = [each.node for each in listed if each.node.role == types.ROLE_WORKER]
     up = {each.meta.id: each.hostname for each in workers if each.state == types.NODE_STATE_READY}
     if down := sorted(each.hostname for each in workers if each.meta.id not in up):
-        say(f"Warning: skipping workers that are down: {', '.join(down)}", err=True)
+        echo(f"Warning: skipping workers that are down: {', '.join(down)}", err=True)
     if not up:
         raise FailedPrecondition(
             "no worker is up", hint="Run `swarmnet node ls` to see the status of each worker."
@@ -126,12 +126,12 @@ def _to_daemon(worker: Daemon) -> Send:
     return send
 
 
-def _print_result(loading: Loading) -> None:
+def _print_result(loading: Upload) -> None:
     """Print the loaded images as docker does, with their nodes, and then the errors."""
     for name in sorted({name for found in loading.names.values() for name in found}):
         hosts = sorted(host for host, found in loading.names.items() if name in found)
-        say(f"Loaded image: {name}" + (f" on {', '.join(hosts)}" if hosts != [_HERE] else ""))
-    fail_with(
+        echo(f"Loaded image: {name}" + (f" on {', '.join(hosts)}" if hosts != [_HERE] else ""))
+    exit_on_errors(
         [FailedPrecondition(f"not loaded on {host}: {why}") for host, why in sorted(loading.failed.items())]
     )
 
@@ -152,7 +152,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     else:
         answer = session.manager.ListImages(control_pb2.ListImagesRequest())
         for warning in answer.warnings:
-            say(f"Warning: {warning}", err=True)
+            echo(f"Warning: {warning}", err=True)
         images = list(answer.images)
     copies: dict[tuple[str, str], list[images_pb2.Image]] = {}
     for each in filter(matches, images):
@@ -205,6 +205,6 @@ def rm(session: Session, images: tuple[str, ...], node: str) -> None:
 
 def _local_worker(session: Session) -> Daemon | None:
     """Return the local worker if this host runs no manager and no remote manager was specified."""
-    if session.asks_own_host and running_daemons(session.run_dir) == ["worker"]:
+    if session.uses_local_daemon and running_daemons(session.run_dir) == ["worker"]:
         return find_daemon(session.run_dir, "worker")
     return None

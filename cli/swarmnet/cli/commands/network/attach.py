@@ -7,12 +7,12 @@ import click
 from swarmnet.api.v1 import local_pb2
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("pid", type=click.IntRange(min=1))
 @click.option("--network", "--net", required=True, metavar="NETWORK", shell_complete=names.networks,
               help="Network to connect to.")  # fmt: skip
@@ -29,4 +29,4 @@ def attach(session: Session, *, pid: int, network: str, name: str) -> None:
       swarmnet attach $(docker inspect --format '{{.State.Pid}}' web) --network my-network --name web
     """
     request = local_pb2.ConnectRequest(network=network, pid=pid, name=name)
-    say(find_daemon(session.run_dir, "worker").ask(lambda stub: stub.Connect, request).address)
+    echo(find_daemon(session.run_dir, "worker").call_endpoints(lambda stub: stub.Connect, request).address)

@@ -13,9 +13,9 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.network.document import document
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 
 SCOPE: Final = "global"
@@ -27,7 +27,7 @@ def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
     from swarmnet.api.v1 import local_pb2
 
     request = local_pb2.ListEndpointsRequest(network=network.meta.id)
-    answer = find_daemon(session.run_dir, "worker").ask(lambda stub: stub.List, request)
+    answer = find_daemon(session.run_dir, "worker").call_endpoints(lambda stub: stub.List, request)
     return {
         "Containers": {
             entry.endpoint.task.meta.id: {
@@ -48,7 +48,7 @@ def containers(session: Session, network: types.Network) -> Mapping[str, Any]:
     }
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("network", metavar="NETWORK", shell_complete=names.networks)
 @click.argument("container", metavar="NAME")
 @click.option("-f", "--force", is_flag=True, help="Release the address even if the container's host is down.")
@@ -65,10 +65,10 @@ def disconnect(session: Session, *, network: str, container: str, force: bool) -
     from swarmnet.api.v1 import local_pb2
 
     request = local_pb2.DisconnectRequest(network=network, name=container, force=force)
-    find_daemon(session.run_dir, "worker").ask(lambda stub: stub.Disconnect, request)
+    find_daemon(session.run_dir, "worker").call_endpoints(lambda stub: stub.Disconnect, request)
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("network", metavar="NETWORK")
 @click.option("--from", "file", type=click.File(), metavar="FILE",
               help="Read the output of `network inspect` from a file; - for stdin.")  # fmt: skip
@@ -98,9 +98,9 @@ def migrate(session: Session, *, network: str, file: TextIO | None) -> None:
         internal=inspected["Internal"],
     )
     session.manager.CreateNetwork(request)
-    say(f"network {request.name} is in the swarm")
+    echo(f"network {request.name} is in the swarm")
     for line in _commands(request.name, unmanaged):
-        say(line)
+        echo(line)
 
 
 def _inspect_local(session: Session, ref: str) -> Mapping[str, Any]:

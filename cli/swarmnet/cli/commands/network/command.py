@@ -16,20 +16,20 @@ from swarmnet.cli.commands.network import cluster_store as shared
 from swarmnet.cli.commands.network.document import document
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
-from swarmnet.cli.output.output import (
+from swarmnet.cli.output.printing import (
     Listing,
     Row,
     act_on_each,
+    echo,
     inspect_each,
     labels_text,
     list_options,
-    say,
     shorten,
 )
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_pairs
 from swarmnet.cli.parsing.filters import Filter, Matcher, has_label
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import NETWORK_REMOVAL_S
@@ -60,7 +60,7 @@ FILTERS: Final[Mapping[str, Matcher[types.Network]]] = {
 }
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def network() -> None:
     """Manage networks."""
 
@@ -142,7 +142,7 @@ def create(
         ingress=ingress,
         attachable=attachable,
     )
-    say(session.manager.CreateNetwork(request).id)
+    echo(session.manager.CreateNetwork(request).id)
     if request.subnets:
         _warn_about_overlap(session, request.subnets)
 
@@ -157,7 +157,7 @@ def _warn_about_overlap(session: Session, subnets: Iterable[str]) -> None:
         inside = [each.hostname for each in nodes if any(address in subnet for address in _addresses(each))]
         if inside:
             hosts = shorten(", ".join(sorted(set(inside))))
-            say(
+            echo(
                 f"Warning: {subnet} contains the addresses of {hosts}; tasks on this network cannot reach "
                 "them.",
                 err=True,

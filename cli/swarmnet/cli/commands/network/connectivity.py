@@ -7,12 +7,12 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2, health_pb2
-from swarmnet.cli.commands.network.service_path import try_service
+from swarmnet.cli.commands.network.service_path import check_service_path
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.doctor.findings import DEGRADED
-from swarmnet.cli.output.output import Listing, Row, counted, say
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED
+from swarmnet.cli.output.printing import Listing, Row, echo, pluralize
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.timestamps import seconds
 
@@ -32,7 +32,7 @@ PATHS: Final = Listing(
 _OK: Final = "ok"
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def connectivity() -> None:
     """Test connectivity between tasks."""
 
@@ -79,7 +79,7 @@ def test(
             hint="Omit the networks: the service's networks are tested.",
         )
     if service:
-        try_service(session, service, ports, format_)
+        check_service_path(session, service, ports, format_)
         return
     if ports:
         raise InvalidArgument("--port needs --service", hint="Add --service SERVICE.")
@@ -89,13 +89,13 @@ def test(
     PATHS.print(rows, format_=format_)
     unresponsive = [each for each in answer.nodes if each.error]
     for each in unresponsive:
-        say(f"{each.hostname} did not respond: {each.error}", err=True)
+        echo(f"{each.hostname} did not respond: {each.error}", err=True)
     failed = sum(row["Verdict"] != _OK for row in rows)
     if not format_:
         tried = len({row["Network"] for row in rows})
-        say(f"{len(rows) - failed} of {len(rows)} paths are working, on {counted(tried, 'network')}.")
+        echo(f"{len(rows) - failed} of {len(rows)} paths are working, on {pluralize(tried, 'network')}.")
     if failed or unresponsive:
-        raise SystemExit(DEGRADED)
+        raise SystemExit(EXIT_DEGRADED)
 
 
 def _order(row: Row) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import rfc3339
-from swarmnet.cli.output.output import ordered
+from swarmnet.cli.output.printing import sorted_map
 from swarmnet.core.network.ipam import subnet_document
 
 
@@ -27,6 +27,6 @@ def document(network: types.Network) -> Mapping[str, Any]:
         "Internal": network.internal,
         "Ingress": network.ingress,
         "Attachable": network.attachable,
-        "Options": ordered(network.options),
-        "Labels": ordered(network.labels),
+        "Options": sorted_map(network.options),
+        "Labels": sorted_map(network.labels),
     }

@@ -12,9 +12,9 @@ from swarmnet.api.v1 import control_pb2, encryption_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import ago
-from swarmnet.cli.output.output import Listing, Row, say
+from swarmnet.cli.output.printing import Listing, Row, echo
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.network.tunnel_totals import sums_in
 
 _DROPPED_PLAINTEXT: Final = ("XfrmInNoPols", "XfrmInTmplMismatch", "XfrmOutPolBlock")
@@ -98,7 +98,7 @@ PAIRS: Final = Listing(
 )
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def encryption() -> None:
     """Inspect and verify encryption on the wire."""
 
@@ -128,7 +128,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
     if interactive and count > _MAX_TERMINAL_ROWS:
         per_node = True
         hint = "specify networks to see their tunnels, or use --format table to see all."
-        say(f"There are {count} tunnels: {hint}", err=True)
+        echo(f"There are {count} tunnels: {hint}", err=True)
     elif interactive:
         request.summed = False
         answer = session.manager.GetEncryption(request)
@@ -140,7 +140,7 @@ def status(session: Session, networks: tuple[str, ...], per_node: bool, format_:
             dropped = (
                 f"{each.hostname} {dropped_plaintext(each)}" for each in answer.nodes if not each.error
             )
-            say(f"Plaintext dropped: {', '.join(dropped) or _NONE}")
+            echo(f"Plaintext dropped: {', '.join(dropped) or _NONE}")
         _report_unresponsive((each.hostname, each.error) for each in answer.nodes if each.error)
 
 
@@ -168,7 +168,7 @@ def verify(session: Session, network: str, format_: str) -> None:
     _report_unresponsive(unresponsive)
     for node in answer.nodes:
         if any(map(_decrypted_before_capture, node.peers)):
-            say(
+            echo(
                 f"{node.hostname} decrypts before the capture (ESP offload); using its SA counters instead.",
                 err=True,
             )
@@ -178,7 +178,7 @@ def verify(session: Session, network: str, format_: str) -> None:
 
 def _report_unresponsive(nodes: Iterator[tuple[str, str]] | list[tuple[str, str]]) -> None:
     for hostname, error in nodes:
-        say(f"{hostname} did not respond: {error}", err=True)
+        echo(f"{hostname} did not respond: {error}", err=True)
 
 
 def _tunnel_rows(answer: control_pb2.GetEncryptionResponse) -> Iterator[Row]:

@@ -13,11 +13,11 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import until
-from swarmnet.cli.output.follow import follow, later
-from swarmnet.cli.output.output import Listing, Row, list_options, say
+from swarmnet.cli.output.printing import Listing, Row, echo, list_options
+from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter, Matcher
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.ids import SHORT_ID_LENGTH
 
 KEYS: Final = Listing(
@@ -45,7 +45,7 @@ def _phase_word(scope: types.KeyScope) -> str:
     return types.RotationPhase.Name(scope.phase).removeprefix("ROTATION_PHASE_").lower()
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def key() -> None:
     """List and rotate encryption keys."""
 
@@ -93,14 +93,14 @@ def rotate(session: Session, network: str, detach: bool) -> None:
     scopes = session.manager.RotateKeys(request).scopes
     if detach:
         for scope in scopes:
-            say(scope)
+            echo(scope)
         return
     try:
         follow(session.manager, Rotation(scopes, before), sys.stdout)
     except KeyboardInterrupt:
-        say("Rotation continuing in background.\nUse `swarmnet key ls` to check progress.", err=True)
+        echo("Rotation continuing in background.\nUse `swarmnet key ls` to check progress.", err=True)
         raise
-    say("verify: Keys rotated")
+    echo("verify: Keys rotated")
 
 
 def _row(view: control_pb2.KeyView, hostnames: Mapping[str, str], *, no_trunc: bool) -> Row:
@@ -158,12 +158,12 @@ class Rotation:
         self._names.update({id_: view.name for id_, view in views.items()})
         self._scopes = {id_: view.scope for id_, view in views.items()}
 
-    def absorb(self, event: control_pb2.WatchEvent) -> None:
+    def apply_event(self, event: control_pb2.WatchEvent) -> None:
         if event.action == control_pb2.WatchEvent.REMOVED:
             self._scopes.pop(event.key_scope.meta.id, None)
         else:
             known = self._scopes.get(event.key_scope.meta.id)
-            self._scopes[event.key_scope.meta.id] = later(known, event.key_scope)
+            self._scopes[event.key_scope.meta.id] = newer_of(known, event.key_scope)
 
     def done(self) -> bool:
         return all(map(self._rotated, self._before))

@@ -8,8 +8,8 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.doctor.findings import DEGRADED
-from swarmnet.cli.output.output import Listing, Row, counted, first_few, say
+from swarmnet.cli.doctor.findings import EXIT_DEGRADED
+from swarmnet.cli.output.printing import Listing, Row, echo, first_few, pluralize
 
 HOPS: Final = Listing(
     {"Node": "NODE", "Name": "NAME", "Address": "ADDRESS", "Tasks": "TASKS", "Published": "PUBLISHED"},
@@ -31,24 +31,24 @@ _CAUSES: Final = (
 _MAX_NAMES: Final = 3
 
 
-def try_service(session: Session, name: str, ports: Sequence[int], format_: str) -> None:
+def check_service_path(session: Session, name: str, ports: Sequence[int], format_: str) -> None:
     """Test the service from every node and print the results. Exit with status 2 on any failure."""
     answer = session.manager.TestService(control.TestServiceRequest(ref=name, ports=ports))
     nodes = sorted(answer.nodes, key=lambda node: node.hostname)
     HOPS.print([_row(each) for each in nodes], format_=format_)
     unresponsive = [each for each in nodes if each.error]
     for each in unresponsive:
-        say(f"{each.hostname} did not respond: {each.error}", err=True)
+        echo(f"{each.hostname} did not respond: {each.error}", err=True)
     failures = list(causes(name, nodes))
     if not format_:
         for line in failures:
-            say(line)
+            echo(line)
         if not failures and (responding := len(nodes) - len(unresponsive)):
-            say(f"{name} is reachable on all paths from {counted(responding, 'node')}.")
+            echo(f"{name} is reachable on all paths from {pluralize(responding, 'node')}.")
         if answer.tried < answer.tasks:
-            say(f"{answer.tried} of its {answer.tasks} tasks were tested.")
+            echo(f"{answer.tried} of its {answer.tasks} tasks were tested.")
     if failures or unresponsive:
-        raise SystemExit(DEGRADED)
+        raise SystemExit(EXIT_DEGRADED)
 
 
 def causes(name: str, nodes: Iterable[health.NodeHops]) -> Iterator[str]:

@@ -23,11 +23,11 @@ from swarmnet.cli.commands.service.options import (
 )
 from swarmnet.cli.commands.service.show import find_service, inspect, ls, ps
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.follow import follow
-from swarmnet.cli.output.output import act_on_each, fail_with, gather, say
+from swarmnet.cli.output.printing import act_on_each, collect_results, echo, exit_on_errors
+from swarmnet.cli.output.progress import follow
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import env_file_option, parse_count, read_environment
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.cli.parsing.values import parse_network
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.image_names import HOST
@@ -51,7 +51,7 @@ STABLE_S = 1.0
 """How long all tasks must stay up. Without it, a task that crashes at start would count as converged."""
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def service() -> None:
     """Manage services."""
 
@@ -87,7 +87,7 @@ def create(session: Session, /, *, detach: bool, quiet: bool, **given: Any) -> N
     auth = _find_auth(spec) if given["with_registry_auth"] else None
     request = control_pb2.CreateServiceRequest(spec=spec, registry_auth=auth)
     created = session.manager.CreateService(request)
-    say(created.id)
+    echo(created.id)
     _warn(created.warnings)
     if not detach:
         _converge(session, Convergence(created.id), quiet=quiet)
@@ -158,7 +158,7 @@ def update(session: Session, /, *, name: str, detach: bool, quiet: bool, **given
         _roll_back(session, name, detach=detach, quiet=quiet)
         return
     changed = session.manager.UpdateService(_update_request(session, name, given))
-    say(name)
+    echo(name)
     _warn(changed.warnings)
     if not detach:
         _converge(session, Convergence.of_update(changed.service.service), quiet=quiet)
@@ -217,14 +217,14 @@ def rollback(session: Session, *, name: str, detach: bool, quiet: bool) -> None:
 def _roll_back(session: Session, name: str, *, detach: bool, quiet: bool) -> None:
     request = control_pb2.GetRequest(ref=name)
     view = session.manager.RollbackService(request)
-    say(name)
+    echo(name)
     if not detach:
         _converge(session, Convergence(view.service.meta.id, update=True, back=True), quiet=quiet)
 
 
 def _warn(warnings: Iterable[str]) -> None:
     for warning in warnings:
-        say(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
 
 
 def _name_for(image: str) -> str:
@@ -240,14 +240,14 @@ def _converge(session: Session, convergence: Convergence, *, quiet: bool) -> Non
     try:
         follow(session.manager, convergence, out, stable_s)
     except KeyboardInterrupt:
-        say(
+        echo(
             "Operation continuing in background.\n"
             f"Use `swarmnet service ps {convergence.service_id}` to check progress.",
             err=True,
         )
         raise
     if not quiet:
-        say(f"verify: Service {convergence.service_id} converged")
+        echo(f"verify: Service {convergence.service_id} converged")
 
 
 @service.command()
@@ -269,13 +269,13 @@ def scale(session: Session, targets: tuple[str, ...], detach: bool) -> None:
     def change(target: tuple[str, int]) -> str:
         request = control_pb2.ScaleServiceRequest(ref=target[0], replicas=target[1])
         view = session.manager.ScaleService(request)
-        say(f"{target[0]} scaled to {target[1]}")
+        echo(f"{target[0]} scaled to {target[1]}")
         return view.service.meta.id
 
-    scaled, errors = gather(wanted, change)
+    scaled, errors = collect_results(wanted, change)
     for service_id in [] if detach else scaled:
         _converge(session, Convergence(service_id), quiet=False)
-    fail_with(errors)
+    exit_on_errors(errors)
 
 
 def _parse_target(text: str) -> tuple[str, int]:

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
-from swarmnet.cli.output.follow import later
+from swarmnet.cli.output.progress import newer_of
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.restarts import WAITS, may_restart
@@ -67,20 +67,20 @@ class Convergence:
         self._tasks = {task.meta.id: task for task in tasks}
         self._consistent = True
 
-    def absorb(self, event: control_pb2.WatchEvent) -> None:
+    def apply_event(self, event: control_pb2.WatchEvent) -> None:
         self._consistent = event.index > 0
         removed = event.action == control_pb2.WatchEvent.REMOVED
         if event.HasField("service") and event.service.meta.id == self.service_id:
             if removed:
                 raise NotFound(f"service {self._service.spec.name} was removed")
-            before, self._service = self._service, later(self._service, event.service)
+            before, self._service = self._service, newer_of(self._service, event.service)
             if self._service.spec_version != before.spec_version:
                 self._history = _History()
         elif event.HasField("task") and event.task.service_id == self.service_id:
             if removed:
                 self._tasks.pop(event.task.meta.id, None)
             else:
-                self._tasks[event.task.meta.id] = later(self._tasks.get(event.task.meta.id), event.task)
+                self._tasks[event.task.meta.id] = newer_of(self._tasks.get(event.task.meta.id), event.task)
                 self._history.record_failure(event.task)
 
     def done(self) -> bool:

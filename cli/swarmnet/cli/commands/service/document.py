@@ -10,7 +10,7 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import ago, rfc3339
-from swarmnet.cli.output.output import ordered
+from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.docker.objects import word
 from swarmnet.core.docker.service_document import (
@@ -72,7 +72,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
     lines: list[tuple[str, object]] = [
         ("ID", service.meta.id),
         ("Name", spec.name),
-        ("Labels", ordered(spec.labels)),
+        ("Labels", sorted_map(spec.labels)),
         ("Service Mode", mode_word(spec).capitalize()),
         ("Replicas", replicas_text(view)),
         ("UpdateStatus", _status_lines(status) if status.state else {}),

@@ -14,11 +14,11 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import parse_time
-from swarmnet.cli.output.follow import RETRY_DELAYS_S
-from swarmnet.cli.output.output import F, say
+from swarmnet.cli.output.printing import F, echo
+from swarmnet.cli.output.progress import RETRY_DELAYS_S
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.arguments import parse_count
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import OutcomeUnknown, Unavailable
 from swarmnet.core.orchestrator.task_display import task_name
 from swarmnet.core.text.plain import plain
@@ -51,7 +51,7 @@ def log_options(command: F) -> F:
     return command
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("name", metavar="SERVICE|TASK", shell_complete=names.services)
 @log_options
 @click.option("--raw", is_flag=True, help="Print the raw output, without task names.")
@@ -100,7 +100,7 @@ def _show(session: Session, request: control_pb2.ServiceLogsRequest, printer: Pr
     try:
         for piece in session.manager.ServiceLogs(request):
             for warning in piece.warnings:
-                say(f"Warning: {warning}", err=True)
+                echo(f"Warning: {warning}", err=True)
             for line in piece.lines:
                 printer.print(line)
                 request.since.FromNanoseconds(line.at.ToNanoseconds() + 1)
@@ -139,7 +139,7 @@ class Printer:
         if not self._raw:
             head += self._head(line.task_id)
             if (sys.stderr if line.error else sys.stdout).isatty():
-                data = readable(data)
+                data = sanitize_line(data)
         click.echo(head.encode() + data, err=line.error)
 
     def _head(self, task_id: str) -> str:
@@ -163,7 +163,7 @@ class Printer:
         return f"{name}.{id_}@{hostnames.get(task.node_id, '')}" if self._ids else name
 
 
-def readable(data: bytes) -> bytes:
+def sanitize_line(data: bytes) -> bytes:
     """Make a line of task output safe for a terminal.
 
     Control characters are escaped. Colours are kept, and reset at the end of the line.

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.parsing.booleans import parse_boolean
-from swarmnet.cli.parsing.values import choice_of, columns_of, fields_of, number_of, parse_bytes
+from swarmnet.cli.parsing.values import parse_bytes, parse_choice, parse_fields, parse_number, split_csv
 from swarmnet.core.errors import InvalidArgument
 
 _TYPES: Final = {
@@ -45,7 +45,7 @@ def parse_mount(text: str) -> types.Mount:
     """Parse `type=volume,source=data,target=/data[,readonly][,"volume-opt=o=addr=192.0.2.1,rw"]`."""
     pairs: dict[str, dict[str, str]] = {name: {} for name in _PAIRS}
     parts = []
-    for part in columns_of(text, f"--mount {text!r}"):
+    for part in split_csv(text, f"--mount {text!r}"):
         name, _, pair = part.partition("=")
         if name.strip().lower() in _PAIRS:
             key, _, value = pair.partition("=")
@@ -53,15 +53,15 @@ def parse_mount(text: str) -> types.Mount:
         else:
             parts.append(part)
     _reject_unsupported(text, parts)
-    fields = fields_of(parts, f"--mount {text!r}", _KNOWN, "--mount type=volume,source=data,target=/data")
+    fields = parse_fields(parts, f"--mount {text!r}", _KNOWN, "--mount type=volume,source=data,target=/data")
     flags = {name: parse_boolean(fields.get(name, "false"), name) for name in ("readonly", "volume-nocopy")}
     return types.Mount(
-        type=choice_of(fields, "type", _TYPES, "volume"),  # type: ignore[arg-type]
+        type=parse_choice(fields, "type", _TYPES, "volume"),  # type: ignore[arg-type]
         source=_absolute(fields.get("source", "")),
         target=fields.get("target", ""),
         read_only=flags["readonly"],
         tmpfs_size_bytes=parse_bytes(fields.get("tmpfs-size", "0")),
-        tmpfs_mode=number_of(fields.get("tmpfs-mode", "0"), "tmpfs-mode", 8, 0o7777),
+        tmpfs_mode=parse_number(fields.get("tmpfs-mode", "0"), "tmpfs-mode", 8, 0o7777),
         bind_propagation=fields.get("bind-propagation", "").lower(),
         volume_driver=fields.get("volume-driver", ""),
         volume_options=pairs["volume-opt"],

@@ -487,7 +487,7 @@ def _collections(
     for option in reversed(collections):
         flag = f"--{option.name}"
         flags = (*filter(None, (option.short,)), flag, *aliases.get(flag, ()))
-        command = click.option(*flags, key_of(option.name), multiple=True, metavar=option.metavar,
+        command = click.option(*flags, parameter_name(option.name), multiple=True, metavar=option.metavar,
                                help=option.help, shell_complete=_NAMES.get(option.name))(command)  # fmt: skip
     return command
 
@@ -499,7 +499,7 @@ def update_options(command: F) -> F:
             metavar = option.metavar if end == "add" else option.metavar.partition("[")[0]
             help_ = option.help if end == "add" else "Remove an entry by name or target."
             flag = f"--{option.name}-{end}"
-            command = click.option(flag, key_of(option.name, end), multiple=True, metavar=metavar, help=help_,
+            command = click.option(flag, parameter_name(option.name, end), multiple=True, metavar=metavar, help=help_,
                                    shell_complete=_NAMES.get(option.name))(command)  # fmt: skip
     settings = [each._replace(help=each.help.partition("  [default")[0]) for each in SETTINGS]
     return _output_options(_shared_options(command, settings))  # no defaults: omitted settings are kept
@@ -534,7 +534,7 @@ def _shared_options(
     return command
 
 
-def key_of(name: str, end: str = "") -> str:
+def parameter_name(name: str, end: str = "") -> str:
     return f"{name.replace('-', '_')}_{end or 'all'}"
 
 
@@ -583,11 +583,11 @@ def apply_collections(spec: types.ServiceSpec, given: Mapping[str, Any]) -> list
     """Apply the repeatable options in `given` to the spec. Return a warning for each unmatched removal."""
     missing = []
     for option in COLLECTIONS:
-        added = given.get(key_of(option.name)) or given.get(key_of(option.name, "add")) or ()
-        gone = option.apply(spec, added, given.get(key_of(option.name, "rm")) or ())
+        added = given.get(parameter_name(option.name)) or given.get(parameter_name(option.name, "add")) or ()
+        gone = option.apply(spec, added, given.get(parameter_name(option.name, "rm")) or ())
         missing += [f"--{option.name}-rm {text}: service {spec.name} has none" for text in gone]
         if option.name == "network":
-            _drop_aliases(spec, given.get(key_of(option.name, "rm")) or ())
+            _drop_aliases(spec, given.get(parameter_name(option.name, "rm")) or ())
             spec.aliases.extend(parsed for text in added if (parsed := parse_network(text)).names)
     return missing
 

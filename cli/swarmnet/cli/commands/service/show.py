@@ -19,19 +19,19 @@ from swarmnet.cli.commands.service.view import (
     truncate_task,
 )
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import (
+from swarmnet.cli.output.printing import (
     Row,
     check_pretty,
-    fail_with,
-    gather,
+    collect_results,
+    echo,
+    exit_on_errors,
     inspect_each,
     list_options,
     print_pairs,
-    say,
 )
 from swarmnet.cli.parsing import names
 from swarmnet.cli.parsing.filters import Filter
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 
 
 def find_service(session: Session, ref: str) -> control_pb2.ServiceView:
@@ -39,7 +39,7 @@ def find_service(session: Session, ref: str) -> control_pb2.ServiceView:
     return session.manager.GetService(request)
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @list_options("name, id, label, mode")
 @click.pass_obj
 def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no_trunc: bool) -> None:
@@ -56,7 +56,7 @@ def ls(session: Session, format_: str, quiet: bool, filters: tuple[str, ...], no
     SERVICES.print([service_row(view, no_trunc=no_trunc) for view in found], format_=format_, quiet=quiet)
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
 @list_options("name, id, node, desired-state")
 @click.pass_obj
@@ -70,11 +70,11 @@ def ps(session: Session, *, services: tuple[str, ...], format_: str, quiet: bool
     """
     matches = Filter(filters, TASK_FILTERS)
     requests = (control_pb2.ListTasksRequest(services=[ref]) for ref in services)
-    answers, errors = gather(requests, session.manager.ListTasks)
+    answers, errors = collect_results(requests, session.manager.ListTasks)
     if answers:
-        rows = list(filter(matches, rows_of(session, answers)))
+        rows = list(filter(matches, fetch_task_rows(session, answers)))
         print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)
-    fail_with(errors)
+    exit_on_errors(errors)
 
 
 def print_tasks(rows: Iterable[Row], format_: str, *, quiet: bool, no_trunc: bool) -> None:
@@ -82,10 +82,10 @@ def print_tasks(rows: Iterable[Row], format_: str, *, quiet: bool, no_trunc: boo
     TASKS.print(shown, format_=format_, quiet=quiet)
     if not format_ and not quiet:
         for line in hint_lines(shown):
-            say(line, err=True)
+            echo(line, err=True)
 
 
-def rows_of(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) -> list[Row]:
+def fetch_task_rows(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) -> list[Row]:
     """Return a table row for each distinct task in the responses."""
     nodes = session.manager.ListNodes(control_pb2.ListNodesRequest()).nodes
     hostnames = {view.node.meta.id: view.node.hostname for view in nodes}
@@ -94,7 +94,7 @@ def rows_of(session: Session, answers: Iterable[control_pb2.ListTasksResponse]) 
     return task_rows(tasks.values(), hostnames, hints)
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=names.services)
 @click.option("--pretty", is_flag=True, help="Print in a human-friendly format.")
 @click.option(
@@ -111,10 +111,10 @@ def inspect(session: Session, services: tuple[str, ...], pretty: bool, format_: 
     if not check_pretty(pretty, format_):
         inspect_each(services, lambda ref: service_document(find_service(session, ref)), format_)
         return
-    views, errors = gather(services, lambda ref: find_service(session, ref))
+    views, errors = collect_results(services, lambda ref: find_service(session, ref))
     networks = session.manager.ListNetworks(control_pb2.ListRequest()).networks if views else ()
     names_by_id = {each.meta.id: each.name for each in networks}
     for view in views:
         print_pairs(service_summary(view, names_by_id))
-        say()
-    fail_with(errors)
+        echo()
+    exit_on_errors(errors)

@@ -10,7 +10,7 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.document import replicas_text
 from swarmnet.cli.output.durations import ago, rfc3339
-from swarmnet.cli.output.output import Listing, Row, first_few, labels_text, shorten
+from swarmnet.cli.output.printing import Listing, Row, first_few, labels_text, shorten
 from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
@@ -55,12 +55,12 @@ TASKS: Final = Listing(
     shown=("ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"),
 )
 TASK_FILTERS: Final[Mapping[str, Matcher[Row]]] = {
-    "name": lambda row, text: row["Name"].removeprefix(EARLIER).startswith(text),
+    "name": lambda row, text: row["Name"].removeprefix(HISTORY_PREFIX).startswith(text),
     "id": lambda row, text: row["ID"].startswith(text),
     "node": lambda row, text: row["Node"] == text or row["NodeID"].startswith(text),
     "desired-state": lambda row, text: row["DesiredState"].lower() == text.lower(),
 }
-EARLIER: Final = " \\_ "
+HISTORY_PREFIX: Final = " \\_ "
 _NO_HINTS: Final[Mapping[str, str]] = MappingProxyType({})
 _NAMED_TASKS: Final = 3
 
@@ -91,7 +91,7 @@ def task_rows(
         newest_first, key=lambda task: (task.spec.name, task.slot, "" if task.slot else task.node_id)
     ):
         name = task_name(task.spec.name, task.slot, task.node_id)
-        row = _task_row(task, f"{EARLIER}{name}" if name == previous else name, hostnames)
+        row = _task_row(task, f"{HISTORY_PREFIX}{name}" if name == previous else name, hostnames)
         rows.append({**row, "Hint": hints.get(task.meta.id, "")})
         previous = name
     return rows

@@ -9,14 +9,14 @@ from typing import Final
 import click
 
 from swarmnet.api.v1 import control_pb2
-from swarmnet.cli.commands.service.show import print_tasks, rows_of
+from swarmnet.cli.commands.service.show import fetch_task_rows, print_tasks
 from swarmnet.cli.commands.service.view import SERVICE_FILTERS, SERVICES, TASK_FILTERS, service_row
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.formatting import write
-from swarmnet.cli.output.output import Listing, act_on_each, list_options, say
+from swarmnet.cli.output.formatting import print_line
+from swarmnet.cli.output.printing import Listing, act_on_each, echo, list_options
 from swarmnet.cli.parsing.arguments import FILE
 from swarmnet.cli.parsing.filters import Filter
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.docker.compose.specs import NAMESPACE
 from swarmnet.core.errors import NotFound
 from swarmnet.core.ids import check_name
@@ -28,7 +28,7 @@ _FILES: Final = click.option(
 STACKS: Final = Listing({"Name": "NAME", "Services": "SERVICES"}, shown=("Name", "Services"), quiet="Name")
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def stack() -> None:
     """Manage stacks (services, networks, secrets and configs from Compose files)."""
 
@@ -49,14 +49,14 @@ def deploy(
       swarmnet stack deploy -c stack.yml shop
     """
     from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
-    from swarmnet.cli.commands.stack.deploying import Deployment
+    from swarmnet.cli.commands.stack.deploy import Deployment
     from swarmnet.cli.commands.stack.files import STDIN, load_stack
     from swarmnet.core.docker.compose.stack import Plan, ignored
 
     check_name(name, "stack")
     stack_ = load_stack(files, os.environ)
     for line in ignored(stack_):
-        say(f"{line}\n", err=True)
+        echo(f"{line}\n", err=True)
     folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
     file = config_file()
     Deployment(
@@ -81,7 +81,7 @@ def config(files: tuple[str, ...]) -> None:
     stack_ = load_stack(files, os.environ)
     import yaml
 
-    write(yaml.safe_dump(stack_.document(), sort_keys=True, allow_unicode=True).rstrip())
+    print_line(yaml.safe_dump(stack_.document(), sort_keys=True, allow_unicode=True).rstrip())
 
 
 @stack.command()
@@ -134,7 +134,7 @@ def ps(session: Session, *, name: str, format_: str, quiet: bool, filters: tuple
     """
     matches = Filter(filters, TASK_FILTERS)
     request = control_pb2.ListTasksRequest(services=[view.service.meta.id for view in _views(session, name)])
-    rows = filter(matches, rows_of(session, [session.manager.ListTasks(request)]))
+    rows = filter(matches, fetch_task_rows(session, [session.manager.ListTasks(request)]))
     print_tasks(rows, format_, quiet=quiet, no_trunc=no_trunc)
 
 
@@ -156,7 +156,7 @@ def rm(session: Session, names: tuple[str, ...]) -> None:
     Example:
       swarmnet stack rm shop
     """
-    from swarmnet.cli.commands.stack.deploying import remove_stack
+    from swarmnet.cli.commands.stack.deploy import remove_stack
 
     def remove(name: str) -> str:
         remove_stack(session.manager, name)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import SAVE_AS_TEXT
 from swarmnet.core.docker.env_files import doubts
 from swarmnet.core.errors import InvalidArgument, NotSupportedHere
@@ -54,7 +54,7 @@ def _read_env_file(folder: str, name: str, environment: Mapping[str, str]) -> st
     """Return the text of an `env_file`, and print warnings about suspicious lines."""
     text = _text(read(folder, name), name)
     for warning in doubts(text, name, environment):
-        say(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     return text
 
 

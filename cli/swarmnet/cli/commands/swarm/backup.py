@@ -18,9 +18,9 @@ from swarmnet.cli.connection.contexts import create_private
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import rfc3339
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, Unavailable
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.hostport import host_of
@@ -32,7 +32,7 @@ _passphrase_file = click.option("--passphrase-file", default="", metavar="FILE",
                                 help="Passphrase or recovery key file; - for stdin.")  # fmt: skip
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("path", metavar="FILE", type=FILE)
 @_passphrase_file
 @click.pass_obj
@@ -57,9 +57,9 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
     size = _write_new(path, _complete_data(session.manager.Backup(request)))
     with open(path, "rb") as file:
         header = format_.read_header(file.read(_PIECE_BYTES))
-    say(f"Backup of swarm {header.cluster_id} as of entry {header.index} written to {path} ({size} bytes).")
+    echo(f"Backup of swarm {header.cluster_id} as of entry {header.index} written to {path} ({size} bytes).")
     if recovery_key:
-        say(
+        echo(
             f"\nTo restore it, run `swarmnet swarm restore {path}` on a fresh manager and provide this "
             f"recovery key:\n\n    {recovery_key}\n\n"
             "Store the key in a password manager, apart from the file. The backup cannot be restored "
@@ -67,7 +67,7 @@ def backup(session: Session, path: str, passphrase_file: str) -> None:
         )
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("path", metavar="FILE", type=FILE)
 @_passphrase_file
 @click.option(
@@ -94,20 +94,20 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     passphrase = _read_passphrase(passphrase_file) if passphrase_file else _prompt_passphrase()
     key = format_.derive_key(passphrase, header.salt)
     answer = daemon.call(lambda local: local.Restore, _requests(path, key, keep_workers=keep_workers))
-    say(
+    echo(
         f"Swarm {answer.cluster_id} restored as of {rfc3339(answer.created_at)} (entry {answer.index}): "
         f"current node ({answer.node_id}) is now its only manager.\n"
     )
-    print_taken_out(answer.removed)
+    print_removed_managers(answer.removed)
     if answer.unconfirmed:
-        say(
+        echo(
             f"- Workers awaiting confirmation: {', '.join(answer.unconfirmed)}. Their tasks keep running. "
             "For "
             "each one that was not removed since the backup, run:\n"
             "  swarmnet node update --availability active WORKER"
         )
     host = host_of(answer.address)
-    say(
+    echo(
         "- Workers reconnect automatically if this manager has a previous manager's address. Otherwise run "
         f"'swarmnet swarm reconnect {host}' on each. Their tasks keep running, but are rescheduled if a "
         "worker does not reconnect within 'swarmnet swarm update --reconnect-limit' (default: one hour).\n\n"
@@ -115,23 +115,23 @@ def restore(session: Session, path: str, passphrase_file: str, *, keep_workers: 
     )
 
 
-def print_taken_out(managers: Sequence[str], last_entry: int = 0) -> None:
+def print_removed_managers(managers: Sequence[str], last_entry: int = 0) -> None:
     """Print which managers a restore or forced recovery removed, and that all keys were rotated.
 
     `last_entry` is the Raft index from which this manager continued, if known.
     """
     if managers:
-        say(
+        echo(
             f"- Managers removed: {', '.join(managers)}. They are refused if they return, but together they "
             f'may keep running the old swarm. See {page("operating-managers.md")}, "Two swarms".'
         )
         if last_entry:
-            say(
+            echo(
                 f"  If 'swarmnet raft status' on one of them shows a last entry after {last_entry}, it has "
                 "changes that are missing here."
             )
-        say("  To reuse such a host, run 'swarmnet swarm leave --force' on it and join it again.")
-    say(
+        echo("  To reuse such a host, run 'swarmnet swarm leave --force' on it and join it again.")
+    echo(
         "- All keys were rotated. Encrypted networks carry traffic again as soon as their "
         "workers are connected."
     )

@@ -12,17 +12,17 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
-from swarmnet.cli.output.follow import follow, later
-from swarmnet.cli.output.output import first_few, say
+from swarmnet.cli.output.printing import echo, first_few
+from swarmnet.cli.output.progress import follow, newer_of
 from swarmnet.cli.parsing.arguments import FILE, read_text
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import Conflict, InvalidArgument
 
 if TYPE_CHECKING:
     from google.protobuf.duration_pb2 import Duration
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.option("--rotate", is_flag=True, help="Rotate the root certificate and all node certificates.")
 @click.option(
     "--ca-cert",
@@ -75,7 +75,7 @@ def ca(
     try:
         follow(session.manager, RootRotation(answer.cluster), None if quiet else sys.stdout)
     except KeyboardInterrupt:
-        say("Operation continuing in background.\nUse `swarmnet swarm ca` to check progress.", err=True)
+        echo("Operation continuing in background.\nUse `swarmnet swarm ca` to check progress.", err=True)
         raise
     _print_root(session.manager)
 
@@ -92,11 +92,11 @@ def _print_root(manager: Manager) -> None:
     """Print the root certificate to stdout, and the progress of any rotation to stderr."""
     request = control_pb2.GetClusterRequest()
     cluster = manager.GetCluster(request).cluster
-    say(cluster.root_certificate_pem, nl=False)
+    echo(cluster.root_certificate_pem, nl=False)
     if cluster.HasField("root_rotation"):
         progress = RootRotation(cluster)
         progress.load(manager)
-        say("\n".join(("The root certificate is being rotated.", *progress.lines(bars=False))), err=True)
+        echo("\n".join(("The root certificate is being rotated.", *progress.lines(bars=False))), err=True)
 
 
 def _pem(file: str, kind: str) -> str:
@@ -129,13 +129,13 @@ class RootRotation:
         views = manager.ListNodes(listing).nodes
         self._nodes = {view.node.meta.id: view.node for view in views}
 
-    def absorb(self, event: control_pb2.WatchEvent) -> None:
+    def apply_event(self, event: control_pb2.WatchEvent) -> None:
         if event.HasField("cluster"):
-            self._cluster = later(self._cluster, event.cluster)
+            self._cluster = newer_of(self._cluster, event.cluster)
         elif event.action == control_pb2.WatchEvent.REMOVED:
             self._nodes.pop(event.node.meta.id, None)
         else:
-            self._nodes[event.node.meta.id] = later(self._nodes.get(event.node.meta.id), event.node)
+            self._nodes[event.node.meta.id] = newer_of(self._nodes.get(event.node.meta.id), event.node)
 
     def done(self) -> bool:
         """Report whether the rotation is done. Raise Conflict if another rotation has superseded it."""

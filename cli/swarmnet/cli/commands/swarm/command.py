@@ -12,14 +12,20 @@ from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.swarm import backup
 from swarmnet.cli.commands.swarm.ca import ca
-from swarmnet.cli.commands.swarm.clients import credentials
-from swarmnet.cli.commands.swarm.lock import autolock_option, known_key, print_unlock_key, unlock, unlock_key
+from swarmnet.cli.commands.swarm.credentials import credentials
+from swarmnet.cli.commands.swarm.lock import (
+    autolock_option,
+    fetch_unlock_key,
+    print_unlock_key,
+    unlock,
+    unlock_key,
+)
 from swarmnet.cli.connection.daemons import Kind, find_daemon
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.durations import duration_option
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import FILE, parse_count, read_text
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -51,7 +57,7 @@ _daemon_options = (
 )
 
 
-@click.group(cls=Noun)
+@click.group(cls=CommandGroup)
 def swarm() -> None:
     """Manage the swarm."""
 
@@ -114,20 +120,20 @@ def init(
     if force_new_cluster:
         _print_recovered(answer)
         return
-    say(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
+    echo(f"Swarm initialized: current node ({answer.node_id}) is now a manager.\n")
     _print_join("worker", answer.worker_token, answer.address)
-    say(
+    echo(
         "To add a manager to this swarm, run 'swarmnet swarm join-token manager' and follow the instructions."
     )
     if autolock:
-        say()
-        print_unlock_key(known_key(session))
+        echo()
+        print_unlock_key(fetch_unlock_key(session))
 
 
 def _print_recovered(answer: local_pb2.InitResponse) -> None:
     recovered = answer.recovered
     tail = recovered.last_index - recovered.committed_index
-    say(
+    echo(
         f"Swarm recovered: current node ({answer.node_id}) is now its only manager.\n\n"
         f"It continued from Raft log entry {recovered.last_index}; the last entry known to be committed was "
         f"{recovered.committed_index}.\n"
@@ -135,12 +141,12 @@ def _print_recovered(answer: local_pb2.InitResponse) -> None:
         "- Entries committed without this manager are lost, so the most recent changes may be "
         "missing.",
     )
-    backup.print_taken_out(recovered.removed, recovered.last_index)
-    say("\nTo add managers to this swarm, run 'swarmnet swarm join-token manager'.")
+    backup.print_removed_managers(recovered.removed, recovered.last_index)
+    echo("\nTo add managers to this swarm, run 'swarmnet swarm join-token manager'.")
 
 
 def _print_join(role: str, token: str, address: str) -> None:
-    say(
+    echo(
         f"To add a {role} to this swarm, run the following command:\n\n"
         f"    swarmnet swarm join --token {token} {address}\n"
     )
@@ -173,7 +179,7 @@ def join(
     request = local_pb2.JoinRequest(token=_read_token(token, token_file), addresses=addresses)
     daemon = find_daemon(session.run_dir, kind)
     daemon.call(lambda local: local.Join, request)
-    say(f"This node joined a swarm as a {daemon.kind}.")
+    echo(f"This node joined a swarm as a {daemon.kind}.")
 
 
 @swarm.command()
@@ -197,7 +203,7 @@ def reconnect(session: Session, addresses: tuple[str, ...], kind: Kind | None) -
     request = local_pb2.ReconnectRequest(addresses=addresses)
     daemon = find_daemon(session.run_dir, kind)
     answer = daemon.call(lambda local: local.Reconnect, request)
-    say(f"This {daemon.kind} now also looks for managers at {', '.join(answer.answered)}.")
+    echo(f"This {daemon.kind} now also looks for managers at {', '.join(answer.answered)}.")
 
 
 def _read_token(token: str, token_file: str) -> str:
@@ -233,10 +239,10 @@ def join_token(session: Session, role: str, rotate: bool, quiet: bool) -> None:
         tokens = session.manager.GetJoinTokens(control_pb2.GetJoinTokensRequest())
     token = tokens.worker if role == "worker" else tokens.manager
     if quiet:
-        say(token)
+        echo(token)
         return
     if rotate:
-        say(f"Successfully rotated {role} join token.\n")
+        echo(f"Successfully rotated {role} join token.\n")
     _print_join(role, token, tokens.manager_address)
 
 
@@ -254,7 +260,7 @@ def leave(session: Session, force: bool, kind: Kind | None) -> None:
     """
     daemon = find_daemon(session.run_dir, kind)
     daemon.call(lambda local: local.Leave, local_pb2.LeaveRequest(force=force))
-    say("Node left the swarm.")
+    echo("Node left the swarm.")
 
 
 @swarm.command()
@@ -309,7 +315,7 @@ def update(
             "nothing to update", hint="Give at least one option, for example --key-rotation-period 6h."
         )
     session.manager.UpdateCluster(request)
-    say("Swarm updated.")
+    echo("Swarm updated.")
     if autolock:
-        say()
-        print_unlock_key(known_key(session))
+        echo()
+        print_unlock_key(fetch_unlock_key(session))

@@ -11,8 +11,8 @@ import click
 from swarmnet.api.v1 import control_pb2, local_pb2
 from swarmnet.cli.connection.daemons import find_daemon
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import say
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.output.printing import echo
+from swarmnet.cli.parsing.groups import DockerCommand
 
 _MAX_KEY_BYTES: Final = 4096
 autolock_option = click.option("--autolock", type=bool, is_flag=False, flag_value=True, default=None,
@@ -20,7 +20,7 @@ autolock_option = click.option("--autolock", type=bool, is_flag=False, flag_valu
                                help="Require an unlock key after a manager restarts.")  # fmt: skip
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.pass_obj
 def unlock(session: Session) -> None:
     """Unlock this host's manager after a restart.
@@ -42,7 +42,7 @@ def _read_key() -> str:
     return sys.stdin.readline(_MAX_KEY_BYTES).strip()
 
 
-@click.command("unlock-key", cls=Verb)
+@click.command("unlock-key", cls=DockerCommand)
 @click.option("--rotate", is_flag=True, help="Rotate the unlock key.")
 @click.option("-q", "--quiet", is_flag=True, help="Only display the key.")
 @click.pass_obj
@@ -58,23 +58,23 @@ def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
     if rotate:
         request = control_pb2.UpdateClusterRequest(rotate_unlock_key=True)
         session.manager.UpdateCluster(request)
-    answer = known_key(session)
+    answer = fetch_unlock_key(session)
     if quiet:
-        say(answer.unlock_key)
+        echo(answer.unlock_key)
         return
     if rotate:
-        say("Successfully rotated manager unlock key.\n")
+        echo("Successfully rotated manager unlock key.\n")
     print_unlock_key(answer)
 
 
-def known_key(session: Session) -> control_pb2.GetUnlockKeyResponse:
+def fetch_unlock_key(session: Session) -> control_pb2.GetUnlockKeyResponse:
     request = control_pb2.GetUnlockKeyRequest()
     return session.manager.GetUnlockKey(request)
 
 
 def print_unlock_key(answer: control_pb2.GetUnlockKeyResponse) -> None:
     """Print the unlock key with docker's instructions, and list the managers that do not use it yet."""
-    say(
+    echo(
         "To unlock a swarm manager after it restarts, run the `swarmnet swarm unlock`\n"
         f"command and provide the following key:\n\n    {answer.unlock_key}\n\n"
         "Remember to store this key in a password manager, since without it you\n"
@@ -85,7 +85,7 @@ def print_unlock_key(answer: control_pb2.GetUnlockKeyResponse) -> None:
 
 def _print_behind(managers: Sequence[str]) -> None:
     if managers:
-        say(
+        echo(
             f"\nNot updated yet: {', '.join(sorted(managers))}. They keep their previous lock setting until\n"
             "`swarmnet node ls --format '{{.Hostname}} {{.Lock}}'` shows them as current."
         )

@@ -13,7 +13,7 @@ from swarmnet.cli.lab.demo.wire import Capture, inject
 
 ATTACKER: Final = "attacker"
 """Name of the lab host that runs no swarmnet daemon."""
-STRANGER: Final = "outsider"
+OUTSIDER: Final = "outsider"
 """Name of the lab host that runs a worker without a valid join token."""
 _DROPS: Final = (
     r"meta ipsec missing counter packets (\d+)",
@@ -41,9 +41,9 @@ def refuse_outsiders(stage: Stage, facts: Facts) -> None:
 
 
 def _refuse_join(stage: Stage) -> None:
-    host = stage.lab.host(STRANGER)
+    host = stage.lab.host(OUTSIDER)
     stage.lab.start_daemon(host, "worker")
-    socket = stage.lab.run_dir(STRANGER) / "worker.sock"
+    socket = stage.lab.run_dir(OUTSIDER) / "worker.sock"
     wait_for(socket.exists, READY_TIMEOUT_S, "the outside host's swarmnet-worker does not start")
     manager = f"{stage.lab.host('m1').address}:2378"
     genuine = stage.ask("swarmnet swarm join-token -q worker").strip()
@@ -52,11 +52,11 @@ def _refuse_join(stage: Stage) -> None:
     for token, shown in (("letmein", "letmein"), (wrong, f"SWMTKN-1-…-{'0' * len(secret)}")):
         command = "swarmnet swarm join --token {} " + manager
         stage.show(
-            command.format(token), host=STRANGER, expect=1, shown_as=command.format(shown), secret=token
+            command.format(token), host=OUTSIDER, expect=1, shown_as=command.format(shown), secret=token
         )
-    stage.lab.kill_daemon(STRANGER)
+    stage.lab.kill_daemon(OUTSIDER)
     names = [row["Hostname"] for row in stage.rows("swarmnet node ls")]
-    check(STRANGER not in names, "the outsider joined the swarm")
+    check(OUTSIDER not in names, "the outsider joined the swarm")
 
 
 def inject_plaintext(stage: Stage, facts: Facts) -> None:

@@ -12,10 +12,10 @@ import click
 from swarmnet.cli.doctor import programs
 from swarmnet.cli.lab import kernel as kernels
 from swarmnet.cli.lab import runner, uml
-from swarmnet.cli.lab.demo.attacks import ATTACKER, STRANGER
+from swarmnet.cli.lab.demo.attacks import ATTACKER, OUTSIDER
 from swarmnet.core.errors import NotSupportedHere
 
-_STORY = (sys.executable, "-m", "swarmnet.cli.lab.demo.story")
+_STORY = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
 
 
 @click.command()
@@ -55,7 +55,7 @@ def demo(kernel: str, logs: Path | None) -> None:
                 str(folder),
             ]
             return uml.run(command)
-        wanted = runner.Wanted(3, 3, (ATTACKER, STRANGER), join=False, logs=folder)
+        wanted = runner.LabConfig(3, 3, (ATTACKER, OUTSIDER), join=False, logs=folder)
         return runner.run(wanted, _STORY, lambda text: click.echo(f"lab: {text}"))
 
     sys.exit(runner.with_logs(logs, start))

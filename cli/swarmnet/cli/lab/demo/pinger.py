@@ -14,7 +14,7 @@ import time
 from types import TracebackType
 from typing import Final, Self
 
-from swarmnet.cli.lab.demo.wire import checksum, inside
+from swarmnet.cli.lab.demo.wire import checksum, in_namespace
 
 _ECHO_REQUEST: Final = 8
 _ECHO_REPLY: Final = 0
@@ -32,7 +32,7 @@ class Pinger:
         self._address = address
         self._rate_per_s = rate_per_s
         self._identifier = os.getpid() & 0xFFFF
-        self._socket = inside(namespace, _icmp_socket)
+        self._socket = in_namespace(namespace, _icmp_socket)
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=each, daemon=True) for each in (self._send, self._receive)]
 

@@ -11,13 +11,13 @@ from typing import Any, Final
 
 from swarmnet.cli.lab.demo.screen import Screen
 from swarmnet.cli.lab.demo.wire import Target
-from swarmnet.cli.lab.place import HANGING_S, RUN_DIR, Host, Lab
+from swarmnet.cli.lab.instance import COMMAND_TIMEOUT_S, RUN_DIR, Host, Lab
 from swarmnet.core.ids import SHORT_ID_LENGTH
 
 _PAUSE_S: Final = 0.05
 
 
-class Miss(Exception):
+class CheckFailed(Exception):
     """A check of the demo failed."""
 
 
@@ -73,7 +73,7 @@ class Stage:
         where = host or self.manager
         self.screen.command(where, shown_as or argv)
         try:
-            result = self.lab.run(where, argv.split(), timeout_s=HANGING_S)
+            result = self.lab.run(where, argv.split(), timeout_s=COMMAND_TIMEOUT_S)
         except subprocess.TimeoutExpired as late:
             output = "".join(each.decode(errors="replace") for each in (late.stdout, late.stderr) if each)
             self.screen.output(output.replace(secret, "…") if secret else output)
@@ -82,7 +82,9 @@ class Stage:
         if not quiet or result.returncode != expect:
             self.screen.output(output.replace(secret, "…") if secret else output)
         if result.returncode != expect:
-            raise Miss(f"`{shown_as or argv}` on {where} exited with {result.returncode}, not {expect}")
+            raise CheckFailed(
+                f"`{shown_as or argv}` on {where} exited with {result.returncode}, not {expect}"
+            )
         return output
 
     def watch(self, argv: str, *, host: str = "") -> None:
@@ -94,18 +96,18 @@ class Stage:
         self.screen.command(where, argv)
         with self.lab.popen(where, argv.split(), stdin=subprocess.DEVNULL) as process:
             try:
-                status = process.wait(timeout=HANGING_S)
+                status = process.wait(timeout=COMMAND_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 raise _timed_out(argv, where) from None
         if status:
-            raise Miss(f"`{argv}` on {where} exited with {status}")
+            raise CheckFailed(f"`{argv}` on {where} exited with {status}")
 
     def ask(self, argv: str) -> str:
         """Run a command without displaying it, and return its stdout. Raise CheckFailed if it fails."""
         result = self.lab.run(self.manager, argv.split())
         if result.returncode:
-            raise Miss(f"`{argv}`: {result.stderr.strip()}")
+            raise CheckFailed(f"`{argv}`: {result.stderr.strip()}")
         return result.stdout
 
     def rows(self, argv: str) -> list[Mapping[str, str]]:
@@ -134,7 +136,7 @@ class Stage:
         ]
 
     def in_task(
-        self, task: Task, argv: Sequence[str], timeout_s: float = HANGING_S
+        self, task: Task, argv: Sequence[str], timeout_s: float = COMMAND_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
         return self.lab.run(task.host.name, argv, namespace=task.namespace, timeout_s=timeout_s)
 
@@ -155,13 +157,13 @@ class Stage:
         )
 
 
-def _timed_out(argv: str, host: str) -> Miss:
-    return Miss(f"`{argv}` on {host} did not end within {HANGING_S:g} s")
+def _timed_out(argv: str, host: str) -> CheckFailed:
+    return CheckFailed(f"`{argv}` on {host} did not end within {COMMAND_TIMEOUT_S:g} s")
 
 
 def check(holds: bool, failure: str) -> None:
     if not holds:
-        raise Miss(failure)
+        raise CheckFailed(failure)
 
 
 def wait_for(condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
@@ -169,5 +171,5 @@ def wait_for(condition: Callable[[], bool], timeout_s: float, failure: str) -> N
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise Miss(f"{failure} (waited {timeout_s:.0f} s)")
+            raise CheckFailed(f"{failure} (waited {timeout_s:.0f} s)")
         time.sleep(_PAUSE_S)

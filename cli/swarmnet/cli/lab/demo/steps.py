@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from swarmnet.cli.lab.demo.pinger import Pinger
-from swarmnet.cli.lab.demo.stage import Miss, Stage, Task, check, wait_for
+from swarmnet.cli.lab.demo.stage import CheckFailed, Stage, Task, check, wait_for
 from swarmnet.cli.lab.demo.wire import MARKER, Capture
 from swarmnet.core.ids import ID_LENGTH
 from swarmnet.core.limits import ESP_ICV_BITS, ESP_KEY_BYTES, ESP_SALT_BYTES
@@ -153,7 +153,7 @@ def _measure(association: str, host: str) -> tuple[str, str]:
     """Return an SA's identity and key. Raise CheckFailed unless it is AES-256-GCM with a full tag and ESN."""
     sa = _SA.search(association)
     if sa is None:
-        raise Miss(f"an SA on {host} is not AES-GCM")
+        raise CheckFailed(f"an SA on {host} is not AES-GCM")
     bits = len(sa["key"]) * 4 - ESP_SALT_BYTES * 8
     check(bits == ESP_KEY_BYTES * 8, f"an SA on {host} has a key of {bits} bits")
     check(int(sa["icv"]) == ESP_ICV_BITS, f"an SA on {host} has a tag of {sa['icv']} bits")
@@ -219,7 +219,7 @@ def _timed(action: Callable[[], object]) -> float:
     return time.monotonic() - started
 
 
-MAIN_JOB: Final[Sequence[Step]] = (
+SETUP: Final[Sequence[Step]] = (
     Step("Start six hosts, an attacker and an outsider, each in its own network namespace", hosts_up),
     Step("Initialize a swarm on the first manager", init),
     Step("Join the other hosts with tokens", join),

@@ -32,7 +32,7 @@ _BUFFER_BYTES: Final = 8 << 20
 MadeT = TypeVar("MadeT")
 
 
-def inside(namespace: str, make: Callable[[], MadeT]) -> MadeT:
+def in_namespace(namespace: str, make: Callable[[], MadeT]) -> MadeT:
     """Call `make` in a network namespace, on a temporary thread, and return its result."""
     results: list[MadeT] = []
     errors: list[OSError] = []
@@ -89,7 +89,7 @@ class Capture:
     def __init__(self, namespace: str, interfaces: frozenset[str]) -> None:
         self.counts = Counts()
         self._interfaces = interfaces
-        self._socket = inside(namespace, _sniffer)
+        self._socket = in_namespace(namespace, _sniffer)
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._read, daemon=True)
 
@@ -151,7 +151,7 @@ def inject(namespace: str, target: Target, count: int, *, spoofed_source: str = 
             for _ in range(count):
                 raw.sendto(packet, (target.host_address, 0))
 
-    inside(namespace, send)
+    in_namespace(namespace, send)
 
 
 def encapsulated(target: Target) -> bytes:

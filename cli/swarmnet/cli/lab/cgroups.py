@@ -22,7 +22,7 @@ _LIMITING: Final = ("cpu", "memory", "pids")
 
 
 @contextmanager
-def own(lab: str, root: Path = ROOT) -> Generator[None]:
+def lab_cgroups(lab: str, root: Path = ROOT) -> Generator[None]:
     """Create and lock the lab's cgroups for the block. First remove unlocked ones left by killed labs."""
     with ExitStack() as held:
         for tree in _trees(root):

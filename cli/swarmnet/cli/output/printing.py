@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import click
 
-from swarmnet.cli.output.formatting import exact, to_json, to_text, write
+from swarmnet.cli.output.formatting import escape_if_terminal, print_line, to_json, to_text
 from swarmnet.core.errors import InvalidArgument, NotFound, SwarmnetError
 from swarmnet.core.text.plain import plain
 
@@ -26,7 +26,7 @@ SHORT_TEXT: Final = 30
 """Maximum length of an error message in a table, unless --no-trunc is given."""
 
 
-def say(text: str = "", *, err: bool = False, nl: bool = True) -> None:
+def echo(text: str = "", *, err: bool = False, nl: bool = True) -> None:
     """Print a message for the user, escaping control characters so that quoted text cannot affect the
     terminal.
     """
@@ -45,11 +45,11 @@ class Listing(NamedTuple):
     def print(self, rows: Sequence[Row], *, format_: str = "", quiet: bool = False) -> None:
         """Print the rows according to `--format` and `-q`. Raise InvalidArgument for an unknown field."""
         if lines := self.lines(rows, format_, quiet=quiet):
-            write("\n".join(lines))
+            print_line("\n".join(lines))
 
     def lines(self, rows: Sequence[Row], format_: str, *, quiet: bool) -> list[str]:
         if quiet and not format_:
-            return [exact(row[self.quiet]) for row in rows]
+            return [escape_if_terminal(row[self.quiet]) for row in rows]
         if format_ == "json":
             return [to_json(row) for row in rows]
         if format_.startswith("table ") or format_ in {"", "table"}:
@@ -91,7 +91,7 @@ def shorten(text: str, longest: int = SHORT_TEXT) -> str:
     return line if len(line) <= longest else f"{line[: longest - 1]}…"
 
 
-def counted(number: int, noun: str) -> str:
+def pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
@@ -100,7 +100,7 @@ def first_few(names: Collection[str], most: int = 5) -> str:
     return ", ".join(list(names)[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
-def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
+def sorted_map(pairs: Mapping[str, str]) -> dict[str, str]:
     """Return a protobuf map sorted by key. Its native order differs between processes."""
     return dict(sorted(pairs.items()))
 
@@ -131,13 +131,13 @@ def list_options(keys: str) -> Callable[[F], F]:
 def inspect_each(refs: Iterable[str], find: Callable[[str], Document], format_: str = "") -> None:
     """Print the objects as a JSON array or with a template. Exit with status 1 if any lookup failed."""
     template = _parse(format_) if format_ and format_ != "json" else None
-    documents, errors = gather(refs, find)
+    documents, errors = collect_results(refs, find)
     if template is not None:
         for each in documents:
-            write(template.render(each))
+            print_line(template.render(each))
     else:
-        write(to_json(documents, indent=None if format_ == "json" else 4))
-    fail_with(errors)
+        print_line(to_json(documents, indent=None if format_ == "json" else 4))
+    exit_on_errors(errors)
 
 
 def check_pretty(pretty: bool, format_: str) -> bool:
@@ -149,7 +149,7 @@ def check_pretty(pretty: bool, format_: str) -> bool:
     return pretty
 
 
-def gather(items: Iterable[T], act: Callable[[T], R]) -> tuple[list[R], list[SwarmnetError]]:
+def collect_results(items: Iterable[T], act: Callable[[T], R]) -> tuple[list[R], list[SwarmnetError]]:
     """Apply `act` to every item, continuing after errors. Return the results and the errors."""
     results, errors = [], []
     for item in items:
@@ -167,13 +167,13 @@ def act_on_each(refs: Iterable[str], act: Callable[[str], str], *, force: bool =
     """
 
     def act_and_print(ref: str) -> None:
-        say(act(ref))
+        echo(act(ref))
 
-    errors = gather(refs, act_and_print)[1]
-    fail_with([error for error in errors if not (force and isinstance(error, NotFound))])
+    errors = collect_results(refs, act_and_print)[1]
+    exit_on_errors([error for error in errors if not (force and isinstance(error, NotFound))])
 
 
-def fail_with(errors: Sequence[SwarmnetError]) -> None:
+def exit_on_errors(errors: Sequence[SwarmnetError]) -> None:
     """Print the errors, and exit with status 1 if there are any."""
     for error in errors:
         print_error(error)
@@ -182,7 +182,7 @@ def fail_with(errors: Sequence[SwarmnetError]) -> None:
 
 
 def print_error(error: SwarmnetError) -> None:
-    say(f"Error: {error}", err=True)
+    echo(f"Error: {error}", err=True)
 
 
 def print_pairs(pairs: Iterable[tuple[str, object]], indent: str = "") -> None:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from swarmnet.cli.connection.endpoint import Endpoint, parse_endpoint
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.host.supervisor import inherited
 
@@ -66,7 +66,7 @@ class ReloadingContext:
             try:
                 self._context = self._files.context()
             except InvalidArgument as error:
-                say(f"Warning: {error.message}; keeping the previous certificates.", err=True)
+                echo(f"Warning: {error.message}; keeping the previous certificates.", err=True)
         return self._context
 
     def _read_stamps(self) -> list[tuple[int, int, int]]:
@@ -80,7 +80,7 @@ def _no_password() -> str:
     raise ValueError("the key is encrypted")
 
 
-def parse_place(text: str) -> Endpoint:
+def parse_listen_address(text: str) -> Endpoint:
     """Parse unix:///PATH or tcp://HOST[:PORT]. Raise InvalidArgument for anything else."""
     try:
         if not text.startswith((_UNIX, _TCP)):
@@ -98,7 +98,7 @@ def address_of(address: Endpoint) -> str:
     return str(address) if address.path else f"{_TCP}{address}"
 
 
-def handed_over() -> dict[str, socket.socket]:
+def inherited_sockets() -> dict[str, socket.socket]:
     """Return the sockets passed by systemd socket activation, by path.
 
     They outlive this process, which matters because tasks that mount a socket would not see a new one.

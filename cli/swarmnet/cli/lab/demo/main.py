@@ -1,6 +1,6 @@
 """Runs the demo's steps inside the lab, and prints the measurements.
 
-python -m swarmnet.cli.lab.demo.story
+python -m swarmnet.cli.lab.demo.main
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import time
 
 from swarmnet.cli.lab.demo.attacks import INJECTION, OUTSIDERS
 from swarmnet.cli.lab.demo.screen import Screen
-from swarmnet.cli.lab.demo.stage import Miss, Stage
-from swarmnet.cli.lab.demo.steps import MAIN_JOB, UNDER_STRESS
-from swarmnet.cli.lab.place import Lab
+from swarmnet.cli.lab.demo.stage import CheckFailed, Stage
+from swarmnet.cli.lab.demo.steps import SETUP, UNDER_STRESS
+from swarmnet.cli.lab.instance import Lab
 
 
 def main() -> int:
     """Run all steps. Return 0 if every check passed, or else 1."""
-    steps = (*MAIN_JOB, *OUTSIDERS, *UNDER_STRESS, *INJECTION)
+    steps = (*SETUP, *OUTSIDERS, *UNDER_STRESS, *INJECTION)
     screen = Screen(len(steps))
     stage = Stage(Lab.load(), screen)
     started = time.monotonic()
@@ -27,7 +27,7 @@ def main() -> int:
         for step in steps:
             with screen.step(step.title) as facts:
                 step.act(stage, facts)
-    except (Miss, OSError, subprocess.TimeoutExpired) as failure:
+    except (CheckFailed, OSError, subprocess.TimeoutExpired) as failure:
         screen.verdict(f"demo: failed: {failure}", "red")
         return 1
     stage.figure("total_s", time.monotonic() - started)

@@ -11,10 +11,10 @@ from swarmnet.api.v1 import control_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.session import CREDENTIALS_DIR, Session
 from swarmnet.cli.output.durations import ago, rfc3339
-from swarmnet.cli.output.output import Listing, Row, act_on_each, list_options, say
+from swarmnet.cli.output.printing import Listing, Row, act_on_each, echo, list_options
 from swarmnet.cli.parsing.arguments import FOLDER
 from swarmnet.cli.parsing.filters import Filter
-from swarmnet.cli.parsing.groups import Noun
+from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import FailedPrecondition
 
 _CLIENTS: Final = Listing(
@@ -33,7 +33,7 @@ _CLIENTS: Final = Listing(
 _DEFAULT_COMMAND: Final = "create"
 
 
-class _Credentials(Noun):
+class _Credentials(CommandGroup):
     """A command group that treats `swarm credentials DIR` as `swarm credentials create DIR`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -63,19 +63,19 @@ def create(session: Session, folder: str, name: str, read_only: bool) -> None:
     Example:
       swarmnet swarm credentials create --name monitoring --read-only ./credentials
     """
-    from swarmnet.cli.connection.credentials import reads_only, save
+    from swarmnet.cli.connection.credentials import is_read_only, save
     from swarmnet.host.node.identity import make_request
 
     csr = make_request()
     answer = session.manager.certify(csr.pem.decode(), another=True, name=name, read_only=read_only)
-    if read_only and not reads_only(answer.certificate_pem):
+    if read_only and not is_read_only(answer.certificate_pem):
         raise FailedPrecondition(
             "the leader runs 0.1.0, which cannot issue read-only certificates",
             hint="Upgrade all managers first. No file was written.",
         )
     folder = os.path.abspath(os.path.expanduser(folder))
     files = save(folder, csr.key, answer.certificate_pem, answer.root_certificate_pem)
-    say(
+    echo(
         f"export SWARMNET_HOST={','.join(answer.manager_addresses)}\n"
         f"export SWARMNET_CACERT={files.root}\n"
         f"export SWARMNET_CERT={files.certificate}\n"
@@ -128,7 +128,7 @@ def rm(session: Session, clients: tuple[str, ...]) -> None:
     def remove(ref: str) -> str:
         answer = session.manager.RemoveClient(control_pb2.GetRequest(ref=ref))
         if answer.made:
-            say(
+            echo(
                 f"Warning: {ref} created other clients, which remain valid. To remove them, run:\n"
                 f"    swarmnet swarm credentials rm {' '.join(answer.made)}",
                 err=True,

@@ -28,7 +28,7 @@ VARIABLE: Final = "SWARMNET_LAB"
 HOSTS: Final = Path("/run/lab")
 RUN_DIR: Final = Path("/run/swarmnet")
 STATE_DIR: Final = Path("/var/lib/swarmnet")
-HANGING_S: Final = 300.0
+COMMAND_TIMEOUT_S: Final = 300.0
 """Default command timeout. It equals a test's time limit, so only a hung command reaches it."""
 
 _START: Final = 'setsid "$1" </dev/null >>"$2" 2>&1 & echo $! >"$3"'
@@ -112,7 +112,7 @@ class Lab:
         return subprocess.Popen(self.entered(self.host(host), argv, namespace), env=environment, **options)
 
     def run(
-        self, host: str, argv: Sequence[str], *, namespace: str = "", timeout_s: float = HANGING_S
+        self, host: str, argv: Sequence[str], *, namespace: str = "", timeout_s: float = COMMAND_TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
         """Run `argv` on the host and return its status and output, without checking the status."""
         pipes: dict[str, Any] = {

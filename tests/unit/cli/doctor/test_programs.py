@@ -14,7 +14,7 @@ import pytest
 from swarmnet.cli.doctor import host_checks, programs
 from swarmnet.cli.lab.demo import commands
 from swarmnet.cli.lab.demo.screen import Screen
-from swarmnet.cli.lab.demo.stage import Miss, Stage
+from swarmnet.cli.lab.demo.stage import CheckFailed, Stage
 from swarmnet.core.errors import NotSupportedHere
 
 
@@ -76,6 +76,6 @@ def test_demo_shows_the_output_of_a_timed_out_command(
         )
 
     stage = Stage(cast("Any", SimpleNamespace(run=run)), Screen(1))
-    with pytest.raises(Miss, match="`swarmnet service create` on m1 did not end within 300 s"):
+    with pytest.raises(CheckFailed, match="`swarmnet service create` on m1 did not end within 300 s"):
         stage.show("swarmnet service create")
     assert "no firewall took the rules" in capsys.readouterr().out

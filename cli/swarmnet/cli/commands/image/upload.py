@@ -20,14 +20,14 @@ Send: TypeAlias = Callable[[ImagePortion, Sequence[str]], Sequence[NodeImageLoad
 """Sends a chunk to the nodes with the given IDs."""
 
 
-def through(manager: Manager) -> Send:
+def manager_sender(manager: Manager) -> Send:
     def send(portion: ImagePortion, nodes: Sequence[str]) -> Sequence[NodeImageLoad]:
         return manager.LoadImage(LoadImageRequest(portion=portion, nodes=nodes), timeout_s=_CALL_S).nodes
 
     return send
 
 
-class Loading:
+class Upload:
     """An upload to `nodes` (hostnames by ID). Errors are in `failed` and loaded images in `names`, by
     hostname.
     """
@@ -39,9 +39,9 @@ class Loading:
         self.failed: dict[str, str] = {}
         self.names: dict[str, Sequence[str]] = {}
 
-    def run(self, portions: Iterator[bytes]) -> Iterator[int]:
+    def run(self, chunks: Iterator[bytes]) -> Iterator[int]:
         """Send the chunks, and yield the size of each once delivered. Stop early if all nodes have failed."""
-        for data in portions:
+        for data in chunks:
             self._portion.data = data
             self._deliver()
             self._portion.offset += len(data)

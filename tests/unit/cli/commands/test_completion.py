@@ -12,7 +12,7 @@ from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
 from swarmnet.cli.commands.completion import VARIABLE
-from swarmnet.cli.lab.place import search_path
+from swarmnet.cli.lab.instance import search_path
 from swarmnet.cli.main import cli
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.stack.files import read
-from swarmnet.cli.output.output import say
+from swarmnet.cli.output.printing import echo
 from swarmnet.core.docker.blobs import BlobRequest, config_update, secret_update
 from swarmnet.core.docker.compose.specs import NAMESPACE
 from swarmnet.core.docker.networks import network_request
@@ -84,19 +84,19 @@ class Deployment:
         known = {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks}
         for network in wanted:
             if network.name not in known:
-                say(f"Creating network {network.name}")
+                echo(f"Creating network {network.name}")
                 self._manager.CreateNetwork(network)
 
     def _put_secret(self, request: BlobRequest, known: types.Secret | None) -> None:
         if known is None:
-            say(f"Creating secret {request.name}")
+            echo(f"Creating secret {request.name}")
             self._manager.CreateSecret(control.CreateSecretRequest(**request._asdict()))
         else:
             self._manager.UpdateSecret(secret_update(request, known, known.meta.version))
 
     def _put_config(self, request: BlobRequest, known: types.Config | None) -> None:
         if known is None:
-            say(f"Creating config {request.name}")
+            echo(f"Creating config {request.name}")
             self._manager.CreateConfig(control.CreateConfigRequest(**request._asdict()))
         else:
             # unlike ListConfigs, includes the data
@@ -116,13 +116,13 @@ class Deployment:
     def _put_service(self, request: ServiceRequest, known: dict[str, types.Service]) -> None:
         spec, auth = request.spec, self._auth(request.spec)
         if (current := known.get(spec.name)) is None:
-            say(f"Creating service {spec.name}")
+            echo(f"Creating service {spec.name}")
             created = self._manager.CreateService(
                 control.CreateServiceRequest(spec=spec, as_given=request.as_given, registry_auth=auth)
             )
             warnings = created.warnings
         else:
-            say(f"Updating service {spec.name} (id: {current.meta.id})")
+            echo(f"Updating service {spec.name} (id: {current.meta.id})")
             spec.force_update = current.spec.force_update  # Compose files cannot set this counter
             done = self._manager.UpdateService(
                 control.UpdateServiceRequest(
@@ -135,7 +135,7 @@ class Deployment:
             )
             warnings = done.warnings
         for warning in (*warnings, *request.warnings):
-            say(f"Warning: {warning}", err=True)
+            echo(f"Warning: {warning}", err=True)
 
 
 def services_of(manager: Manager, stack: str) -> list[types.Service]:
@@ -145,7 +145,7 @@ def services_of(manager: Manager, stack: str) -> list[types.Service]:
 
 def remove_services(manager: Manager, services: Iterable[types.Service]) -> None:
     for service in services:
-        say(f"Removing service {service.spec.name}")
+        echo(f"Removing service {service.spec.name}")
         manager.RemoveService(control.GetRequest(ref=service.meta.id))
 
 
@@ -164,11 +164,11 @@ def remove_stack(manager: Manager, stack: str) -> None:
         raise NotFound(f"Nothing found in stack: {stack}", hint="Run `swarmnet stack ls` to list stacks.")
     remove_services(manager, services)
     for secret in secrets:
-        say(f"Removing secret {secret.name}")
+        echo(f"Removing secret {secret.name}")
         manager.RemoveSecret(control.GetRequest(ref=secret.meta.id))
     for config in configs:
-        say(f"Removing config {config.name}")
+        echo(f"Removing config {config.name}")
         manager.RemoveConfig(control.GetRequest(ref=config.meta.id))
     for network in networks:
-        say(f"Removing network {network.name}")
+        echo(f"Removing network {network.name}")
         manager.RemoveNetwork(control.GetRequest(ref=network.meta.id), timeout_s=NETWORK_REMOVAL_S)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.cli.lab import control_groups
+from swarmnet.cli.lab import cgroups
 
 
 @pytest.fixture(params=["version 1", "version 2"])
@@ -27,8 +27,8 @@ def test_only_cgroups_of_ended_labs_are_removed(trees: list[Path], tmp_path: Pat
     for tree in trees:
         for name in ("swarmnet-lab-killed", "others"):
             (tree / name / "m1/swarmnet/task").mkdir(parents=True)
-    with control_groups.own("swarmnet-lab-first", root):
-        with control_groups.own("swarmnet-lab-second", root):
+    with cgroups.lab_cgroups("swarmnet-lab-first", root):
+        with cgroups.lab_cgroups("swarmnet-lab-second", root):
             for tree in trees:
                 (tree / "swarmnet-lab-second/m1/swarmnet/task").mkdir(parents=True)
                 assert labs(tree) == {"swarmnet-lab-first", "swarmnet-lab-second"}
@@ -45,7 +45,7 @@ def test_a_lab_may_end_while_the_next_one_starts(
     monkeypatch.setattr(
         Path, "glob", lambda tree, pattern: [*listed(tree, pattern), tree / "swarmnet-lab-ended"]
     )
-    with control_groups.own("swarmnet-lab-first", tmp_path / "cgroup"):
+    with cgroups.lab_cgroups("swarmnet-lab-first", tmp_path / "cgroup"):
         assert all((tree / "swarmnet-lab-first").exists() for tree in trees)
 
 

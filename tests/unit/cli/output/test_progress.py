@@ -13,7 +13,7 @@ from tests.unit.fake_swarm import BREAK, FakeSwarm, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.commands.service.convergence import Convergence
-from swarmnet.cli.output.follow import Screen
+from swarmnet.cli.output.progress import Screen
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.orchestrator.restarts import WAITS
 
@@ -25,7 +25,7 @@ UPDATED, REMOVED = control.WatchEvent.UPDATED, control.WatchEvent.REMOVED
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr("swarmnet.cli.output.follow.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
+    monkeypatch.setattr("swarmnet.cli.output.progress.RETRY_DELAYS_S", (0.0, 0.0, 0.0))
     monkeypatch.setattr("swarmnet.cli.commands.service.command.STABLE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
@@ -251,7 +251,7 @@ def test_plain_output_has_one_line_per_failure(runs: bool) -> None:
     screen = Screen(out)
     screen.show(convergence)
     for event in _crash_events(3, runs=runs):
-        convergence.absorb(event)
+        convergence.apply_event(event)
         screen.show(convergence)
     ran = ["overall progress: 1 out of 1 tasks", "1/1: running"] if runs else []
     assert out.getvalue().splitlines() == [
@@ -268,7 +268,7 @@ def test_terminal_keeps_the_error_during_the_restart_delay() -> None:
     convergence = _Loaded(_view(1), [])
     seen = []
     for event in _crash_events(2, runs=False):
-        convergence.absorb(event)
+        convergence.apply_event(event)
         if event.task.meta.version >= 14:  # the first one has failed
             seen.append(convergence.lines(bars=True)[1])
     assert all(WHY in line for line in seen), seen
@@ -280,7 +280,7 @@ def test_large_service_shows_its_last_failure() -> None:
     for id_ in ("t1", "t2"):
         failed = _task(id_, 7, types.TASK_STATE_FAILED, WHY)
         failed.spec.name = "web"
-        convergence.absorb(_event(failed))
+        convergence.apply_event(_event(failed))
     assert convergence.lines(bars=True)[1:] == [f"web.7: failed 2 times: {WHY}"]
 
 
@@ -387,7 +387,7 @@ def test_wrapped_errors_fit_the_terminal_height(monkeypatch: pytest.MonkeyPatch)
 def test_terminal_keeps_the_error_after_the_task_restarts() -> None:
     convergence = _Loaded(_view(1), [])
     for event in _crash_events(2, runs=True):
-        convergence.absorb(event)
+        convergence.apply_event(event)
         if event.task.meta.version == 23:
             assert convergence.lines(bars=True)[1] == f"1/1: running   after it failed: {WHY}"
 

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Iterator
 
 import pytest
-from tests.unit.cli.test_cli_service_logs import Terminal
+from tests.unit.cli.commands.test_service_logs import Terminal
 from tests.unit.fake_swarm import END, Host
 
 from swarmnet.api.v1 import control_pb2 as control

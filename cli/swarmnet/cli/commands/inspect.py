@@ -16,9 +16,9 @@ from swarmnet.cli.commands.node import document as node_document
 from swarmnet.cli.commands.service.document import service_document
 from swarmnet.cli.commands.service.show import find_service
 from swarmnet.cli.connection.session import Session
-from swarmnet.cli.output.output import Document, inspect_each
+from swarmnet.cli.output.printing import Document, inspect_each
 from swarmnet.cli.parsing import names
-from swarmnet.cli.parsing.groups import Verb
+from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.docker.tasks import task_document
 from swarmnet.core.errors import InvalidArgument, NotAManager, NotFound, SwarmnetError
 
@@ -52,7 +52,7 @@ _KINDS: Final[Mapping[str, LookUp]] = {
 """Lookup functions in docker's order, except that volumes come last because they query every node."""
 
 
-@click.command(cls=Verb)
+@click.command(cls=DockerCommand)
 @click.argument("refs", nargs=-1, required=True, metavar="NAME|ID...", shell_complete=names.objects)
 @click.option(
     "-f", "--format", "format_", default="", metavar="FORMAT", help="Output format: json or a Go template."

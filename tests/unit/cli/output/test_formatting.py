@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from swarmnet.cli.main import cli, main
 from swarmnet.cli.output import durations
-from swarmnet.cli.output.output import align, shorten
+from swarmnet.cli.output.printing import align, shorten
 from swarmnet.cli.output.template import parse
 from swarmnet.core.errors import InvalidArgument
 

@@ -14,12 +14,12 @@ from typing import Any, Final
 import pytest
 from google.protobuf.message import Message
 from tests.unit import sample_swarm
-from tests.unit.cli.test_cli_golden import COMMANDS, OBJECTS, forms, host  # noqa: F401
+from tests.unit.cli.test_golden import COMMANDS, OBJECTS, forms, host  # noqa: F401
 from tests.unit.fake_swarm import END, Host
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.cli.output import output
-from swarmnet.cli.output.follow import Screen
+from swarmnet.cli.output import printing
+from swarmnet.cli.output.progress import Screen
 from swarmnet.core.errors import NotFound, SwarmnetError
 from swarmnet.core.text.plain import plain
 
@@ -132,7 +132,7 @@ def test_progress_lines_escape_control_characters() -> None:
 def test_only_known_modules_print_directly() -> None:
     """`say` and `Listing` escape text. Modules that bypass them must do so themselves."""
     aware = {"output", "formatting", "completion", "findings", "logs"}
-    folder = Path(output.__file__).parents[1]
+    folder = Path(printing.__file__).parents[1]
     modules = set()
     for file in folder.rglob("*.py"):
         if file.relative_to(folder).parts[0] in {"dashboard", "docker_api", "lab"}:

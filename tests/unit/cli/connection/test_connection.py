@@ -279,7 +279,7 @@ def test_certificate_problem_is_diagnosed(host: Host, monkeypatch: pytest.Monkey
 def _client_due_for_renewal(host: Host, monkeypatch: pytest.MonkeyPatch) -> tuple[FakeSwarm, dict[str, Path]]:
     authority = Authority()
     fake, where = _serve_tls(host, authority)
-    fake.tells_to_renew = True
+    fake.requests_renewal = True
     fake.answers["IssueClientCertificate"] = [
         ca_pb2.IssueCertificateResponse(certificate_pem="CERT", root_certificate_pem="ROOTS")
     ]
@@ -302,7 +302,7 @@ def test_renewal_updates_the_files_and_keeps_the_key(host: Host, monkeypatch: py
 
 def test_client_that_still_trusts_an_old_root_renews(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     fake, files = _client_due_for_renewal(host, monkeypatch)
-    fake.tells_to_renew = False
+    fake.requests_renewal = False
     one = files["ca"].read_bytes()
     files["ca"].write_bytes(one + Authority().root_pem())
     answer = ca_pb2.IssueCertificateResponse(certificate_pem="CERT", root_certificate_pem=one.decode())

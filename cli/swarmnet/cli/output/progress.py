@@ -32,14 +32,14 @@ _INDENT: Final = " " * 5
 _MIN_WRAP_WIDTH: Final = 20
 
 
-class Shown(Protocol):
+class Displayable(Protocol):
     """Content that a Screen can display."""
 
     def lines(self, *, bars: bool) -> list[str]:
         """Return the lines to display, in a stable order. `bars` enables progress bars, for terminals."""
 
 
-class Followed(Shown, Protocol):
+class Operation(Displayable, Protocol):
     """An operation whose progress `follow` can track and display."""
 
     @property
@@ -49,13 +49,13 @@ class Followed(Shown, Protocol):
     def load(self, manager: Manager) -> None:
         """Read the current state from the manager."""
 
-    def absorb(self, event: control_pb2.WatchEvent) -> None:
+    def apply_event(self, event: control_pb2.WatchEvent) -> None:
         """Apply a watch event to the state."""
 
     def done(self) -> bool: ...
 
 
-def follow(manager: Manager, followed: Followed, out: TextIO | None, stable_s: float = 0) -> None:
+def follow(manager: Manager, followed: Operation, out: TextIO | None, stable_s: float = 0) -> None:
     """Display progress on `out`, if given, until the operation is done and has stayed so for `stable_s`.
 
     Raise Unavailable if no manager responds.
@@ -68,7 +68,7 @@ def follow(manager: Manager, followed: Followed, out: TextIO | None, stable_s: f
                 followed.load(manager)
                 screen.show(followed)
                 while not _is_stable(manager, followed, stable_s):
-                    followed.absorb(next(events))
+                    followed.apply_event(next(events))
                     failures = 0
                     screen.show(followed)
                 return
@@ -80,14 +80,14 @@ def follow(manager: Manager, followed: Followed, out: TextIO | None, stable_s: f
         manager.leave()
 
 
-def _is_stable(manager: Manager, followed: Followed, stable_s: float) -> bool:
+def _is_stable(manager: Manager, followed: Operation, stable_s: float) -> bool:
     if followed.done() and stable_s:
         time.sleep(stable_s)
         followed.load(manager)
     return followed.done()
 
 
-def later(known: VersionedT | None, received: VersionedT) -> VersionedT:
+def newer_of(known: VersionedT | None, received: VersionedT) -> VersionedT:
     """Return the object with the higher version. A watch event can be older than the state that was read."""
     return known if known is not None and known.meta.version > received.meta.version else received
 
@@ -104,7 +104,7 @@ class Screen:
         self._terminal = out is not None and out.isatty() and os.environ.get("TERM") != "dumb"
         self._shown: list[str] = []
 
-    def show(self, shown: Shown) -> None:
+    def show(self, shown: Displayable) -> None:
         if self._out is None:
             return
         lines = [plain(line, "\t") for line in shown.lines(bars=self._terminal)]

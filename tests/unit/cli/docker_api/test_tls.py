@@ -14,16 +14,22 @@ from typing import TypeAlias, cast
 import pytest
 from tests.ports import free_port
 from tests.timeouts import TIMEOUT_S
-from tests.unit.docker_gateway import Straight
+from tests.unit.docker_gateway import DirectClient
 from tests.unit.manager.control.test_clients import Swarm
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.endpoint import Endpoint
-from swarmnet.cli.docker_api.clients import ASK_AGAIN_S, KEPT_S, Clients, Peer
+from swarmnet.cli.docker_api.clients import CACHE_TTL_S, MAX_STALE_S, Clients, Peer
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway
-from swarmnet.cli.docker_api.listening import ReloadingContext, Tls, address_of, listening_at, parse_place
+from swarmnet.cli.docker_api.listeners import (
+    ReloadingContext,
+    Tls,
+    address_of,
+    listening_at,
+    parse_listen_address,
+)
 from swarmnet.cli.docker_api.server import serving
 from swarmnet.client.client import Client
 from swarmnet.core.errors import InvalidArgument, Unauthenticated, Unavailable
@@ -70,7 +76,7 @@ async def test_tcp_requires_a_client_certificate(tmp_path: Path) -> None:
     fixture = Swarm()
     root = fixture.root
     server = issued(root, CallerRole.MANAGER, tmp_path)
-    gateway = Gateway(cast("Client", Straight(fixture.api)), Engine(""))
+    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""))
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, server.context):
@@ -97,7 +103,7 @@ async def test_removed_client_is_refused(tmp_path: Path) -> None:
     fixture = Swarm()
     root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(fixture.api)
+    swarm = DirectClient(fixture.api)
     port = free_port()
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         await swarm.RemoveClient(control.GetRequest(ref="n" * 25))
@@ -114,7 +120,7 @@ async def test_a_replaced_root_is_refused_and_the_new_one_needs_no_restart(tmp_p
         issued(fixture.root, role, tmp_path) for role in (CallerRole.MANAGER, CallerRole.CLIENT)
     )
     (tmp_path / "new").mkdir()
-    gateway = Gateway(cast("Client", Straight(fixture.api)), Engine(""))
+    gateway = Gateway(cast("Client", DirectClient(fixture.api)), Engine(""))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with serving(gateway, listening, ReloadingContext(server)), asyncio.timeout(TIMEOUT_S):
             reader, writer = await ask(
@@ -177,7 +183,7 @@ async def test_response_is_delivered_after_a_tls_half_close(tmp_path: Path) -> N
         writer.write(b"HTTP/1.1 101 UPGRADED\r\n\r\n" + data[::-1])
         writer.close()
 
-    swarm = Straight(fixture.api)
+    swarm = DirectClient(fixture.api)
     gateway = Gateway(cast("Client", swarm), Engine(str(tmp_path / "e.sock")))
     with listening_at(Endpoint(host="127.0.0.1", port=port)) as listening:
         async with (
@@ -204,7 +210,7 @@ async def test_removing_a_client_ends_its_streams_with_a_reason(what: str, tmp_p
     fixture = Swarm()
     root = fixture.root
     server, own = issued(root, CallerRole.MANAGER, tmp_path), issued(root, CallerRole.CLIENT, tmp_path)
-    swarm = Straight(fixture.api)
+    swarm = DirectClient(fixture.api)
     port, ended = free_port(), asyncio.Event()
 
     async def engine(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -256,11 +262,11 @@ async def test_verdicts_are_cached_and_new_clients_need_a_manager() -> None:
     assert managers.asked == 1
 
     managers.silent = True
-    now += KEPT_S - 1
+    now += MAX_STALE_S - 1
     await clients.check(ALICE)
     with pytest.raises(Unavailable, match="nobody is there"):
         await clients.check(Peer("bob", b"other"))
-    now += ASK_AGAIN_S
+    now += CACHE_TTL_S
     with pytest.raises(Unavailable):
         await clients.check(ALICE)
 
@@ -268,14 +274,14 @@ async def test_verdicts_are_cached_and_new_clients_need_a_manager() -> None:
     with pytest.raises(Unauthenticated):
         await clients.check(ALICE)
     managers.silent = True
-    now += 2 * KEPT_S
+    now += 2 * MAX_STALE_S
     with pytest.raises(Unauthenticated):
         await clients.check(ALICE)
 
 
 def test_parse_listen_addresses() -> None:
-    assert address_of(parse_place("tcp://[::1]")) == "tcp://[::1]:2376"
-    assert parse_place("unix:///run/x").path == "/run/x"
+    assert address_of(parse_listen_address("tcp://[::1]")) == "tcp://[::1]:2376"
+    assert parse_listen_address("unix:///run/x").path == "/run/x"
     for wrong in ("2376", "tcp://:2376", "tcp://x:0", "unix://x", "http://x:1"):
         with pytest.raises(InvalidArgument):
-            parse_place(wrong)
+            parse_listen_address(wrong)

@@ -15,11 +15,11 @@ from typing import Any, cast
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.control_api import HERE, MadeUpManagers, make_api, make_swarm
-from tests.unit.docker_gateway import Straight
+from tests.unit.docker_gateway import DirectClient
 
 from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway
-from swarmnet.cli.docker_api.listening import unix_socket
+from swarmnet.cli.docker_api.listeners import unix_socket
 from swarmnet.cli.docker_api.server import serving
 from swarmnet.client.client import Client
 from swarmnet.core.errors import DeadlineExceeded, NotAManager
@@ -102,7 +102,7 @@ class Setup:
 
 @asynccontextmanager
 async def gateway(folder: Path, engine: str) -> AsyncIterator[str]:
-    swarm = Straight(make_api(make_swarm(), MadeUpManagers({HERE: True, "node-m2": False})))
+    swarm = DirectClient(make_api(make_swarm(), MadeUpManagers({HERE: True, "node-m2": False})))
     path = str(folder / "d.sock")
     with unix_socket(path) as listening:
         async with serving(Gateway(cast("Client", swarm), Engine(engine)), listening):
@@ -176,14 +176,14 @@ async def test_prune_removes_unused_networks_and_omits_mirrors(setup: Setup) -> 
 
 async def test_prune_continues_after_an_error(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     await setup.ask("POST", "/networks/create", {"Name": "new", "Driver": "overlay"})
-    remove = Straight.invoke
+    remove = DirectClient.invoke
 
-    async def invoke(self: Straight, rpc: Any, request: Any, timeout_s: float | None = None) -> Any:
+    async def invoke(self: DirectClient, rpc: Any, request: Any, timeout_s: float | None = None) -> Any:
         if rpc.name == "RemoveNetwork" and request.ref == "net-plain":
             raise DeadlineExceeded("no answer in time")
         return await remove(self, rpc, request, timeout_s)
 
-    monkeypatch.setattr(Straight, "invoke", invoke)
+    monkeypatch.setattr(DirectClient, "invoke", invoke)
     assert await setup.ask("POST", "/networks/prune") == (500, {"message": "no answer in time"})
     assert any(b"/networks/prune" in each for each in setup.engine.asked)
     _, left = await setup.ask("GET", "/networks")
@@ -196,7 +196,7 @@ async def test_prune_without_a_swarm_prunes_the_engine(setup: Setup, monkeypatch
     async def invoke(*_: object) -> None:
         raise NotAManager("in no swarm")
 
-    monkeypatch.setattr(Straight, "invoke", invoke)
+    monkeypatch.setattr(DirectClient, "invoke", invoke)
     assert await setup.ask("POST", "/networks/prune") == (200, {"NetworksDeleted": ["mine"]})
 
 

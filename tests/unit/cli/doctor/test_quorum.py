@@ -24,12 +24,12 @@ def test_duplicate_manager_identity_is_reported() -> None:
         control.RaftMemberStatus(hostname="m1", reachable=True),
         control.RaftMemberStatus(hostname="m2", reachable=True, double="192.0.2.9:2374"),
     ]
-    (finding,) = quorum.doubles(control.RaftStatus(members=members))
+    (finding,) = quorum.duplicate_managers(control.RaftStatus(members=members))
     assert (finding.state, finding.message) == (
         "warning",
         "m2 has a duplicate at 192.0.2.9:2374, which is refused",
     )
-    assert not list(quorum.doubles(control.RaftStatus(members=members[:1])))
+    assert not list(quorum.duplicate_managers(control.RaftStatus(members=members[:1])))
 
 
 def raft(*away: Absence, leads: bool = False) -> control.RaftStatus:
@@ -99,7 +99,7 @@ def test_removed_manager_is_reported_with_a_cautious_fix() -> None:
 )
 def test_runbook_has_a_row_for_each_manager_finding(status: control.RaftStatus, words: str) -> None:
     assert words in quorum.managers(status).message
-    page = (Path(__file__).parents[3] / "docs" / quorum.PAGE).read_text()
+    page = (Path(__file__).parents[4] / "docs" / quorum.PAGE).read_text()
     (row,) = (line for line in page.splitlines() if line.startswith(f"| `{words}"))
     assert all(cell.strip() for cell in row.strip("|").split("|")), "what to do, what to expect"
 

@@ -13,8 +13,8 @@ import pytest
 from swarmnet.api.v1 import control_pb2, local_pb2, types_pb2
 from swarmnet.api.v1.control_pb2_grpc import ControlServicer, add_ControlServicer_to_server
 from swarmnet.api.v1.local_pb2_grpc import LocalServicer, add_LocalServicer_to_server
-from swarmnet.cli.lab import cluster, place
-from swarmnet.cli.lab.place import Host, Lab
+from swarmnet.cli.lab import cluster, instance
+from swarmnet.cli.lab.instance import Host, Lab
 from swarmnet.core import status
 from swarmnet.core.errors import NoLeader, PermissionDenied, SwarmnetError
 
@@ -52,7 +52,7 @@ class Slow(LocalServicer, ControlServicer):
 
 
 def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> None:
-    monkeypatch.setattr(place, "HOSTS", tmp_path)
+    monkeypatch.setattr(instance, "HOSTS", tmp_path)
     lab = Lab(tmp_path, tmp_path, 0, (Host("m1", "manager", "10.133.0.11", 1),))
     socket = lab.socket(lab.host("m1"))
     socket.parent.mkdir(parents=True)
@@ -67,7 +67,7 @@ def _form(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, manager: Slow) -> Non
         try:
             await cluster.init(lab, lab.host("m1"))
             assert (await cluster.join_tokens(lab, lab.host("m1"))).worker == "token"
-            await cluster.all_ready(lab, lab.host("m1"), 1)
+            await cluster.wait_until_ready(lab, lab.host("m1"), 1)
         finally:
             await server.stop(None)
 

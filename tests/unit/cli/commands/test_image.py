@@ -14,14 +14,14 @@ from tests.unit.fake_swarm import FakeSwarm, Host, make_host
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import Image, ImageLoad, ImagesQuestion, NodeImages
-from swarmnet.cli.commands.image import loading
+from swarmnet.cli.commands.image import upload
 
 
 @pytest.fixture
 def host(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Host]:
-    monkeypatch.setattr(loading, "PAUSE_S", 0)
+    monkeypatch.setattr(upload, "PAUSE_S", 0)
     yield from make_host(tmp_path, capsys, monkeypatch)
 
 
@@ -83,7 +83,7 @@ def test_load_to_all_nodes_retries_and_survives_failing_nodes(
 ) -> None:
     """w1 loses its manager once, w2's disk is full after the first chunk, w3 is down, w4 never responds."""
     stores, silent = defaultdict(Store), ["w1"]
-    monkeypatch.setattr(loading, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(upload, "TIMEOUT_S", 0.2)
 
     def load(request: control.LoadImageRequest) -> control.LoadImageResponse:
         answer = control.LoadImageResponse()

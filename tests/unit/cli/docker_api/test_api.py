@@ -18,7 +18,7 @@ from tests.unit.local_raft import put, service
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.cli.docker_api.listening import unix_socket
+from swarmnet.cli.docker_api.listeners import unix_socket
 from swarmnet.core.errors import FailedPrecondition, Unavailable
 
 

@@ -11,7 +11,7 @@ from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import answers
 
 from swarmnet.cli.main import INTERRUPTED, _is_plain
-from swarmnet.cli.output.follow import Screen
+from swarmnet.cli.output.progress import Screen
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ class Progress:
     text = "one"
 
     def load(self, _: object) -> None: ...
-    def absorb(self, _: object) -> None: ...
+    def apply_event(self, _: object) -> None: ...
     def done(self) -> bool:
         return True
 

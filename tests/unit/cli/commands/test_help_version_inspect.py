@@ -8,7 +8,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from tests.unit.cli.test_cli_completion import completed
+from tests.unit.cli.commands.test_completion import completed
 from tests.unit.fake_swarm import Host, make_host
 from tests.unit.sample_swarm import NET_B, answers
 
