@@ -227,10 +227,6 @@ class _MemoryFile:
         if grows > 0:
             self._change(size_bytes, None)
 
-    def truncate(self, size_bytes: int) -> None:
-        self._begin("truncate")
-        self._change(size_bytes, None)
-
     def sync(self) -> None:
         self._begin("sync")
         self._disk.syncs += 1

@@ -7,11 +7,13 @@ cannot drive a terminal or forge a line.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from swarmnet.core.text.plain import plain
@@ -38,8 +40,8 @@ _subscribers: Final[list[tuple[deque[str], Callable[[], object]]]] = []
 
 
 @contextmanager
-def listening(wake: Callable[[], object]) -> Generator[deque[str]]:
-    """Subscribe to the log: yield a queue of the recent lines, to which new lines are appended.
+def _subscribe(wake: Callable[[], object]) -> Generator[deque[str]]:
+    """Yield a queue of the recent lines, to which new lines are appended.
 
     `wake` is called after each new line, on the thread that logged it.
     """
@@ -93,3 +95,16 @@ def _renderer(form: str) -> Processor:
         key_order=["timestamp", "level", "event"], drop_missing=True, bool_as_flag=False
     )
     return lambda logger, name, event: plain(logfmt(logger, name, event))
+
+
+async def log_lines(*, follow: bool) -> AsyncGenerator[str]:
+    """Yield this process's recent log lines. With `follow`, keep yielding new ones."""
+    logged = asyncio.Event()
+    with _subscribe(partial(asyncio.get_running_loop().call_soon_threadsafe, logged.set)) as lines:
+        while True:
+            while lines:
+                yield lines.popleft()
+            if not follow:
+                return
+            logged.clear()
+            await logged.wait()

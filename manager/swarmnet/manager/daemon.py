@@ -28,8 +28,8 @@ from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.host.metrics import MetricsServer
+from swarmnet.host.node.enrol import taken_over
 from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request
-from swarmnet.host.node.take_over import taken_over
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of

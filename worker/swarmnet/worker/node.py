@@ -26,10 +26,9 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.identity.tokens import parse_token
-from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, prepare
+from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, prepare, taken_over
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
-from swarmnet.host.node.take_over import taken_over
 from swarmnet.worker.config import Config
 from swarmnet.worker.host_address import refreshed
 from swarmnet.worker.locks import lock

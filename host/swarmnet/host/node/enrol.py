@@ -18,10 +18,10 @@ from typing import Final
 
 import grpc.aio
 
-from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
+from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.core.errors import BadToken, Internal, InvalidArgument, Unavailable
+from swarmnet.core.errors import BadToken, FailedPrecondition, Internal, InvalidArgument, Unavailable
 from swarmnet.core.identity.certificates import is_anchored, pinned_root
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.limits import BOOTSTRAP_PORT
@@ -166,3 +166,20 @@ async def presented_certificate(address: str, probe: ssl.SSLContext) -> bytes:
     presented = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
     writer.transport.abort()
     return ssl.DER_cert_to_PEM_cert(presented).encode()
+
+
+def taken_over(request: local_pb2.TakeOverRequest, offered: SigningRequest | None, role: str) -> Identity:
+    """Return the identity that this daemon takes over from the host's other daemon on a role change.
+
+    `offered` holds the key that this daemon generated for it. Raise FailedPrecondition if there is none, and
+    InvalidArgument unless the certificate matches that key and `role`.
+    """
+    if offered is None:
+        raise FailedPrecondition("no key was offered", hint="Fetch this daemon's signing request first.")
+    identity = offered.certified(request.certificate_pem, request.root_certificate_pem)
+    if identity is None or identity.role != role:
+        raise InvalidArgument(
+            f"the certificate is not a {role.removeprefix('swarmnet-')} certificate for the offered key",
+            hint="Run `swarmnet node promote` or `swarmnet node demote` again.",
+        )
+    return identity

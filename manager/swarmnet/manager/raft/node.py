@@ -277,19 +277,11 @@ class RaftNode:
         except OutcomeUnknown:
             raise NoLeader from None
 
-    async def add_member(self, member: Member) -> None:
-        """Add a member and wait until the change is committed. For an existing member, update its addresses.
-
-        Raise NotLeader, NoLeader, OutcomeUnknown, or FailedPrecondition while another change is in progress.
-        """
-        self._check_is_leader()
-        if not self._update_if_member(member):
-            await self._membership.make(Change(remove=False, member=member))
-
     async def admit(self, member: Member) -> Joined:
-        """Add a joining manager like `add_member`, but return as soon as the change is appended.
+        """Add a joining manager, or update a member's addresses. Return once the change is appended.
 
-        Raise FailedPrecondition if the joiner is unreachable, since it would raise the quorum without voting.
+        Raise NotLeader, NoLeader or OutcomeUnknown. Raise FailedPrecondition while another change is in
+        progress, or if the joiner is unreachable, since it would raise the quorum without voting.
         """
         self._check_is_leader()
         if not self._update_if_member(member):

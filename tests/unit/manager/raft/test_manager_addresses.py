@@ -13,7 +13,7 @@ from tests.unit.raft_cluster import Cluster, Manager, cluster, name_of, until
 
 from swarmnet.manager.cluster.addresses import reconnect
 from swarmnet.manager.raft.member import Member
-from swarmnet.manager.raft.transport.known_addresses import MAX_REPORTED, KnownAddresses
+from swarmnet.manager.raft.transport.manager_addresses import MAX_REPORTED, KnownAddresses
 
 pytestmark = pytest.mark.slow
 X, ME = name_of(1), name_of(2)

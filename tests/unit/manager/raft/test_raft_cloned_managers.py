@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmnet.manager.raft.cloned_managers import DuplicateTracker
+from swarmnet.manager.raft.transport.wire import DuplicateTracker
 
 
 def test_duplicate_is_reported_once_and_expires_when_it_stops_connecting() -> None:

@@ -18,8 +18,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmnet.host.node.enrol import taken_over
 from swarmnet.host.node.identity import MANAGER, Identity, make_request
-from swarmnet.host.node.take_over import taken_over
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.worker.session import promotion as promotion_module
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +26,6 @@ from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk, Lock, damaged, i
 from swarmnet.manager.raft.storage.journal import LAYOUT, Journal
 from swarmnet.manager.raft.storage.seal import (
     DataKeys,
-    KeyWriter,
     create_data_keys,
     key_writer,
     load_data_keys,
@@ -49,10 +47,8 @@ class Storage:
     snapshots: SnapshotFile
     snapshot: raft.RaftSnapshot | None
     _lock: Lock
-    _keep_under: Callable[[SecretBytes], KeyWriter]
-    _renew_anchor: Callable[[], None]
-    _drop_anchor: Callable[[int], None]
-    _doubt_anchor: Callable[[], None]
+    _disk: Disk
+    _directory: Path
     since: int = 0
     """The log position at which the manager adopted this directory, as one number (`_adoption_number`)."""
     copied: bool = False
@@ -62,14 +58,14 @@ class Storage:
 
     def mark_outdated(self) -> None:
         """Mark the directory as outdated, durably, until a recovery has finished."""
-        self._doubt_anchor()
+        invalidate(self._disk, self._directory)
         self.copied = True
         self.on_change()
 
     def mark_current(self, term: int) -> None:
         """Mark the directory as up to date, and as adopted by this manager in `term`."""
         began = max(self.since, _adoption_number(LogEnd(term, 0)))
-        self._drop_anchor(began)
+        write_anchor(self._disk, self._directory, began)
         self.since, self.copied = began, False
         self.on_change()
 
@@ -86,7 +82,7 @@ class Storage:
         Raise OSError for any other disk failure, after which the state of the disk is unknown.
         """
         try:
-            self.keys.set_writer(self._keep_under(kek))
+            self.keys.set_writer(key_writer(self._disk, self._directory / _KEYS, kek))
         except OSError as error:
             if not is_full(error):
                 raise
@@ -99,7 +95,7 @@ class Storage:
     def close(self) -> None:
         self.journal.close()
         with suppress(OSError):
-            self._renew_anchor()
+            renew(self._disk, self._directory)
         self._lock.close()
 
 
@@ -133,24 +129,12 @@ def create(
         lock.close()
         raise
     snapshots = SnapshotFile(disk, directory / "snapshot", keys)
-    return Storage(keys, journal, snapshots, None, lock, *_acts(disk, directory), began)
+    return Storage(keys, journal, snapshots, None, lock, disk, directory, began)
 
 
 def _adoption_number(end: LogEnd) -> int:
     """Pack a log position into one number. The term is not enough: a manager may rejoin within a term."""
     return (end.term << _INDEX_BITS) + min(end.index, (1 << _INDEX_BITS) - 1)
-
-
-def _acts(
-    disk: Disk, directory: Path
-) -> tuple[Callable[[SecretBytes], KeyWriter], Callable[[], None], Callable[[int], None], Callable[[], None]]:
-    """What a Storage does to its directory."""
-    return (
-        partial(key_writer, disk, directory / _KEYS),
-        partial(renew, disk, directory),
-        partial(write_anchor, disk, directory),
-        partial(invalidate, disk, directory),
-    )
 
 
 def has_log(directory: Path, disk: Disk = REAL_DISK) -> bool:
@@ -195,10 +179,7 @@ def open_existing(
     except BaseException:
         lock.close()
         raise
-    return Storage(
-        *(keys, journal, snapshots, snapshot, lock, *_acts(disk, directory), began),
-        copied=copied,
-    )
+    return Storage(keys, journal, snapshots, snapshot, lock, disk, directory, began, copied=copied)
 
 
 def create_from(directory: Path, kek: SecretBytes, me: Member, state: bytes, index: int) -> None:

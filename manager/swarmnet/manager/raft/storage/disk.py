@@ -30,7 +30,6 @@ class File(Protocol):
     def allocate(self, size_bytes: int) -> None:
         """Extend the file with zeros to at least this size, and reserve disk space for all of it."""
 
-    def truncate(self, size_bytes: int) -> None: ...
     def sync(self) -> None: ...
     def close(self) -> None: ...
 
@@ -144,9 +143,6 @@ class _RealFile:
 
     def allocate(self, size_bytes: int) -> None:
         os.posix_fallocate(self._descriptor, 0, size_bytes)
-
-    def truncate(self, size_bytes: int) -> None:
-        os.ftruncate(self._descriptor, size_bytes)
 
     def sync(self) -> None:
         os.fdatasync(self._descriptor)

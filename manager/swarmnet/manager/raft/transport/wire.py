@@ -23,7 +23,6 @@ from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.compat.version import CURRENT, UNKNOWN, requested_version
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.store.events import DUPLICATE, OUTDATED
-from swarmnet.manager.raft.cloned_managers import DuplicateTracker
 from swarmnet.manager.raft.guard import Message
 from swarmnet.manager.raft.member import Member, from_messages, member_of, message_of, to_proto
 from swarmnet.manager.raft.storage.directory import Storage
@@ -39,6 +38,9 @@ log = structlog.get_logger()
 _NO_ALTERNATIVES: Final[Mapping[str, Sequence[Member]]] = {}
 _MAX_AWAITING_HELLO: Final = 64
 """The limit of connections that have not sent their hello yet. Further ones are closed."""
+_GONE_S: Final = 5.0
+_REPORT_AGAIN_S: Final = 300.0
+"""A duplicate that returns after this long is reported again."""
 
 
 class Security(Protocol):
@@ -80,6 +82,28 @@ class Events(Protocol):
 
     def addresses_reported(self, members: Sequence[Member]) -> None:
         """Handle a member's report of other managers' possible addresses."""
+
+
+class DuplicateTracker:
+    """Tracks hosts that connect with the identity of an already connected manager, from a copied directory.
+
+    They are rejected and retry every second, so one that stays silent for a few seconds is gone. Times are
+    monotonic seconds.
+    """
+
+    def __init__(self) -> None:
+        self._tried: dict[str, tuple[str, float]] = {}
+
+    def note(self, node_id: str, address: str, now: float) -> bool:
+        """Record a connection attempt by a duplicate. Return True if it should be reported as new."""
+        before, tried = self._tried.get(node_id, ("", 0.0))
+        self._tried[node_id] = address, now
+        return before != address or now > tried + _REPORT_AGAIN_S
+
+    def of(self, node_id: str, now: float) -> str:
+        """Return the address of an active duplicate of the manager, or an empty string."""
+        address, tried = self._tried.get(node_id, ("", 0.0))
+        return address if now <= tried + _GONE_S else ""
 
 
 class Wire:
