@@ -26,6 +26,7 @@ SCHEMA: Final = Schema(
     conflict_keys={
         "service": service_conflict_keys,
         "task": task_conflict_keys,
+        "client": client_conflict_keys,
         "scope_secrets": client_conflict_keys,
     },
     audit=Audit,

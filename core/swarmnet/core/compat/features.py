@@ -31,6 +31,7 @@ class Feature(Enum):
     LISTED_KEYS = V0_3, Needs.ALL_NODES, "a certificate is accepted only if the state lists its key"
     KEYED_IDS = V0_3, Needs.ALL_NODES, "no caller can choose the id of a service or an attachment"
     EPOCH_PAIR_KEYS = V0_3, Needs.ALL_NODES, "ESP keys are derived from pair keys that last for one epoch"
+    CLIENT_TABLE = V0_3, Needs.ALL_NODES, "clients are stored in their own table"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:
@@ -55,7 +56,7 @@ def managers_without(view: State | Transaction, feature: Feature) -> list[types.
 def state_format(version: int) -> int:
     """Return the format number of a manager's state directory and of a backup at this cluster version.
 
-    Formats 1 and 2 have the same encoding. The number stops older releases, which would ignore the cluster
-    version and the guarantees that depend on it.
+    Format 2 adds tables to format 1. The number stops older releases, which do not know these tables and
+    would ignore the guarantees that depend on the cluster version.
     """
     return 2 if version >= Feature.STATE_FORMAT_2.since else 1

@@ -4,18 +4,22 @@ Release 0.1.0 kept no list, so its clients are added when they call, for as long
 their certificates. A removed client stays in the list, marked as removed, as long as a certificate of it
 could be valid. A restore removes all clients, also those that are not in the list: the state may be older
 than a removal.
-
-The list is in the table of scopes' secrets, under ids that no scope has, because 0.1.0 managers, too,
-must apply every command the same way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeAlias, TypeVar
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.compat.legacy_clients import (
+    LEGACY_PREFIX,
+    legacy_rows,
+    put_legacy_row,
+    record_id,
+    remove_legacy_row,
+)
 from swarmnet.core.errors import AlreadyExists, ResourceExhausted
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S, MAX_CLIENTS
@@ -24,7 +28,11 @@ from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 
 M = TypeVar("M", bound=Object)
-_PREFIX: Final = "client/"
+Row: TypeAlias = store.ClientRecord | store.ScopeSecrets
+CLIENT_KINDS: Final = (store.ClientRecord, store.ScopeSecrets)
+"""The kinds of objects that may hold a client."""
+CLIENT_ADDED: Final = "clients"
+"""The conflict key that each new client changes."""
 _UNKNOWN: Final = ""
 """The id of the entry that stands for all clients that are not in the list."""
 
@@ -35,14 +43,11 @@ class Reader(Protocol):
     def peek(self, kind: type[M], id_: str) -> M | None: ...
 
 
-def client_id(object_id: str) -> str:
-    """The id of the client that an object of the table is about; empty if it is about none."""
-    return object_id.removeprefix(_PREFIX) if object_id.startswith(_PREFIX) else ""
-
-
 def known_client(reader: Reader, id_: str) -> types.Client | None:
     """The client's entry in the list, also if it was removed; None if it has none."""
-    found = reader.peek(store.ScopeSecrets, _PREFIX + id_)
+    found = reader.peek(store.ClientRecord, record_id(id_)) or reader.peek(
+        store.ScopeSecrets, LEGACY_PREFIX + id_
+    )
     return found.client if found is not None else None
 
 
@@ -52,18 +57,26 @@ def counts(reader: Reader, id_: str) -> bool:
     return found is None or not found.removed
 
 
-def clients(objects: Iterable[store.ScopeSecrets], now: float) -> list[types.Client]:
+def clients(transaction: Transaction, now: float) -> list[types.Client]:
     """The clients that may have a valid certificate, removed ones included."""
-    found = [each.client for each in objects if client_id(each.meta.id)]
-    return [each for each in found if seconds(each.expires_at) > now]
+    return [row.client for row in _rows(transaction) if seconds(row.client.expires_at) > now]
+
+
+def _rows(transaction: Transaction) -> list[Row]:
+    """Return the rows of all clients from both tables, without the entry for unlisted clients."""
+    rows: list[Row] = [*transaction.scan(store.ClientRecord), *legacy_rows(transaction)]
+    return [row for row in rows if row.client.id != _UNKNOWN]
 
 
 def put_client(transaction: Transaction, client: types.Client) -> None:
-    """Adds or replaces the client. The entry that was there is a precondition."""
-    id_ = _PREFIX + client.id
-    found = transaction.get(store.ScopeSecrets, id_)
-    meta = found.meta if found is not None else types.Meta(id=id_)
-    transaction.put(store.ScopeSecrets(meta=meta, client=client))
+    """Add or replace a client. Its previous row becomes a precondition."""
+    if not is_enabled(transaction, Feature.CLIENT_TABLE):
+        put_legacy_row(transaction, client)
+        return
+    remove_legacy_row(transaction, client.id)
+    record = transaction.get(store.ClientRecord, record_id(client.id))
+    meta = record.meta if record is not None else types.Meta(id=record_id(client.id))
+    transaction.put(store.ClientRecord(meta=meta, client=client))
 
 
 def add_client(transaction: Transaction, client: types.Client, now: float, *, limited: bool = True) -> None:
@@ -73,18 +86,17 @@ def add_client(transaction: Transaction, client: types.Client, now: float, *, li
 
     Clients whose certificates have all expired are removed from the list here.
     """
-    rows = [each for each in transaction.scan(store.ScopeSecrets) if client_id(each.meta.id)]
-    for row in rows:
+    for row in _rows(transaction):
         if seconds(row.client.expires_at) + CLOCK_SKEW_S <= now:
             transaction.remove(row)
-    there = clients(rows, now)
+    there = clients(transaction, now)
     if limited and len(there) >= MAX_CLIENTS:
         raise ResourceExhausted(
             f"there are {MAX_CLIENTS} clients, those among them that were removed less than 90 days ago",
             hint="Use a certificate for longer than one call: `swarmnet swarm credentials ls` lists them.",
         )
     taken = {each.name for each in there}
-    transaction.rest_on_clients()
+    transaction.require_unchanged(CLIENT_ADDED)
     if client.name:
         check_name(client.name, "client")
         if client.name in {each.name for each in there if not each.removed}:
@@ -106,8 +118,8 @@ def met_client(id_: str, now: float, *, read_only: bool = False) -> types.Client
 
 def remove_all_clients(transaction: Transaction) -> None:
     """Removes all clients, also those that are not in the list."""
-    for row in transaction.scan(store.ScopeSecrets):
-        if client_id(row.meta.id) and not row.client.removed:
+    for row in _rows(transaction):
+        if not row.client.removed:
             put_client(transaction, _removed(row.client))
     if known_client(transaction, _UNKNOWN) is None:
         put_client(transaction, types.Client(id=_UNKNOWN, removed=True))
@@ -124,6 +136,6 @@ def _removed(client: types.Client) -> types.Client:
     return gone
 
 
-def client_conflict_keys(old: store.ScopeSecrets | None, new: store.ScopeSecrets) -> list[tuple[str, ...]]:
-    """Return ("clients",) if the write adds a client."""
-    return [("clients",)] if old is None and new.HasField("client") else []
+def client_conflict_keys(old: Row | None, new: Row) -> list[tuple[str, ...]]:
+    """Return CLIENT_ADDED if the write adds a client."""
+    return [(CLIENT_ADDED,)] if old is None and new.HasField("client") else []

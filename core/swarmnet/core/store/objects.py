@@ -24,6 +24,7 @@ Object: TypeAlias = (
     | store.ClusterSecrets
     | store.ScopeSecrets
     | store.SecretData
+    | store.ClientRecord
     | types.Event
 )
 TABLES: Final[Mapping[type[Message], str]] = {
@@ -38,6 +39,7 @@ TABLES: Final[Mapping[type[Message], str]] = {
     store.ClusterSecrets: "cluster_secrets",
     store.ScopeSecrets: "scope_secrets",
     store.SecretData: "secret_data",
+    store.ClientRecord: "client",
     types.Event: "event",
 }
 """The kinds of objects and the names of their tables: the fields of store.proto's Change."""

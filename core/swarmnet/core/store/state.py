@@ -343,10 +343,6 @@ class Transaction:
         """Rejects the commit if the node gets a task on a network before it."""
         self.require_unchanged("keys", node_id)
 
-    def rest_on_clients(self) -> None:
-        """Rejects the commit if another client is added before it."""
-        self.require_unchanged("clients")
-
     def require_unchanged(self, *conflict_key: str) -> None:
         """Reject the commit if another command adds to this conflict key first (conflicts.py)."""
         row = row_of(*conflict_key)

@@ -1,4 +1,4 @@
-"""The version monitor: records the managers' versions and raises the cluster version (core/compat)."""
+"""The version monitor: records managers' versions, raises the cluster version and migrates the state."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature
+from swarmnet.core.compat.legacy_clients import migrate_clients
 from swarmnet.core.compat.version import CURRENT, common_version, format_version
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.manager.loops.loop import AGAIN
 
 KINDS = (types.Cluster,)
 # Nodes change too often to scan them after each change, and Raft's connections cause no change at all.
@@ -28,6 +30,8 @@ class VersionMonitor:
         if (cluster := next(iter(transaction.scan(types.Cluster)), None)) is None:
             return None
         self._record_managers(transaction)
+        if migrate_clients(transaction):
+            return AGAIN
         if cluster.cluster_version >= CURRENT:
             return now + _POLL_S
         if common_version(transaction.scan(types.Node)) > cluster.cluster_version:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from swarmnet.api.v1 import control_pb2 as control
-from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import Internal, InvalidArgument, NotFound, Unauthenticated
 from swarmnet.core.identity.certificates import is_anchored_directly, parsed
 from swarmnet.core.identity.clients import (
+    CLIENT_ADDED,
     add_client,
     clients,
     counts,
@@ -35,7 +35,7 @@ class ClientNoun(Noun):
         self, request: control.ListClientsRequest, context: object
     ) -> control.ListClientsResponse:
         now = seconds(self._store.now())
-        return control.ListClientsResponse(clients=clients(self._store.state.all(store.ScopeSecrets), now))
+        return control.ListClientsResponse(clients=clients(Transaction(self._store.state), now))
 
     async def GetClient(self, request: control.GetRequest, context: object) -> types.Client:
         if not is_id(request.ref):
@@ -65,12 +65,12 @@ class ClientNoun(Noun):
     ) -> control.RemoveClientResponse:
         def decide(transaction: Transaction) -> control.RemoveClientResponse:
             now = seconds(self._store.now())
-            transaction.rest_on_clients()  # it may be making another one just now
+            transaction.require_unchanged(CLIENT_ADDED)  # it may be making another one just now
             client = _find(transaction, request.ref, now)
             remove_client(transaction, client)
             about = (client.id, client.name)
             transaction.tell(self._act("credentials-remove", about))
-            there = clients(transaction.scan(store.ScopeSecrets), now)
+            there = clients(transaction, now)
             names = [
                 each.name for each in there if each.made_by in (client.name, client.id) and not each.removed
             ]
@@ -105,7 +105,7 @@ def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
 def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
     """A client that counts, by id, name or the beginning of its id; an unlisted one from 0.1.0 by its whole
     id."""
-    there = [each for each in clients(transaction.scan(store.ScopeSecrets), now) if not each.removed]
+    there = [each for each in clients(transaction, now) if not each.removed]
     matches = [each for each in there if ref in (each.id, each.name)]
     matches = matches or [each for each in there if ref and each.id.startswith(ref)]
     if len(matches) > 1:

@@ -12,9 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.api.v1.store_pb2 import ScopeSecrets
 from swarmnet.core.errors import FailedPrecondition, PermissionDenied, Unauthenticated
-from swarmnet.core.identity.clients import client_id, counts, known_client
+from swarmnet.core.identity.clients import CLIENT_KINDS, counts, known_client
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.cancellation import Cancellable
 from swarmnet.manager.cluster.roles import wanted_role
@@ -135,7 +134,7 @@ class OpenStreams:
 
     async def run(self, store: Store) -> None:
         """Looks at the streams of callers whom a change of nodes or clients concerns. Never returns."""
-        with store.subscribe(types.Node, ScopeSecrets) as changes:
+        with store.subscribe(types.Node, *CLIENT_KINDS) as changes:
             while True:
                 events = await changes.next()
                 self._look(None if events is None else _changed(events))
@@ -154,7 +153,7 @@ class OpenStreams:
 
 def _changed(events: list[Event]) -> set[str]:
     """Ids of the nodes that are gone or have another role, now or wanted; and of clients that changed."""
-    clients = {client_id(event.new.meta.id) for event in events if isinstance(event.new, ScopeSecrets)}
+    clients = {event.new.client.id for event in events if isinstance(event.new, CLIENT_KINDS)}
     nodes = {
         event.old.meta.id
         for event in events

@@ -110,6 +110,7 @@ class Change(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     SECRET_DATA_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
     remove: _builtins.bool
@@ -137,6 +138,10 @@ class Change(_message.Message):
     @_builtins.property
     def secret_data(self) -> Global___SecretData: ...
     @_builtins.property
+    def client(self) -> Global___ClientRecord:
+        """from cluster version 0.3"""
+
+    @_builtins.property
     def event(self) -> _types_pb2.Event:
         """in snapshots only"""
 
@@ -154,14 +159,15 @@ class Change(_message.Message):
         config: _types_pb2.Config | None = ...,
         secret: _types_pb2.Secret | None = ...,
         secret_data: Global___SecretData | None = ...,
+        client: Global___ClientRecord | None = ...,
         event: _types_pb2.Event | None = ...,
         remove: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "remove", b"remove", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "remove", b"remove", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "network", "service", "task", "key_scope", "cluster_secrets", "scope_secrets", "config", "secret", "secret_data", "event"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "network", "service", "task", "key_scope", "cluster_secrets", "scope_secrets", "config", "secret", "secret_data", "client", "event"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 
@@ -221,7 +227,9 @@ Global___ClusterSecrets: _TypeAlias = ClusterSecrets  # noqa: Y015
 
 @_typing.final
 class ScopeSecrets(_message.Message):
-    """The secrets of a KeyScope's live epochs, under the scope's id."""
+    """The secrets of a KeyScope's live epochs, under the scope's id. An id that starts with "~" encodes only the
+    version of a conflict row (core/store/conflicts.py).
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -281,7 +289,7 @@ class ScopeSecrets(_message.Message):
 
     @_builtins.property
     def client(self) -> _types_pb2.Client:
-        """of an object that is no scope's: core/identity/clients.py"""
+        """before cluster version 0.3: core/compat/legacy_clients.py"""
 
     def __init__(
         self,
@@ -300,8 +308,34 @@ class ScopeSecrets(_message.Message):
 Global___ScopeSecrets: _TypeAlias = ScopeSecrets  # noqa: Y015
 
 @_typing.final
+class ClientRecord(_message.Message):
+    """A client, under its id. The id "*" stands for all clients without a record (core/identity/clients.py)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    META_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def client(self) -> _types_pb2.Client: ...
+    def __init__(
+        self,
+        *,
+        meta: _types_pb2.Meta | None = ...,
+        client: _types_pb2.Client | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "meta", b"meta"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClientRecord: _TypeAlias = ClientRecord  # noqa: Y015
+
+@_typing.final
 class SecretData(_message.Message):
-    """The data of a Secret, under the secret's id."""
+    """The data of a Secret, under the secret's id, or the registry credentials that a ServiceSpec refers to."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -9,6 +9,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.identity.clients import add_client
 from swarmnet.core.orchestrator.references import services_using
 from swarmnet.core.schema import new_state
@@ -85,10 +86,11 @@ def together(state: State, *decisions: Decision) -> list[bool]:
     return [isinstance(each, Applied) for each in outcomes]
 
 
-@pytest.fixture
-def state() -> State:
+@pytest.fixture(params=[V0_2, V0_3])
+def state(request: pytest.FixtureRequest) -> State:
     made = new_state()
-    local.put(made, local.network("a"), local.node("w1", 1))
+    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=request.param)
+    local.put(made, cluster, local.network("a"), local.node("w1", 1))
     return made
 
 

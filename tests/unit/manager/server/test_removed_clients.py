@@ -24,6 +24,7 @@ from tests.unit.manager_listeners import (
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import Unauthenticated
 from swarmnet.core.identity.clients import remove_client
 from swarmnet.core.schema import new_state
@@ -77,7 +78,9 @@ async def following(folder: Path, *, through: str, slowly: bool) -> AsyncIterato
     looking.cancel()
 
 
-async def remove(store: Store) -> None:
+async def remove(store: Store, version: int) -> None:
+    cluster = types.Cluster(meta=types.Meta(id="cluster"), cluster_version=version)
+    await store.transact(lambda transaction: transaction.put(cluster))
     await store.transact(lambda transaction: remove_client(transaction, types.Client(id=CLIENT)))
 
 
@@ -86,14 +89,14 @@ async def read_all(call: Any) -> None:
         pass
 
 
-@pytest.mark.parametrize("through", ["leader", "follower"])
+@pytest.mark.parametrize(("through", "version"), [("leader", V0_3), ("follower", V0_2)])
 @pytest.mark.parametrize("slowly", [False, True])
-async def test_it_ends_at_once_and_says_why(through: str, slowly: bool, tmp_path: Path) -> None:
+async def test_it_ends_at_once_and_says_why(through: str, version: int, slowly: bool, tmp_path: Path) -> None:
     async with following(tmp_path, through=through, slowly=slowly) as (answers, call, store):
         if slowly:
             for _ in range(2):  # the second one is taken by nobody
                 await answers.told.acquire()
-        await remove(store)
+        await remove(store, version)
         await answers.ended.wait()  # though the client reads nothing
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await read_all(call)

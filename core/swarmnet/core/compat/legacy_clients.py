@@ -1,0 +1,58 @@
+"""Clients as they are stored before cluster version 0.3, and their migration to the client table.
+
+Managers of 0.1.0 and 0.2.0 stop on an unknown table. Until they are gone, a client is a ScopeSecrets
+row with the id "client/ID". The leader then moves the rows with ordinary Raft commands, so old log entries
+replay unchanged. A row is in exactly one of the tables at any time.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.features import Feature, is_enabled
+from swarmnet.core.limits import MAX_COMMAND_BYTES
+from swarmnet.core.store.state import Transaction
+
+LEGACY_PREFIX: Final = "client/"
+_BATCH_ROWS: Final = 250
+_BATCH_BYTES: Final = MAX_COMMAND_BYTES // 4
+
+
+def record_id(client_id: str) -> str:
+    """Return the client's id in the client table. An empty id is reserved for table preconditions."""
+    return client_id or "*"
+
+
+def legacy_rows(transaction: Transaction) -> list[store.ScopeSecrets]:
+    """Return the clients that are still in the key table, oldest first."""
+    return [row for row in transaction.scan(store.ScopeSecrets) if row.meta.id.startswith(LEGACY_PREFIX)]
+
+
+def put_legacy_row(transaction: Transaction, client: types.Client) -> None:
+    """Add or replace a client in the key table."""
+    # The commit must fail if the cluster version rises first: the client might then be in both tables.
+    transaction.get(types.Cluster, transaction.cluster().meta.id)
+    row = transaction.get(store.ScopeSecrets, LEGACY_PREFIX + client.id)
+    meta = row.meta if row is not None else types.Meta(id=LEGACY_PREFIX + client.id)
+    transaction.put(store.ScopeSecrets(meta=meta, client=client))
+
+
+def remove_legacy_row(transaction: Transaction, client_id: str) -> None:
+    """Remove a client from the key table, if it is still there."""
+    if (row := transaction.get(store.ScopeSecrets, LEGACY_PREFIX + client_id)) is not None:
+        transaction.remove(store.ScopeSecrets(meta=row.meta))
+
+
+def migrate_clients(transaction: Transaction) -> bool:
+    """Move one batch of clients to their table, if the cluster version allows. Report whether any moved."""
+    if not is_enabled(transaction, Feature.CLIENT_TABLE):
+        return False
+    size = 0
+    for row in legacy_rows(transaction)[:_BATCH_ROWS]:
+        remove_legacy_row(transaction, row.client.id)
+        transaction.put(store.ClientRecord(meta=types.Meta(id=record_id(row.client.id)), client=row.client))
+        if (size := size + row.ByteSize()) >= _BATCH_BYTES:
+            break
+    return size > 0

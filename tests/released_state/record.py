@@ -1,0 +1,92 @@
+"""Records a state directory and a backup of a released version in tests/released_state/RELEASE.tar.xz.
+
+    .venv/bin/python -m tests.released_state.record RELEASE [COMMAND]
+
+Needs root. COMMAND is that release's `swarmnet`; by default it is installed under out/upgrade. The archive
+holds the private keys of a throwaway swarm. Record each release once, and never replace its archive.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from bench.earlier import prepared
+from swarmnet.cli.lab.place import HOSTS, Lab
+
+FOLDER: Final = Path(__file__).parent
+PASSPHRASE: Final = "the passphrase of recorded backups"
+SECRET: Final = "the data of a secret"
+_TIMEOUT_S: Final = 30.0
+
+
+def _wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + _TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError
+        time.sleep(0.2)
+
+
+def _record(release: str, command: str, work: Path) -> None:
+    """Fill the lab's swarm and archive it. The first objects end up in a snapshot, the others in the log."""
+
+    def run(words: str, stdin: str = "") -> str:
+        argv = [command, *words.split()]
+        return subprocess.run(argv, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+    lab, state_dir = Lab.load(), HOSTS / "m1/state/manager"
+    run("network create --driver overlay --opt encrypted private")
+    run("network create --driver overlay --opt encrypted=false --attachable open")
+    run("secret create password -", SECRET)
+    run("config create settings -", "the data of a config")
+    run(f"swarm credentials {work}/alice")
+    run("network create --driver overlay --opt encrypted removed")
+    run("network rm removed")  # erasing its keys causes a snapshot
+    _wait_until(lambda: json.loads(run("raft status --format json"))["Snapshot"]["Index"])
+
+    run(f"swarm credentials {work}/bob")
+    if release != "0.1.0":  # which keeps no list of clients
+        run(f"swarm credentials create --name reader --read-only {work}/reader")
+        run(f"swarm credentials create --name mallory {work}/mallory")
+        run("swarm credentials rm mallory")
+    run("service create --detach --name db --replicas 0 --network private --secret password host sleep 600")
+    config = "source=settings,target=/run/settings"
+    run(f"service create --detach --name web --network open --config {config} host sleep 600")
+    _wait_until(lambda: "1/1" in run("service ls"))
+    argv = [command, "run", "--network", "open", "--name", "guest", "host", "sh", "-c", "echo up; sleep 600"]
+    attached = lab.popen("w1", argv, stdout=subprocess.PIPE)
+    assert attached.stdout is not None
+    assert attached.stdout.readline() == b"up\n"
+    run(f"swarm backup {work}/backup --passphrase-file -", PASSPHRASE)
+
+    pid = (lab.folder / "pids/m1").read_text().strip()
+    lab.kill_daemon("m1", signal.SIGTERM)
+    _wait_until(lambda: not Path("/proc", pid).exists())
+    attached.kill()
+    with tarfile.open(FOLDER / f"{release}.tar.xz", "w:xz") as archive:
+        archive.add(state_dir, "state")
+        archive.add(work / "backup", "backup")
+
+
+def main(release: str, command: str = "") -> None:
+    command = command or str(prepared(release))
+    if "SWARMNET_LAB" in os.environ:
+        with tempfile.TemporaryDirectory() as work:
+            _record(release, command, Path(work))
+        return
+    lab = [command, "lab", "run", "--kernel", "host", "--managers", "1", "--workers", "1", "--"]
+    subprocess.run([*lab, sys.executable, "-m", "tests.released_state.record", release, command], check=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,105 @@
+"""State directories and backups that released versions wrote (tests/released_state) open and migrate."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from tests.released_state.record import FOLDER, PASSPHRASE, SECRET
+from tests.unit import local_raft as local
+
+from swarmnet.api.v1 import store_pb2 as store
+from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.backup import derive_key, read_header, unseal
+from swarmnet.core.compat.legacy_clients import legacy_rows
+from swarmnet.core.compat.version import CURRENT, cluster_version
+from swarmnet.core.identity.clients import clients, counts
+from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
+from swarmnet.core.schema import new_state
+from swarmnet.core.secret import SecretBytes
+from swarmnet.core.store.state import State, Transaction
+from swarmnet.host.directories import claim
+from swarmnet.manager.ca.files import ManagerFiles
+from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.cluster.recovery import become_only_manager, new_tokens, state_on_disk
+from swarmnet.manager.settings import Settings
+
+CLIENTS = {
+    "0.1.0": [],
+    "0.2.0": [("client-1", False), ("client-2", False), ("reader", False), ("mallory", True)],
+}
+"""The names of each release's clients, and whether they were removed. Release 0.1.0 kept no list."""
+pytestmark = pytest.mark.parametrize("release", CLIENTS)
+
+
+@pytest.fixture
+def recorded(release: str, tmp_path: Path) -> Path:
+    with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
+        archive.extractall(tmp_path)
+    return tmp_path
+
+
+def listed_clients(state: State) -> list[types.Client]:
+    return clients(Transaction(state), now=0)
+
+
+def check_contents(state: State, release: str) -> None:
+    networks = {each.name: each for each in state.all(types.Network)}
+    assert {name: each.encrypted for name, each in networks.items()} == {"private": True, "open": False}
+    for scope_id in (GOSSIP_SCOPE, networks["private"].meta.id):
+        scope, keys = state.get(types.KeyScope, scope_id), state.get(store.ScopeSecrets, scope_id)
+        assert scope is not None
+        assert keys is not None
+        assert {len(keys.secrets[epoch.number]) for epoch in scope.epochs} == {32}
+    services = {each.spec.name: each.meta.id for each in state.all(types.Service)}
+    assert services.keys() == {"db", "web"}
+    tasks = {(each.service_id, *each.spec.networks) for each in state.all(types.Task)}
+    assert tasks == {(services["web"], networks["open"].meta.id), ("", networks["open"].meta.id)}
+    assert [each.data.decode() for each in state.all(store.SecretData)] == [SECRET]
+    assert [each.name for each in state.all(types.Config)] == ["settings"]
+    assert [(each.name, each.removed) for each in listed_clients(state)] == CLIENTS[release]
+
+
+def upgrade_all_nodes(state: State) -> None:
+    for node_id in state.ids(types.Node):
+        local.edit(state, types.Node, node_id, lambda n: setattr(n.capabilities, "cluster_version", CURRENT))
+    local.settle(state, VersionMonitor(lambda _: None).plan)
+    assert cluster_version(state) == CURRENT
+    assert legacy_rows(Transaction(state)) == []
+
+
+def test_state_directory_opens_and_migrates(release: str, recorded: Path) -> None:
+    state_dir = recorded / "state"
+    claim(state_dir, "swarmnet-manager")
+    files = ManagerFiles(state_dir)
+    identity = files.load()
+    state = state_on_disk(Settings(state_dir, recorded, "", "", "", ""), files.lock.keks()[-1])
+    assert identity is not None
+    assert state.get(types.Node, identity.node_id) is not None
+    check_contents(state, release)
+    before = listed_clients(state)
+
+    upgrade_all_nodes(state)
+    restarted = new_state()
+    restarted.restore(state.freeze()())
+    check_contents(restarted, release)
+    assert [each.client for each in restarted.all(store.ClientRecord)] == before
+    assert [counts(restarted, each.id) for each in before] == [not each.removed for each in before]
+
+
+@pytest.mark.slow
+def test_backup_restores_and_its_clients_stay_removed_after_migration(release: str, recorded: Path) -> None:
+    raw = (recorded / "backup").read_bytes()
+    backup = unseal(raw, derive_key(SecretBytes(PASSPHRASE.encode()), read_header(raw).salt))
+    state = new_state()
+    state.restore(backup.state)
+    check_contents(state, release)
+    ids = [*(each.id for each in listed_clients(state)), "unlisted"]
+
+    me = types.Node(meta=types.Meta(id="restored"), role=types.ROLE_MANAGER, address="192.0.2.9:2377")
+    become_only_manager(state, me, backup.header.created_at.seconds + 60, state.index + 2, new_tokens)
+    assert not any(counts(state, each) for each in ids)
+    upgrade_all_nodes(state)
+    assert not any(counts(state, each) for each in ids)
+    assert len(state.ids(store.ClientRecord)) == len(ids)
