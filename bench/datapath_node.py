@@ -35,7 +35,7 @@ from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Role
-from swarmnet.host.switch_interval import set_switch_interval
+from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 from swarmnet.worker.network import reconciler

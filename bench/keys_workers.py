@@ -29,7 +29,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.loop import GrpcLoop
+from swarmnet.host.aio.grpc_loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.worker.session.addresses import Managers

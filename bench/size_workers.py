@@ -37,7 +37,7 @@ from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.tunnel_totals import sums_of
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.host.loop import GrpcLoop
+from swarmnet.host.aio.grpc_loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.worker.session.addresses import Managers

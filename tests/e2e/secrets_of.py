@@ -62,7 +62,7 @@ def identity_of(host: Host, unlock_key: str = "") -> ManagerFiles:
 
 def kek_of(host: Host, unlock_key: str = "") -> SecretBytes:
     """The one that opens its Raft directory now."""
-    return directory.fitting(host.folder / "state/raft", identity_of(host, unlock_key).lock.keks())
+    return directory.find_kek(host.folder / "state/raft", identity_of(host, unlock_key).lock.keks())
 
 
 def secrets_of_manager(host: Host, unlock_key: str = "") -> set[bytes]:

@@ -26,7 +26,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.lab.instance import HOSTS, Host, Lab
 from swarmnet.core.compat.version import CURRENT
-from swarmnet.host.directories import RELEASE_FILE
+from swarmnet.host.daemon.directories import RELEASE_FILE
 
 _RATE_PER_S: Final = 100.0
 _TIMEOUT_S: Final = 180.0

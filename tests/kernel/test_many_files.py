@@ -9,7 +9,7 @@ from typing import Final
 _MANY: Final = """
 import os, resource, socket, threading
 from swarmnet.core.network.datapath.balancing import Virtual, balancer
-from swarmnet.host.libc import check, libc
+from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.firewall.nftables import Nftables
 
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

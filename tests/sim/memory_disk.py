@@ -109,7 +109,7 @@ class MemoryDisk:
     def birth(self, path: Path) -> str:
         return str(self._inode(path).number)
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         return str(self.boots)
 
     def lock(self, path: Path) -> _MemoryLock:

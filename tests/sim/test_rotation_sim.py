@@ -22,7 +22,7 @@ from swarmnet.core.network.datapath.xfrm import Sa
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.manager.dispatcher import registration
-from swarmnet.manager.store import joined
+from swarmnet.manager.store import join_yielding_gil
 from swarmnet.worker.network.ipsec.ledger import Ledger
 
 TWO = stories.NAMES[:2]
@@ -168,7 +168,7 @@ async def test_an_upgraded_swarm_gets_fresh_pair_keys_with_its_next_epoch() -> N
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
 async def test_no_retired_key_returns_when_the_managers_are_rolled_back(restarted: bool) -> None:
     async with stories.world(TWO) as world:
-        kernel, snapshot = world.workers["w1"].kernel, world.state.freeze(joined)()
+        kernel, snapshot = world.workers["w1"].kernel, world.state.freeze(join_yielding_gil)()
         retired = {sa.fingerprint for sa in kernel.seen_sas()}
         for _ in range(2):
             await _rotated(world)

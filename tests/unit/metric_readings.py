@@ -13,10 +13,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.core.schema import new_state
-from swarmnet.host.metrics import expose
+from swarmnet.host.daemon.metrics import expose
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
-from swarmnet.manager.raft.status import Measures, RaftStatus
+from swarmnet.manager.raft.status import RaftMetrics, RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.worker import metrics as of_worker
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, Tunnel
@@ -26,7 +26,7 @@ from swarmnet.worker.network.ipsec.xfrm import SaUse
 def manager_reading() -> of_manager.Reading:
     """Return the reading of a leader with one object of each kind."""
     status = RaftStatus(1, True, "m1", 1, 1, 1, 1, 1, 0, {"m2": 1})
-    raft = of_manager.RaftReading(status, Sizes(1, 1), Measures(), {"m2": True})
+    raft = of_manager.RaftReading(status, Sizes(1, 1), RaftMetrics(), {"m2": True})
     state = new_state()
     node = types.Node(hostname="w1", role=types.ROLE_WORKER, state=types.NODE_STATE_DOWN)
     node.meta.id = "node"

@@ -11,12 +11,12 @@ import os
 import sys
 from typing import NoReturn
 
-from swarmnet.host.encoding import speak_utf8
-from swarmnet.host.imports import hollow
+from swarmnet.host.runtime.encoding import ensure_utf8_mode
+from swarmnet.host.runtime.imports import lazy_module
 
 
 def program() -> NoReturn:
-    speak_utf8()
+    ensure_utf8_mode()
     gc.disable()
     try:
         _import_click()
@@ -39,7 +39,10 @@ def _import_click() -> None:
 
     click needs them only to dedent help texts and to get the system's name.
     """
-    with hollow("inspect", cleandoc=_cleandoc), hollow("platform", system=lambda: os.uname().sysname):
+    with (
+        lazy_module("inspect", cleandoc=_cleandoc),
+        lazy_module("platform", system=lambda: os.uname().sysname),
+    ):
         import click  # noqa: F401
 
 

@@ -17,7 +17,7 @@ from swarmnet.cli.connection.session import Session
 from swarmnet.cli.output.printing import echo, print_error
 from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import Internal, InvalidArgument, SwarmnetError
-from swarmnet.host.imports import hollow
+from swarmnet.host.runtime.imports import lazy_module
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -146,7 +146,7 @@ class LazyGroup(CommandGroup):
 
 def _import(module: str) -> ModuleType:
     """Import a module while deferring protobuf's pure-Python messages, which its C backend does not need."""
-    with hollow(_PYTHON_MESSAGES):
+    with lazy_module(_PYTHON_MESSAGES):
         return import_module(module)
 
 

@@ -23,7 +23,7 @@ from swarmnet.client.managers import Identity, Managers
 from swarmnet.client.pipe import Pipe
 from swarmnet.client.tries import TIMEOUT_S, TRANSIENT, Pages, RetryState, WatchCursor
 from swarmnet.core.errors import Conflict, SwarmnetError, Unavailable
-from swarmnet.host.streams import keeping_status
+from swarmnet.host.aio.streams import preserve_status
 
 __all__ = ["TIMEOUT_S", "Client", "Identity"]
 
@@ -117,7 +117,7 @@ class Client(Control):
             request_serializer=lambda each: each.SerializeToString(),
             response_deserializer=rpc.answer.FromString,
         )
-        answers = keeping_status(open_stream(requests))
+        answers = preserve_status(open_stream(requests))
         try:
             async for answer in answers:
                 yield answer

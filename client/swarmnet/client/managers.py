@@ -18,7 +18,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.reachability import in_reach
+from swarmnet.host.aio.reachability import probe_addresses
 
 _CONNECT_S: Final = 2.0
 _GRACE_S: Final = 10.0
@@ -154,7 +154,7 @@ class Managers:
         if len(self._addresses) == 1 or any(each.startswith("unix:") for each in self._addresses):
             return self._addresses[self._current]
         async with aclosing(
-            in_reach(self._addresses[self._current :] + self._addresses[: self._current])
+            probe_addresses(self._addresses[self._current :] + self._addresses[: self._current])
         ) as probes:
             address, _ = await anext(probes)
         self._current = self._addresses.index(address)

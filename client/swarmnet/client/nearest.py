@@ -1,4 +1,4 @@
-"""Blocking search for a reachable manager. host/reachability.py is the asyncio equivalent."""
+"""Blocking search for a reachable manager. host/aio/reachability.py is the asyncio equivalent."""
 
 from __future__ import annotations
 

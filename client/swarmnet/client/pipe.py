@@ -25,9 +25,9 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import PIPELINE_CALL_BYTES
 from swarmnet.core.status import decode
-from swarmnet.host.deadlines import Deadlines
-from swarmnet.host.outbox import Outbox
-from swarmnet.host.streams import keeping_status
+from swarmnet.host.aio.deadlines import Deadlines
+from swarmnet.host.aio.outbox import Outbox
+from swarmnet.host.aio.streams import preserve_status
 
 PIPELINE: Final = "/swarmnet.api.v1.Control/Pipeline"
 _TIMEOUT_MARGIN_S: Final = 0.2
@@ -39,7 +39,7 @@ class Pipe:
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         open_stream: Any = channel.stream_stream(PIPELINE)
-        self._stream: Any = keeping_status(open_stream())
+        self._stream: Any = preserve_status(open_stream())
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._outbox = Outbox(control.PipelineRequest)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.network.datapath.ebpf import INSTRUCTION
-from swarmnet.host.libc import check, libc
+from swarmnet.host.system.libc import check, libc
 
 _SYSCALL: Final = {"x86_64": 321, "aarch64": 280}
 _LOAD: Final = 5

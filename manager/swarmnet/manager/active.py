@@ -20,12 +20,12 @@ from swarmnet.core.compat.version import CURRENT, check_supported, requested_ver
 from swarmnet.core.errors import NoLeader, Unauthenticated, Unavailable
 from swarmnet.core.identity.listed_keys import credential_in
 from swarmnet.core.schema import new_state
-from swarmnet.host import disk
-from swarmnet.host.manual import page
-from swarmnet.host.node.channel import answer_of
+from swarmnet.host.daemon.manual import page
+from swarmnet.host.daemon.other_daemon import query_daemon
+from swarmnet.host.node.channel import await_response
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.renewal import Renewal
-from swarmnet.host.other_daemon import glance
+from swarmnet.host.system import disk
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.addresses import follow_addresses, reconnect
@@ -235,7 +235,9 @@ class ActiveManager:
         if (channel := self.leader_channel()) is None:
             raise NoLeader
         request = control_pb2.NoteRefusalsRequest(refusals=events, request_id=request_id)
-        await answer_of(control_pb2_grpc.ControlStub(channel).NoteRefusals(request, timeout=10), "the leader")
+        await await_response(
+            control_pb2_grpc.ControlStub(channel).NoteRefusals(request, timeout=10), "the leader"
+        )
 
     # Life
 
@@ -289,7 +291,7 @@ class ActiveManager:
             self.node_id, self.store, self._files, raft, identity=identity, report=self._report_lock
         )
         self._run(lock.run())
-        ask = partial(glance, settings.worker_socket)
+        ask = partial(query_daemon, settings.worker_socket)
         worker = HostWorker(self.node_id, self.cluster_id, self.store, ask=ask, report=self._report_worker)
         self._run(worker.run())
 
@@ -299,7 +301,7 @@ class ActiveManager:
         raft = self._raft = await RaftNode.start(
             wire=self._wire,
             directory=directory,
-            kek=await asyncio.to_thread(storage.fitting, directory, keks),
+            kek=await asyncio.to_thread(storage.find_kek, directory, keks),
             machine=self.store,
             dial=self.peers.dial,
             bootstrap=bootstrap,
@@ -388,7 +390,7 @@ class ActiveManager:
         if (raft := self._raft) is None:
             return Reading(refused=dict(self.refused), lag=self._lag)
         others = {each: raft.reachable(each) for each in raft.members if each != self.node_id}
-        raft_reading = RaftReading(await raft.status(), await raft.sizes(), raft.measures, others)
+        raft_reading = RaftReading(await raft.status(), await raft.sizes(), raft.metrics, others)
         swarm = await read_swarm(self.store.state, self._dispatcher.acks.waiting_for)
         return Reading(raft_reading, dict(self.refused), lag=self._lag, swarm=swarm)
 
@@ -412,8 +414,8 @@ class ActiveManager:
         with self.store.subscribe(types.Cluster) as changes:
             while True:
                 if (cluster := self.store.state.cluster()) is not None:
-                    self._renewal.hear_of_roots(trusted_roots(cluster))
-                    self._renewal.hear_of_version(cluster.cluster_version)
+                    self._renewal.observe_roots(trusted_roots(cluster))
+                    self._renewal.observe_cluster_version(cluster.cluster_version)
                 await changes.next()
 
     def _manager_addresses(self) -> list[dispatcher_pb2.ManagerAddress]:

@@ -27,8 +27,8 @@ from swarmnet.core.errors import (
 from swarmnet.core.identity.tokens import parse_token
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
-from swarmnet.host.metrics import MetricsServer
-from swarmnet.host.node.enrol import taken_over
+from swarmnet.host.daemon.metrics import MetricsServer
+from swarmnet.host.node.enrol import identity_from_take_over
 from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.authority import Subject
@@ -259,7 +259,7 @@ class Daemon:
         await self._end_background()
         await active.stop()
         try:
-            kek = directory.fitting(self._settings.raft_dir, self._files.lock.keks())
+            kek = directory.find_kek(self._settings.raft_dir, self._files.lock.keks())
             done = await asyncio.to_thread(refound, self._settings, active.node_id, kek)
         finally:
             active = await self._started_again()
@@ -372,7 +372,7 @@ class Daemon:
         """Saves what is to be done, then the identity: what a crash leaves is nothing, or can go on."""
         async with self._changing:
             await self._check_free()
-            identity, self._offered = taken_over(request, self._offered, MANAGER), None
+            identity, self._offered = identity_from_take_over(request, self._offered, MANAGER), None
             change = RoleChange(CallerRole.MANAGER, tuple(request.manager_addresses))
             self._files.erase()
             self._change.save(change)

@@ -16,17 +16,18 @@ import uvloop
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import BOOTSTRAP_PORT, MANAGER_PORT, METRICS_PORT, RAFT_PORT
 from swarmnet.core.text import hostport
-from swarmnet.host import logs, own_address
-from swarmnet.host.directories import claim, prepare
-from swarmnet.host.encoding import speak_utf8
-from swarmnet.host.loop import HasFileno, Ts, taking_all
-from swarmnet.host.memory import dump_no_core, keep_heap_small
-from swarmnet.host.memos import forget_the_past
-from swarmnet.host.metrics import checked_loopback
-from swarmnet.host.options import add_common_options
-from swarmnet.host.supervisor import notify
-from swarmnet.host.switch_interval import set_switch_interval
-from swarmnet.host.tracing import TRACING
+from swarmnet.host.aio.grpc_loop import HasFileno, Ts, wrap_grpc_reader
+from swarmnet.host.daemon import logs
+from swarmnet.host.daemon.directories import claim, prepare
+from swarmnet.host.daemon.metrics import parse_loopback_address
+from swarmnet.host.daemon.options import add_common_options
+from swarmnet.host.daemon.systemd import notify
+from swarmnet.host.daemon.tracing import TRACING
+from swarmnet.host.runtime.cache_pruning import prune_caches_forever
+from swarmnet.host.runtime.encoding import ensure_utf8_mode
+from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
+from swarmnet.host.runtime.switch_interval import set_switch_interval
+from swarmnet.host.system import own_address
 from swarmnet.manager.garbage import collect_in_portions, pass_over_program
 from swarmnet.manager.settings import ADVERTISE, Settings
 
@@ -78,8 +79,8 @@ def settings_of(arguments: argparse.Namespace) -> Settings:
         listen=hostport.with_port(arguments.listen_addr, MANAGER_PORT),
         bootstrap=hostport.with_port(arguments.bootstrap_addr, BOOTSTRAP_PORT),
         raft=hostport.with_port(arguments.raft_addr, RAFT_PORT),
-        advertise=own_address.checked(arguments.advertise_addr or own_address.detect(ADVERTISE), ADVERTISE),
-        metrics=checked_loopback(arguments.metrics_addr, METRICS_PORT),
+        advertise=own_address.validate(arguments.advertise_addr or own_address.detect(ADVERTISE), ADVERTISE),
+        metrics=parse_loopback_address(arguments.metrics_addr, METRICS_PORT),
         address_detected=not arguments.advertise_addr,
     )
     prepare(settings.state_dir, "state", 0o700, _NAME)
@@ -109,7 +110,7 @@ class ManagerLoop(uvloop.Loop):
     """uvloop's. A write takes many turns of it, and they cost less than those of asyncio's own."""
 
     def add_reader(self, fd: int | HasFileno, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
-        super().add_reader(fd, taking_all(fd, callback), *args)
+        super().add_reader(fd, wrap_grpc_reader(fd, callback), *args)
 
 
 async def _serve(settings: Settings) -> None:
@@ -128,7 +129,7 @@ async def _serve(settings: Settings) -> None:
         await daemon.start()
         collecting = asyncio.create_task(collect_in_portions())
         following = asyncio.create_task(follow_host(settings, daemon.move))
-        forgetting = asyncio.create_task(forget_the_past())
+        forgetting = asyncio.create_task(prune_caches_forever())
         notify("READY=1")
         ended, _ = await asyncio.wait(
             (stopping, daemon.failed, collecting, following, forgetting), return_when=asyncio.FIRST_COMPLETED
@@ -142,8 +143,8 @@ async def _serve(settings: Settings) -> None:
 
 
 def main() -> None:
-    speak_utf8()
-    dump_no_core()
+    ensure_utf8_mode()
+    disable_core_dumps()
     keep_heap_small()
     set_switch_interval()
     arguments = parser().parse_args()

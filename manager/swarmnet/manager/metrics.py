@@ -18,10 +18,10 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.host.metrics import labelled
+from swarmnet.host.daemon.metrics import labelled
 from swarmnet.manager.lag import LoopLag
 from swarmnet.manager.loops.slices import in_slices
-from swarmnet.manager.raft.status import Histogram, Measures, RaftStatus
+from swarmnet.manager.raft.status import Histogram, RaftMetrics, RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
 
 K = TypeVar("K", bound=tuple[str, ...])
@@ -33,7 +33,7 @@ class RaftReading:
 
     status: RaftStatus
     sizes: Sizes
-    measures: Measures
+    metrics: RaftMetrics
     reachable: Mapping[str, bool]
 
 
@@ -108,7 +108,7 @@ class Reading:
     def __post_init__(self, lag: LoopLag | None) -> None:
         object.__setattr__(self, "of_lag", () if lag is None else tuple(_of_lag(lag)))
 
-    def obstacle(self) -> str:
+    def not_ready_reason(self) -> str:
         """Why this manager is not ready; empty when it is."""
         if self.locked:
             return "this manager is locked"
@@ -125,7 +125,7 @@ class Reading:
             yield from _of_status(self.raft.status)
             yield from _of_disk(self.raft)
             yield from _of_peers(self.raft)
-            yield from _of_measures(self.raft.measures)
+            yield from _of_measures(self.raft.metrics)
         if self.swarm is not None:
             yield from _of_swarm(self.swarm)
 
@@ -195,15 +195,15 @@ def _of_peers(raft: RaftReading) -> Iterable[Metric]:
     yield lag
 
 
-def _of_measures(measures: Measures) -> Iterable[Metric]:
-    yield _counter("elections", "How often this manager stood for election.", measures.elections)
-    yield _counter("leader_changes", "How often this manager saw a new leader.", measures.leader_changes)
-    yield _counter("proposals_failed", "Proposals here that failed or were refused.", measures.failed)
+def _of_measures(metrics: RaftMetrics) -> Iterable[Metric]:
+    yield _counter("elections", "How often this manager stood for election.", metrics.elections)
+    yield _counter("leader_changes", "How often this manager saw a new leader.", metrics.leader_changes)
+    yield _counter("proposals_failed", "Proposals here that failed or were refused.", metrics.failed)
     yield _histogram(
-        "commit_duration_seconds", "From a proposal to its being applied, on the leader.", measures.commits
+        "commit_duration_seconds", "From a proposal to its being applied, on the leader.", metrics.commits
     )
     yield _histogram(
-        "journal_sync_duration_seconds", "Sealing, writing and syncing the journal.", measures.syncs
+        "journal_sync_duration_seconds", "Sealing, writing and syncing the journal.", metrics.syncs
     )
 
 

@@ -29,7 +29,7 @@ from swarmnet.core.store.state import (
     Transaction,
     told_change,
 )
-from swarmnet.host.switch_interval import joined
+from swarmnet.host.runtime.switch_interval import join_yielding_gil
 from swarmnet.manager.barrier import SharedBarrier
 from swarmnet.manager.loops.slices import CALLER_TURNS, Turns
 
@@ -151,7 +151,7 @@ class Store:
         return sorted(changes + events, key=lambda each: each.index)
 
     def freeze(self) -> Callable[[], bytes]:
-        return self.state.freeze(joined)
+        return self.state.freeze(join_yielding_gil)
 
     def restore(self, snapshot: bytes) -> None:
         self.state.restore(snapshot)

@@ -31,7 +31,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unavailable,
 )
-from swarmnet.host import reachability
+from swarmnet.host.aio import reachability
 from swarmnet.manager.server.pipeline import Pipelines
 
 IDENTITY = Identity(AS_CLIENT.root_pem, AS_CLIENT.certificate_pem, AS_CLIENT.key)

@@ -10,7 +10,7 @@ from tests.unit.local_raft import commit, fill, node
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
-from swarmnet.host.metrics import expose
+from swarmnet.host.daemon.metrics import expose
 from swarmnet.manager.dispatcher.liveness import Liveness
 from swarmnet.manager.lag import REMEMBERED_S, LoopLag
 from swarmnet.manager.metrics import Reading

@@ -13,7 +13,7 @@ import pytest
 from tests.unit.metric_readings import families, manager_reading, worker_reading
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.host.metrics import _respond, checked_loopback
+from swarmnet.host.daemon.metrics import _respond, parse_loopback_address
 from swarmnet.manager import metrics as of_manager
 from swarmnet.manager.lag import LoopLag
 from swarmnet.worker import metrics as of_worker
@@ -66,9 +66,9 @@ def test_who_asks_is_answered_also_when_the_kernel_is_not_there() -> None:
 
 
 def test_a_worker_is_ready_with_a_swarm_and_a_manager() -> None:
-    assert worker_reading().obstacle() == ""
-    assert of_worker.Reading().obstacle() == "this worker is not part of a swarm"
-    assert of_worker.Reading(error="removed").obstacle() == "removed"
+    assert worker_reading().not_ready_reason() == ""
+    assert of_worker.Reading().not_ready_reason() == "this worker is not part of a swarm"
+    assert of_worker.Reading(error="removed").not_ready_reason() == "removed"
 
 
 def known() -> set[str]:
@@ -114,10 +114,10 @@ def test_prometheus_takes_its_files(file: str, how: tuple[str, ...]) -> None:
     [("", ""), ("127.0.0.1", "127.0.0.1:9"), ("127.0.0.1:80", "127.0.0.1:80"), ("[::1]:80", "[::1]:80")],
 )
 def test_addresses_of_metrics(text: str, address: str) -> None:
-    assert checked_loopback(text, 9) == address
+    assert parse_loopback_address(text, 9) == address
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0:80", "192.0.2.1", "localhost", "127.0.0.1:x", "127.0.0.1:99999"])
 def test_addresses_that_others_could_reach_are_refused(text: str) -> None:
     with pytest.raises(InvalidArgument, match="loopback only"):
-        checked_loopback(text, 9)
+        parse_loopback_address(text, 9)

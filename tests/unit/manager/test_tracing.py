@@ -18,7 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Event
-from swarmnet.host.tracing import Tracing
+from swarmnet.host.daemon.tracing import Tracing
 from swarmnet.manager.network.rotation_spans import RotationSpans
 from swarmnet.manager.store import Store
 
@@ -44,7 +44,7 @@ def tracing(told: InMemorySpanExporter) -> Iterator[Tracing]:
 def test_a_daemon_without_traces_imports_nothing_of_them() -> None:
     code = "import sys; import swarmnet.manager.daemon, swarmnet.manager.main; print(*sys.modules)"
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert "swarmnet.host.tracing" in ran.stdout.split()
+    assert "swarmnet.host.daemon.tracing" in ran.stdout.split()
     assert "opentelemetry" not in ran.stdout
 
 

@@ -67,7 +67,7 @@ def test_behind_a_nat_others_are_told_another_data_path_address(tmp_path: Path) 
 def test_what_cannot_work_ends_with_one_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: tuple[str, ...], text: str
 ) -> None:
-    monkeypatch.setattr("swarmnet.host.logs.configure", lambda *_: None)  # they are this process's,
+    monkeypatch.setattr("swarmnet.host.daemon.logs.configure", lambda *_: None)  # they are this process's,
     monkeypatch.setattr("os.umask", lambda _: 0)  # and other tests run in it
     with pytest.raises(SystemExit) as caught:
         command.main(parsed(tmp_path, "--advertise-addr", "192.0.2.7", *more))

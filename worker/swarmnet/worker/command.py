@@ -23,13 +23,14 @@ from swarmnet.core.network.kvstore.sealing import parse_keys
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text import hostport
-from swarmnet.host import logs, own_address
-from swarmnet.host.directories import claim, prepare
-from swarmnet.host.loop import GrpcLoop
-from swarmnet.host.memos import forget_the_past
-from swarmnet.host.metrics import MetricsServer, checked_loopback
-from swarmnet.host.options import add_common_options
-from swarmnet.host.supervisor import notify
+from swarmnet.host.aio.grpc_loop import GrpcLoop
+from swarmnet.host.daemon import logs
+from swarmnet.host.daemon.directories import claim, prepare
+from swarmnet.host.daemon.metrics import MetricsServer, parse_loopback_address
+from swarmnet.host.daemon.options import add_common_options
+from swarmnet.host.daemon.systemd import notify
+from swarmnet.host.runtime.cache_pruning import prune_caches_forever
+from swarmnet.host.system import own_address
 from swarmnet.worker.config import RESOLV_CONF, Config
 from swarmnet.worker.host_address import FLAG as _ADVERTISE
 from swarmnet.worker.host_address import detect
@@ -174,9 +175,9 @@ def config_of(arguments: argparse.Namespace) -> Config:
     used."""
     store = _cluster_store(arguments)
     named = arguments.cluster_advertise or arguments.advertise_addr
-    advertise = own_address.checked(named or detect(), _ADVERTISE)
+    advertise = own_address.validate(named or detect(), _ADVERTISE)
     host, port = hostport.split(arguments.gossip_addr, GOSSIP_PORT)
-    data_path = own_address.checked(arguments.data_path_addr or advertise, "--data-path-addr")
+    data_path = own_address.validate(arguments.data_path_addr or advertise, "--data-path-addr")
     _check_engine(arguments.docker_host)
     parse_owned(arguments.generic_resource)
     config = Config(
@@ -184,12 +185,12 @@ def config_of(arguments: argparse.Namespace) -> Config:
         run_dir=arguments.run_dir.absolute(),
         advertise=advertise,
         data_path=data_path,
-        data_path_advertise=own_address.checked(
+        data_path_advertise=own_address.validate(
             arguments.data_path_advertise_addr or data_path, "--data-path-advertise-addr"
         ),
         data_path_udp=arguments.data_path_encap == "udp",
         egress_subnets=parse_subnets(arguments.egress_subnet),
-        metrics=checked_loopback(arguments.metrics_addr, WORKER_METRICS_PORT),
+        metrics=parse_loopback_address(arguments.metrics_addr, WORKER_METRICS_PORT),
         gossip_listen=hostport.join(host, port),
         gossip_advertise=hostport.join(advertise, port),
         image_store=(arguments.image_store or arguments.state_dir / "store").absolute(),
@@ -283,7 +284,7 @@ async def serve(config: Config) -> None:
         await server.start()
         look_for_garbage_seldom()  # once more: the data path and gRPC were imported since the process began
         notify("READY=1")
-        forgetting = asyncio.create_task(forget_the_past())
+        forgetting = asyncio.create_task(prune_caches_forever())
         ends = (stopping, worker.failed, forgetting)
         ended, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         await server.stop(grace=0.2)

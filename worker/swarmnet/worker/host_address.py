@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 import structlog
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.host import own_address
+from swarmnet.host.system import own_address
 from swarmnet.worker.config import Config
 from swarmnet.worker.network.netlink import rtnetlink
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink

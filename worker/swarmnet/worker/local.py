@@ -23,7 +23,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
 )
 from swarmnet.core.status import refusal_of
-from swarmnet.host.logs import log_lines
+from swarmnet.host.daemon.logs import log_lines
 from swarmnet.worker.network.kvstore.service import network_rpcs
 from swarmnet.worker.node import Worker
 from swarmnet.worker.store_mode import SharedWorker

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from swarmnet.host.encoding import speak_utf8
-from swarmnet.host.memory import dump_no_core, keep_heap_small
-from swarmnet.host.switch_interval import set_switch_interval
+from swarmnet.host.runtime.encoding import ensure_utf8_mode
+from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
+from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 
 
 def main() -> None:
-    speak_utf8()
+    ensure_utf8_mode()
     wipe_what_is_freed()
-    dump_no_core()
+    disable_core_dumps()
     keep_heap_small()
     set_switch_interval()
     from swarmnet.worker.command import main as command

@@ -23,7 +23,7 @@ from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.orchestrator.generic_resources import parse_owned
 from swarmnet.core.orchestrator.node_features import FEATURES
-from swarmnet.host.background_writer import BackgroundWriter
+from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.host.node.channel import ask_any, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
@@ -410,7 +410,7 @@ class Membership:
         self.attachments.assigned(each.task for each in assignment.tasks)
         self._ports.assigned(assignment)
         self._promotion.want(assignment.become_manager)
-        self._renewal.hear_of_roots(assignment.root_certificate_pem.encode())
-        self._renewal.hear_of_version(assignment.cluster_version)
+        self._renewal.observe_roots(assignment.root_certificate_pem.encode())
+        self._renewal.observe_cluster_version(assignment.cluster_version)
         self.managers.replace(assignment.managers)
         self._places.keep(self.managers.record)

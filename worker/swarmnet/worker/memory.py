@@ -1,4 +1,4 @@
-"""A worker overwrites what it frees, and frees soon what it dropped: host/memory.py says how and why."""
+"""A worker overwrites what it frees, and frees soon what it dropped: host/runtime/memory.py says how and why."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from swarmnet.host.memory import wiping_environment
+from swarmnet.host.runtime.memory import wiping_environment
 
 if TYPE_CHECKING:
     import asyncio

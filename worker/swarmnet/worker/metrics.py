@@ -10,7 +10,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from swarmnet.core.network.gossip.members import Rumor
-from swarmnet.host.metrics import labelled
+from swarmnet.host.daemon.metrics import labelled
 from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels
 
 _PLAINTEXT: Final = {
@@ -42,7 +42,7 @@ class Reading:
     error: str = ""
     outside: str = "this worker is not part of a swarm"
 
-    def obstacle(self) -> str:
+    def not_ready_reason(self) -> str:
         """Why this worker is not ready; empty when it is."""
         if self.member is None:
             return self.error or self.outside

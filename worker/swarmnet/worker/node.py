@@ -26,7 +26,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.identity.tokens import parse_token
-from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, prepare, taken_over
+from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_from_take_over, prepare
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker.config import Config
@@ -177,7 +177,7 @@ class Worker:
         """Be that node as a worker, from now on. InvalidArgument for what does not fit the key."""
         async with self._changing:
             self._check_outside()
-            identity = taken_over(request, self._offered, WORKER)
+            identity = identity_from_take_over(request, self._offered, WORKER)
             self.config = refreshed(self.config)
             self._offered = None
             await self._join(Enrolment(identity, tuple(request.manager_addresses)))

@@ -24,8 +24,8 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion, NodeImages
 from swarmnet.core.errors import FailedPrecondition, ResourceExhausted
 from swarmnet.core.network.kvstore.exclusion import store_in_use, swarm_in_use
+from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.identity_files import IdentityFiles
-from swarmnet.host.other_daemon import glance
 from swarmnet.worker import saved_state
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.config import Config
@@ -321,7 +321,7 @@ class SharedWorker:
 
 async def _is_in_swarm(manager: Path) -> bool:
     """Whether this host's manager daemon, if there is one, is of a swarm."""
-    info = await glance(manager)
+    info = await query_daemon(manager)
     return info is not None and info.state not in ("inactive", "error")
 
 

@@ -19,7 +19,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
-from swarmnet.host.imports import hollow
+from swarmnet.host.runtime.imports import lazy_module
 
 if TYPE_CHECKING:
     import grpc
@@ -99,7 +99,13 @@ def open_channel(endpoint: Endpoint, credentials: Credentials | None) -> grpc.Ch
 def _load_grpc() -> None:
     """Import grpc, deferring its slow asyncio and traceback imports, which few commands need."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep grpc's C core from logging to stderr
-    with hollow("asyncio"), hollow("grpc.aio"), hollow("traceback"), hollow("pkgutil"), hollow("inspect"):
+    with (
+        lazy_module("asyncio"),
+        lazy_module("grpc.aio"),
+        lazy_module("traceback"),
+        lazy_module("pkgutil"),
+        lazy_module("inspect"),
+    ):
         import grpc  # noqa: F401
 
 

@@ -23,8 +23,8 @@ from swarmnet.cli.connection.channels import (
 from swarmnet.cli.connection.endpoint import Credentials, Endpoint, has_multiple_roots
 from swarmnet.cli.output.printing import echo
 from swarmnet.client.blocking import BlockingClient
-from swarmnet.client.control import A, Control, Dialogue, Q, Rpc, Stream
-from swarmnet.client.tries import PASSING, UNDONE, Tries
+from swarmnet.client.control import A, BidiStream, Control, Q, Rpc, Stream
+from swarmnet.client.tries import NOT_APPLIED, TRANSIENT, RetryState
 from swarmnet.core.errors import NotAManager, SwarmnetError, Unavailable
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class _Dial:
     def explain(self, error: grpc.RpcError) -> SwarmnetError:
         return to_error(error, self.endpoints[0], self._credentials)
 
-    def pause_after(self, tries: Tries, error: SwarmnetError, _now: float) -> float:
+    def pause_after(self, tries: RetryState, error: SwarmnetError, _now: float) -> float:
         """Return 0 to retry a failed call immediately, or raise the error.
 
         Only repeatable requests lost in transit are retried. "Unreachable" and "no leader" are reported at
@@ -66,7 +66,7 @@ class _Dial:
             return 0.0
         tries.failed += 1
         max_attempts = max(2, len(self.endpoints)) if tries.rpc.repeatable else 1
-        if tries.failed >= max_attempts or isinstance(error, UNDONE) or not isinstance(error, PASSING):
+        if tries.failed >= max_attempts or isinstance(error, NOT_APPLIED) or not isinstance(error, TRANSIENT):
             raise error
         return 0.0
 
@@ -76,9 +76,9 @@ class _Dial:
             if not (why := connect_error(self.endpoints[0])):
                 return
         else:
-            from swarmnet.client.nearest import first_in_reach
+            from swarmnet.client.nearest import first_reachable
 
-            address, why = first_in_reach(map(str, self.endpoints))
+            address, why = first_reachable(map(str, self.endpoints))
             if address:
                 position = [str(each) for each in self.endpoints].index(address)
                 self.endpoints = self.endpoints[position:] + self.endpoints[:position]
@@ -133,7 +133,7 @@ class Manager(Control):
     def stream(self, rpc: Stream[Q, A], request: Q) -> Generator[A]:
         return self._client.stream(rpc, request)
 
-    def talk(self, rpc: Dialogue[Q, A], requests: Iterable[Q]) -> Generator[A]:
+    def talk(self, rpc: BidiStream[Q, A], requests: Iterable[Q]) -> Generator[A]:
         return self._client.talk(rpc, requests)
 
     def certify(self, csr_pem: str, **another: Any) -> ca_pb2.IssueCertificateResponse:

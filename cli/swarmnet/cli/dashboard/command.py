@@ -20,7 +20,7 @@ from swarmnet.cli.lab.port_forwarding import publish
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.loop import GrpcLoop
+from swarmnet.host.aio.grpc_loop import GrpcLoop
 
 PORT: Final = 8377
 _FROM_A_LAB: Final = "Open this address in a browser on the machine that runs the lab."

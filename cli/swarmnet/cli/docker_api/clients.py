@@ -27,7 +27,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.limits import CLOCK_SKEW_S, MAX_CLIENTS
-from swarmnet.host.cancellation import Cancellable
+from swarmnet.host.aio.cancellation import Cancellable
 
 CACHE_TTL_S: Final = 5.0
 """How long a verdict is cached. A polling client costs the managers one call per interval."""

@@ -16,8 +16,8 @@ from swarmnet.cli.connection.endpoint import Endpoint
 from swarmnet.cli.connection.session import Session
 from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, NotSupportedHere
-from swarmnet.host.loop import GrpcLoop
-from swarmnet.host.supervisor import notify
+from swarmnet.host.aio.grpc_loop import GrpcLoop
+from swarmnet.host.daemon.systemd import notify
 
 if TYPE_CHECKING:
     from swarmnet.cli.docker_api.listeners import Tls

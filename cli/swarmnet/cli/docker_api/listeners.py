@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from swarmnet.cli.connection.endpoint import Endpoint, parse_endpoint
 from swarmnet.cli.output.printing import echo
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.host.supervisor import inherited
+from swarmnet.host.daemon.systemd import inherited_descriptors
 
 TLS_PORT: Final = 2376
 _BACKLOG: Final = 128
@@ -103,7 +103,7 @@ def inherited_sockets() -> dict[str, socket.socket]:
 
     They outlive this process, which matters because tasks that mount a socket would not see a new one.
     """
-    descriptors = [each for held in inherited(os.environ).values() for each in held]
+    descriptors = [each for held in inherited_descriptors(os.environ).values() for each in held]
     sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     for listener in sockets:
         listener.setblocking(False)

@@ -23,7 +23,7 @@ from swarmnet.core.docker.swarm_requests import (
     root_request,
 )
 from swarmnet.core.errors import InvalidArgument, NotAManager, Unavailable
-from swarmnet.host.own_address import by_interface
+from swarmnet.host.system.own_address import by_interface
 
 ROUTES: Final = web.RouteTableDef()
 _TOKENS: Final = {"rotateWorkerToken": types.ROLE_WORKER, "rotateManagerToken": types.ROLE_MANAGER}

@@ -23,7 +23,7 @@ from swarmnet.cli.lab.kernel import has_esp
 from swarmnet.core import limits
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.network.datapath.layout import endpoint_mtu
-from swarmnet.host import disk, libc
+from swarmnet.host.system import disk, libc
 
 _ETHERNET_MTU: Final = 1500
 _SLOW_DISK_S: Final = 0.01
@@ -292,7 +292,7 @@ def _disk(state_dir: str) -> Finding:
     while not folder.exists():
         folder = folder.parent
     try:
-        took_s, room = disk.sync_s(folder), disk.room(folder)
+        took_s, room = disk.measure_sync_s(folder), disk.room(folder)
     except OSError as error:
         full = error.errno in (errno.ENOSPC, errno.EDQUOT)
         fix = "Free up space: managers refuse changes and workers refuse tasks." if full else "Run as root."

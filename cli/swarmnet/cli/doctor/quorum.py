@@ -11,7 +11,7 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.doctor.findings import Finding, make_finding
-from swarmnet.host.manual import page
+from swarmnet.host.daemon.manual import page
 
 PAGE: Final = "operating-managers.md"
 _CAUSES: Final = {

@@ -13,11 +13,11 @@ from swarmnet.core.errors import SwarmnetError, Unavailable
 from swarmnet.core.grpc_channels import DIRECT, MANAGER_NAME
 from swarmnet.core.limits import MAX_ANSWER_BYTES
 from swarmnet.core.status import error_in
+from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.node.identity import Identity
-from swarmnet.host.reachability import Port, in_reach
 
 T = TypeVar("T")
-OF_EARLIER: Final = "is of an earlier release, which cannot do this"
+OLDER_RELEASE_ERROR: Final = "is of an earlier release, which cannot do this"
 """Do not reword: managers recognize this text in the errors of workers, from 0.2.0 on."""
 CHANNEL_OPTIONS: Final = (
     DIRECT,
@@ -55,12 +55,12 @@ def _options(name: str) -> tuple[tuple[str, str | int], ...]:
     return (*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", name))
 
 
-async def answer_of(call: Awaitable[T], address: str) -> T:
+async def await_response(call: Awaitable[T], address: str) -> T:
     """Return the response of a gRPC call. Raise the manager's error, or Unavailable if there is none."""
     try:
         return await call
     except grpc.aio.AioRpcError as error:
-        raise error_of(error, address) from None
+        raise translate_rpc_error(error, address) from None
 
 
 async def ask_any(
@@ -70,25 +70,25 @@ async def ask_any(
 ) -> T:
     """Call `ask` on a new channel to the first available manager and return the result."""
     failure: SwarmnetError = Unavailable("no manager is known")
-    async with aclosing(in_reach(addresses)) as probes:
+    async with aclosing(probe_addresses(addresses)) as probes:
         async for address, port in probes:
             if port is not Port.WORTH_TRYING:
                 failure = unreachable(address, port)
                 continue
             try:
                 async with connect(address) as channel:
-                    return await answer_of(ask(channel), address)
+                    return await await_response(ask(channel), address)
             except Unavailable as error:
                 failure = error
     raise failure
 
 
-def error_of(error: grpc.aio.AioRpcError, address: str) -> SwarmnetError:
+def translate_rpc_error(error: grpc.aio.AioRpcError, address: str) -> SwarmnetError:
     if (reported := error_in(error.trailing_metadata())) is not None:
         return reported
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return Unavailable(
-            f"the manager at {address} {OF_EARLIER}",
+            f"the manager at {address} {OLDER_RELEASE_ERROR}",
             hint="Upgrade all managers.",
         )
     return unreachable(address, f"{error.code().name.lower()}: {error.details()}")

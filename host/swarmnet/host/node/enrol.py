@@ -26,9 +26,9 @@ from swarmnet.core.identity.certificates import is_anchored, pinned_root
 from swarmnet.core.identity.tokens import JoinToken
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text import hostport
-from swarmnet.host.node.channel import answer_of, bootstrap_channel, unreachable
+from swarmnet.host.aio.reachability import Port, probe_addresses
+from swarmnet.host.node.channel import await_response, bootstrap_channel, unreachable
 from swarmnet.host.node.identity import MANAGER, WORKER, Identity, SigningRequest, make_request
-from swarmnet.host.reachability import Port, in_reach
 
 CONNECT_S: Final = 5.0
 CALL_S: Final = 10.0
@@ -87,7 +87,7 @@ async def enrol(
         )
     targets = [hostport.with_port(each, BOOTSTRAP_PORT) for each in addresses]
     failures = []
-    async with aclosing(in_reach(targets)) as probes:
+    async with aclosing(probe_addresses(targets)) as probes:
         async for address, port in probes:
             try:
                 if port is Port.SILENT:
@@ -110,8 +110,8 @@ async def _enrol_at(
     full.cluster_version = CURRENT
     async with bootstrap_channel(root_pem, address) as channel:
         stub = ca_pb2_grpc.BootstrapStub(channel)
-        answer = await answer_of(stub.IssueCertificate(full, timeout=CALL_S), address)
-    identity = granted(answer, prepared.request, root_pem)
+        answer = await await_response(stub.IssueCertificate(full, timeout=CALL_S), address)
+    identity = identity_from_response(answer, prepared.request, root_pem)
     if identity.role != _ROLES[request.role]:
         given, wanted = (each.removeprefix("swarmnet-") for each in (identity.role, _ROLES[request.role]))
         raise InvalidArgument(
@@ -121,7 +121,9 @@ async def _enrol_at(
     return Enrolment(identity, tuple(answer.manager_addresses))
 
 
-def granted(answer: ca_pb2.IssueCertificateResponse, request: SigningRequest, trusted_pem: bytes) -> Identity:
+def identity_from_response(
+    answer: ca_pb2.IssueCertificateResponse, request: SigningRequest, trusted_pem: bytes
+) -> Identity:
     """Build an identity from a signing request and the certificate that the managers issued for it.
 
     Raise Internal unless the certificate, key and roots match and the certificate chains to `trusted_pem`.
@@ -168,7 +170,9 @@ async def presented_certificate(address: str, probe: ssl.SSLContext) -> bytes:
     return ssl.DER_cert_to_PEM_cert(presented).encode()
 
 
-def taken_over(request: local_pb2.TakeOverRequest, offered: SigningRequest | None, role: str) -> Identity:
+def identity_from_take_over(
+    request: local_pb2.TakeOverRequest, offered: SigningRequest | None, role: str
+) -> Identity:
     """Return the identity that this daemon takes over from the host's other daemon on a role change.
 
     `offered` holds the key that this daemon generated for it. Raise FailedPrecondition if there is none, and

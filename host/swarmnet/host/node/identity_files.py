@@ -12,8 +12,8 @@ from typing import Final, Protocol
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.files import replace_file, sync_folder
 from swarmnet.host.node.identity import Identity
+from swarmnet.host.system.files import replace_file, sync_folder
 
 _KEY: Final = "node.key"
 _NEXT_KEY: Final = "node.key.next"

@@ -23,7 +23,7 @@ from swarmnet.core.errors import Internal, SwarmnetError, Unauthenticated, Unava
 from swarmnet.core.identity.certificates import digest_of, is_anchored
 from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.host.node.channel import ask_any, node_channel
-from swarmnet.host.node.enrol import granted, make_probe, presented_certificate
+from swarmnet.host.node.enrol import identity_from_response, make_probe, presented_certificate
 from swarmnet.host.node.identity import Identity, make_request
 
 log = structlog.get_logger()
@@ -103,18 +103,18 @@ class Renewal:
             "here, then join again"
         )
 
-    def hear_of_roots(self, roots_pem: bytes) -> None:
+    def observe_roots(self, roots_pem: bytes) -> None:
         """Contact the managers soon if the roots in an assignment or the local state differ from ours."""
         if roots_pem and roots_pem != self.identity.root_pem:
-            self.ask_soon()
+            self.wake()
 
-    def hear_of_version(self, cluster_version: int) -> None:
+    def observe_cluster_version(self, cluster_version: int) -> None:
         """Report the certificate when the cluster version rises: the managers may list keys from then on."""
         if self._cluster_version is not None and cluster_version > self._cluster_version:
-            self.ask_soon()
+            self.wake()
         self._cluster_version = cluster_version
 
-    def ask_soon(self) -> None:
+    def wake(self) -> None:
         """Wake the renewal loop, so that it contacts the managers soon."""
         self._wake.set()
 
@@ -124,7 +124,7 @@ class Renewal:
         while True:
             before = self.identity.certificate_pem
             try:
-                await self.keep()
+                await self.reconcile()
                 if self._left_s() > 0:
                     pause_s = _RETRY_S[0]
                     await self._until_due()
@@ -139,7 +139,7 @@ class Renewal:
             await self._sleep(pause_s * self._rng.uniform(0.8, 1))
             pause_s = min(2 * pause_s, _RETRY_S[1])
 
-    async def keep(self) -> None:
+    async def reconcile(self) -> None:
         """Renew the certificate if it is due, then report it until its roots match the managers'."""
         async with self._lock:
             if self._must_replace_key or self._left_s() <= 0:
@@ -159,7 +159,7 @@ class Renewal:
     async def replace_key(self) -> None:
         """Renew now, because the private key may be compromised. After a failure the renewal loop retries."""
         self._must_replace_key = True
-        await self.keep()
+        await self.reconcile()
 
     async def _renew(self) -> None:
         """Obtain a certificate for a new key, save it and start using it."""
@@ -167,7 +167,7 @@ class Renewal:
         request = ca_pb2.RenewCertificateRequest(csr_pem=signing.pem.decode())
         request.proof = self._sign(renewal_message(request.csr_pem))
         answer = await self._ask(lambda stub: stub.RenewCertificate(request, timeout=CALL_S))
-        fresh, old = granted(answer, signing, self.identity.root_pem), self.identity
+        fresh, old = identity_from_response(answer, signing, self.identity.root_pem), self.identity
         if (fresh.node_id, fresh.role, fresh.cluster_id) != (old.node_id, old.role, old.cluster_id):
             raise Internal("the managers sent another node's certificate")
         await self._use(fresh)

@@ -15,10 +15,10 @@ from cryptography.exceptions import InvalidTag
 
 from swarmnet.core.identity.certificates import parsed
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.directories import set_format
-from swarmnet.host.files import replace_file, sync_folder
+from swarmnet.host.daemon.directories import set_format
 from swarmnet.host.node.identity import Identity
 from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.system.files import replace_file, sync_folder
 from swarmnet.manager.ca.authority import Subject, subject_of
 from swarmnet.manager.ca.keyfile import KeyFile
 from swarmnet.manager.raft.storage.seal import Cipher

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.core.errors import BadUnlockKey, Internal, SwarmLocked
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.manager.raft.storage.seal import Cipher
 
 KEK_BYTES: Final = 32

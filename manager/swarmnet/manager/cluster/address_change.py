@@ -13,7 +13,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.host import own_address
+from swarmnet.host.system import own_address
 from swarmnet.manager.settings import ADVERTISE, Settings
 
 log = structlog.get_logger()

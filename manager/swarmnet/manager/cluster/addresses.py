@@ -11,7 +11,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.text import hostport
-from swarmnet.host.node.channel import answer_of, node_channel
+from swarmnet.host.node.channel import await_response, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.raft.member import Member, from_messages
 from swarmnet.manager.store import Store
@@ -23,8 +23,8 @@ _ANSWER_S: Final = 5.0
 class ManagerAddresses(Protocol):
     """Where Raft's connections look for managers."""
 
-    def agree(self, addresses: Mapping[str, str]) -> None: ...
-    def hear(self, members: Sequence[Member]) -> None: ...
+    def set_from_state(self, addresses: Mapping[str, str]) -> None: ...
+    def add_reported(self, members: Sequence[Member]) -> None: ...
 
 
 async def follow_addresses(store: Store, addresses: ManagerAddresses) -> None:
@@ -32,7 +32,7 @@ async def follow_addresses(store: Store, addresses: ManagerAddresses) -> None:
     with store.subscribe(types.Node) as changes:
         while True:
             managers = (each for each in store.state.all(types.Node) if _address_of(each))
-            addresses.agree({each.meta.id: each.address for each in managers})
+            addresses.set_from_state({each.meta.id: each.address for each in managers})
             while (events := await changes.next()) is not None:
                 if any(_address_of(each.old) != _address_of(each.new) for each in events):
                     break
@@ -64,7 +64,7 @@ async def reconnect(
     if not answered and isinstance(answers[0], SwarmnetError):
         raise answers[0]
     for members in answered.values():
-        known.hear(members)
+        known.add_reported(members)
     return list(answered)
 
 
@@ -77,7 +77,7 @@ async def _ask(address: str, identity: Identity) -> list[Member] | SwarmnetError
     async with node_channel(identity, address) as channel:
         asking = raft_pb2_grpc.RaftStub(channel).Locate(raft_pb2.RaftLocateRequest(), timeout=_ANSWER_S)
         try:
-            answer = await answer_of(asking, address)
+            answer = await await_response(asking, address)
         except SwarmnetError as error:
             return error
     if answer.node_id == identity.node_id:

@@ -16,7 +16,7 @@ from swarmnet.core.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmnet.host.node.channel import answer_of
+from swarmnet.host.node.channel import await_response
 from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.server.admission import FORWARDED_NODE, FORWARDED_ROLE
@@ -70,9 +70,9 @@ async def _leave_at(active: ActiveManager, leader: Member) -> None:
     leaving = raft_pb2.RaftLeaveRequest(node_id=active.node_id)
     removal = control_pb2.RemoveNodeRequest(ref=active.node_id, force=True)
     async with active.peers.dial(leader) as channel:
-        await answer_of(raft_pb2_grpc.RaftStub(channel).Leave(leaving, timeout=LEAVE_S), leader.address)
+        await await_response(raft_pb2_grpc.RaftStub(channel).Leave(leaving, timeout=LEAVE_S), leader.address)
         try:
             stub = control_pb2_grpc.ControlStub(channel)
-            await answer_of(stub.RemoveNode(removal, timeout=LEAVE_S, metadata=operator), leader.address)
+            await await_response(stub.RemoveNode(removal, timeout=LEAVE_S, metadata=operator), leader.address)
         except (NotFound, Unauthenticated):  # the latter: demoted meanwhile
             log.info("this node was removed already", node=active.node_id)

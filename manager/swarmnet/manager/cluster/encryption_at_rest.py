@@ -23,7 +23,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import TABLES, Object
-from swarmnet.host.node.channel import answer_of, node_channel
+from swarmnet.host.node.channel import await_response, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.raft.storage.seal import DataKey
@@ -145,7 +145,7 @@ async def report_lock(credentials: Callable[[], Identity], address: str, generat
     request = control_pb2.ReportLockRequest(generation=generation)
     async with node_channel(credentials(), address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
-        await answer_of(stub.ReportLock(request, timeout=_CALL_S), address)
+        await await_response(stub.ReportLock(request, timeout=_CALL_S), address)
 
 
 async def keep_forgetting(

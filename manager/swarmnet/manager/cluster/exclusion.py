@@ -8,12 +8,12 @@ from pathlib import Path
 
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.kvstore.exclusion import store_in_use
-from swarmnet.host.other_daemon import glance
+from swarmnet.host.daemon.other_daemon import query_daemon
 
 
 async def check_no_cluster_store(worker: Path) -> None:
     """FailedPrecondition, in docker's words, if this host's worker has one. `worker` is its socket."""
-    info = await glance(worker)
+    info = await query_daemon(worker)
     if info is not None and info.cluster_store:
         raise store_in_use()
 

@@ -15,7 +15,7 @@ import structlog
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc, local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.host.node.channel import answer_of, node_channel
+from swarmnet.host.node.channel import await_response, node_channel
 from swarmnet.host.node.identity import Identity
 from swarmnet.manager.store import Store
 
@@ -93,4 +93,4 @@ async def report_worker(credentials: Identity, address: str, worker_id: str) -> 
     request = control_pb2.ReportHostWorkerRequest(worker_id=worker_id)
     async with node_channel(credentials, address) as channel:
         stub = control_pb2_grpc.ControlStub(channel)
-        await answer_of(stub.ReportHostWorker(request, timeout=_CALL_S), address)
+        await await_response(stub.ReportHostWorker(request, timeout=_CALL_S), address)

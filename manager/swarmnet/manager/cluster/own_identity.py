@@ -69,7 +69,7 @@ def _made_anew(settings: Settings, files: ManagerFiles, key: SecretBytes | None)
     swarm in it."""
     if not files.lock.exists:
         raise FailedPrecondition(f"the key file {files.lock.path} is missing")
-    state = state_on_disk(settings, directory.fitting(settings.raft_dir, files.lock.keks()))
+    state = state_on_disk(settings, directory.find_kek(settings.raft_dir, files.lock.keks()))
     if state.cluster() is None:
         return None
     transaction = Transaction(state)

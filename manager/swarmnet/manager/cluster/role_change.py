@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.errors import Internal
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.manager.server.identity import CallerRole
 
 _FILE: Final = "role-change.json"

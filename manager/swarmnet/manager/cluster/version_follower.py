@@ -10,7 +10,7 @@ import structlog
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import state_format
 from swarmnet.core.compat.version import cluster_version
-from swarmnet.host.directories import set_format
+from swarmnet.host.daemon.directories import set_format
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.store import Store
 

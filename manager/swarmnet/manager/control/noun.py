@@ -16,7 +16,7 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import make_id
 from swarmnet.core.store.calls import NO_CALL, Call, find_created
 from swarmnet.core.store.state import Transaction
-from swarmnet.host import disk
+from swarmnet.host.system import disk
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
@@ -84,7 +84,7 @@ class ControlContext:
     """Tell that a call about the network was turned away."""
     absence: Callable[[str], Absence] = lambda node_id: Absence.UNKNOWN
     """Why another manager cannot be reached."""
-    room: Callable[[], disk.Room | None] = lambda: None
+    room: Callable[[], disk.DiskSpace | None] = lambda: None
     """How full this manager's disk is; None if that cannot be told."""
     hint: Callable[[types.Task], str] = lambda task: ""
     """Why a running task may not answer, as its node says."""

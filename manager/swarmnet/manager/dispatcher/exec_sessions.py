@@ -16,7 +16,7 @@ import grpc.aio
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import FailedPrecondition, NotFound, NotSupportedHere, Unavailable
-from swarmnet.host.node.channel import OF_EARLIER
+from swarmnet.host.node.channel import OLDER_RELEASE_ERROR
 
 MessageT = TypeVar("MessageT", ExecInput, ExecOutput)
 _LAST: Final = frozenset({"exit_code", "error"})
@@ -63,7 +63,7 @@ class ExecSessions:
             answer = (await self._ask([node_id], question))[node_id]
             if answer.error == _UNKNOWN_QUESTION:
                 raise NotSupportedHere("its swarmnet-worker is release 0.1.0")
-            if OF_EARLIER in answer.error:  # refers to the manager that the worker is connected to
+            if OLDER_RELEASE_ERROR in answer.error:  # refers to the manager that the worker is connected to
                 message, _, hint = answer.error.partition("\n")
                 raise NotSupportedHere(message, hint=hint)
             if answer.error:

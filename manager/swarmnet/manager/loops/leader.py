@@ -10,7 +10,7 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.core.errors import NotLeader
-from swarmnet.host.tracing import TRACING
+from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.manager.cluster import cluster_version, root_rotation
 from swarmnet.manager.cluster.role_manager import RoleManager
 from swarmnet.manager.dispatcher.service import DispatcherService

@@ -13,7 +13,7 @@ from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import LogEnd, Member
 from swarmnet.manager.raft.promise_recovery import Recovery
 from swarmnet.manager.raft.rollback_detection import AgeExchange
-from swarmnet.manager.raft.status import Measures
+from swarmnet.manager.raft.status import RaftMetrics
 from swarmnet.manager.raft.storage.directory import Storage
 from swarmnet.manager.raft.transport import codec
 
@@ -31,7 +31,7 @@ class Candidacy:
         raft: Consensus,
         send: Callable[[str, Message], bool],
         *,
-        metrics: Measures,
+        metrics: RaftMetrics,
     ) -> None:
         self._election = election
         self._journal = storage.journal

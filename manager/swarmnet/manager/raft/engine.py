@@ -40,7 +40,7 @@ from swarmnet.manager.raft.outbox import Outbox, Replication, ThriftyQuorum
 from swarmnet.manager.raft.presumed_members import PresumedMembers
 from swarmnet.manager.raft.reads import Reader, Reads
 from swarmnet.manager.raft.results import ChangeNotifier, EngineEvents, Results
-from swarmnet.manager.raft.status import Measures, RaftStatus, status_of
+from swarmnet.manager.raft.status import RaftMetrics, RaftStatus, status_of
 from swarmnet.manager.raft.storage.compaction import LOG_BYTES, Compaction, run_in_thread
 from swarmnet.manager.raft.storage.directory import Storage
 from swarmnet.manager.raft.storage.erasure import Erasure
@@ -91,7 +91,7 @@ class Engine:
         self._presumed_members = PresumedMembers()
         self._election = Election(tuning.election_min_s, tuning.election_max_s, uniform, self._clock())
         self._handed_over = False
-        self.measures = Measures()
+        self.metrics = RaftMetrics()
         self._handover = Handover()
         self._disk_space = DiskSpace()
         self._reads = Reads()
@@ -115,7 +115,7 @@ class Engine:
         )
         self._guard = Guard(self._journal, self._raft)
         self._acceptance = Acceptance(self._raft, self._journal, self._handover, self._disk_space)
-        self.candidacy = Candidacy(me, storage, self._election, self._raft, self.send, metrics=self.measures)
+        self.candidacy = Candidacy(me, storage, self._election, self._raft, self.send, metrics=self.metrics)
         self._notifier = ChangeNotifier(
             me, self._raft, self._journal, self._presumed_members, events=events, result=self._result
         )
@@ -218,7 +218,7 @@ class Engine:
         fails.
         """
         if (refusal := self._acceptance.check_command(len(command), self._clock())) is not None:
-            self.measures.failed += 1
+            self.metrics.failed += 1
             self._result(partial(outcome, refusal))
         else:
             self._raft.submit(command, partial(self._proposal_done, outcome, self._clock()))
@@ -333,7 +333,7 @@ class Engine:
         self._serve_reads()
         self._send_deferred()
         self._transmit()
-        self._notifier.notify(self._clock(), self.measures)
+        self._notifier.notify(self._clock(), self.metrics)
         self._results.flush()
         self._sync()
         self._journal.release()
@@ -369,16 +369,16 @@ class Engine:
 
     def _proposal_done(self, outcome: Callback, proposed_at: float, error: SwarmnetError | None) -> None:
         if error is None:
-            self.measures.commits.observe(self._clock() - proposed_at)
+            self.metrics.commits.observe(self._clock() - proposed_at)
         else:
-            self.measures.failed += 1
+            self.metrics.failed += 1
         self._result(partial(outcome, error))
 
     def _sync(self) -> None:
         began = self._clock() if self._journal.dirty else None
         self._journal.sync()
         if began is not None:
-            self.measures.syncs.observe(self._clock() - began)
+            self.metrics.syncs.observe(self._clock() - began)
 
     def _hand_over(self) -> None:
         now = self._clock()
@@ -400,7 +400,7 @@ class Engine:
                 counted = True
             case "timeout_now" if node_id == self._raft.leader_id:
                 self._handed_over = True
-                self.measures.elections += 1
+                self.metrics.elections += 1
         verdict = self._guard.incoming(node_id, term, message)
         if verdict.message is not None:
             self._raft.receive(node_id, verdict.message)

@@ -41,7 +41,7 @@ from swarmnet.manager.raft.member import Joined, LogEnd, Member
 from swarmnet.manager.raft.membership import Dialer, Membership, check_reachable
 from swarmnet.manager.raft.pending import Answer, Pending, resolve, resolve_read
 from swarmnet.manager.raft.results import StateMachine
-from swarmnet.manager.raft.status import Measures, RaftStatus
+from swarmnet.manager.raft.status import RaftMetrics, RaftStatus
 from swarmnet.manager.raft.storage import directory as storage
 from swarmnet.manager.raft.storage.compaction import Encode
 from swarmnet.manager.raft.storage.disk import REAL_DISK, Disk
@@ -102,7 +102,7 @@ class RaftNode:
         self._silent_s = 2 * tuning.election_max_s
         wire.bind_storage(stored)
         self._engine = Engine(me, stored, self, tuning)
-        self.measures: Measures = self._engine.measures
+        self.metrics: RaftMetrics = self._engine.metrics
         candidacy = self._engine.candidacy
         self.missing, self.duplicate_address = candidacy.missing, candidacy.duplicate_address
         self._post = StepBatch(self._loop, self._engine.post).add
@@ -403,10 +403,10 @@ class RaftNode:
         self._engine.post_local(partial(self._engine.unknown_peer_seen, peer))
 
     def announced(self, member: Member) -> None:
-        self._loop.call_soon_threadsafe(self.addresses.say, member)
+        self._loop.call_soon_threadsafe(self.addresses.announce, member)
 
     def addresses_reported(self, members: Sequence[Member]) -> None:
-        self._loop.call_soon_threadsafe(self.addresses.hear, members)
+        self._loop.call_soon_threadsafe(self.addresses.add_reported, members)
 
     # Private methods
 
@@ -424,7 +424,7 @@ class RaftNode:
         """Report whether `member` is already a member, and if so update its addresses."""
         if member.node_id not in self.addresses.members:
             return False
-        self.addresses.say(member)
+        self.addresses.announce(member)
         return True
 
     def _resolve_proposal(self, answer: Answer, error: SwarmnetError | None) -> None:

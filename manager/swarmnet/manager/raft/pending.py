@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from swarmnet.core.errors import NotLeader, OutcomeUnknown, SwarmnetError
-from swarmnet.host.deadlines import Deadlines
+from swarmnet.host.aio.deadlines import Deadlines
 
 Answer = asyncio.Future[object]
 

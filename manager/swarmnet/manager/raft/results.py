@@ -14,7 +14,7 @@ from swarmnet.manager.loops.slices import SLICE_S
 from swarmnet.manager.raft.library import Consensus
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.presumed_members import PresumedMembers
-from swarmnet.manager.raft.status import Measures
+from swarmnet.manager.raft.status import RaftMetrics
 from swarmnet.manager.raft.storage.compaction import Encode
 from swarmnet.manager.raft.storage.journal import Journal
 
@@ -142,7 +142,7 @@ class ChangeNotifier:
             self._others, self._all = peers, {self._me.node_id: self._me, **peers}
         return self._all
 
-    def notify(self, now: float, measures: Measures) -> None:
+    def notify(self, now: float, metrics: RaftMetrics) -> None:
         """Queue callbacks for the leadership and membership changes since the last call."""
         leads = self._raft.leads
         if self._elected_term is not None and not (leads and self._elected_term == self._raft.term):
@@ -154,7 +154,7 @@ class ChangeNotifier:
         members = self.members()
         view = (self._raft.leader_id, members, self._presumed_members.excluding(members, now))
         if view != self._last_view:
-            measures.leader_changes += view[0] not in {None, self._last_view[0]}
+            metrics.leader_changes += view[0] not in {None, self._last_view[0]}
             self._last_view = view
             self._result(partial(self._events.view, *view))
 

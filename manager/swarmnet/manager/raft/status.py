@@ -66,7 +66,7 @@ class Histogram:
 
 
 @dataclass(slots=True)
-class Measures:
+class RaftMetrics:
     """Raft's counters and histograms since this manager started.
 
     `commits`: the time from a proposal on this leader until it was applied here. `syncs`: the time to

@@ -33,8 +33,8 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.status import error_in
 from swarmnet.core.store.secrecy import redact
-from swarmnet.host.streams import keeping_status
-from swarmnet.host.tracing import TRACEPARENT, TRACING
+from swarmnet.host.aio.streams import preserve_status
+from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.server.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 
@@ -228,7 +228,7 @@ class Gateway(grpc.GenericRpcHandler):
         self, rpc: Rpc, channel: grpc.aio.Channel, request: Any, context: Context
     ) -> AsyncGenerator[object, None]:
         multi: Any = channel.stream_stream if rpc.client_streams else channel.unary_stream
-        call = keeping_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata()))
+        call = preserve_status(multi(rpc.path)(None if rpc.client_streams else request, metadata=_metadata()))
         passing = asyncio.create_task(_pass_on(request, call)) if rpc.client_streams else None
         try:
             with _told_how_it_ends():

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
-from swarmnet.host.tracing import TRACING
+from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.manager.garbage import ENDS
 from swarmnet.manager.server.admission import Admit, PeerContext, service_of
 from swarmnet.manager.server.forward import is_leaders

@@ -13,7 +13,7 @@ from swarmnet.core.backup import MAX_STATE_BYTES
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.identity.unlock_key import parse_unlock_key
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.logs import log_lines
+from swarmnet.host.daemon.logs import log_lines
 
 _MAX_BACKUP_BYTES: Final = MAX_STATE_BYTES + MAX_STATE_BYTES // 1024
 

@@ -12,8 +12,8 @@ from cryptography import x509
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.identity.key_exchange import negotiated_group
-from swarmnet.host import libc
 from swarmnet.host.node.identity import Identity
+from swarmnet.host.system import libc
 from swarmnet.manager.ca.authority import subject_of
 from swarmnet.manager.raft.transport.trust import Judge, Trust, trust_all
 from swarmnet.manager.server.identity import CallerRole

@@ -27,9 +27,9 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import PIPELINE_ANSWER_BYTES, PIPELINE_CALL_BYTES, PIPELINE_CALLS
 from swarmnet.core.status import encode
-from swarmnet.host.deadlines import Deadlines
-from swarmnet.host.outbox import Outbox
-from swarmnet.host.tracing import TRACEPARENT, TRACING
+from swarmnet.host.aio.deadlines import Deadlines
+from swarmnet.host.aio.outbox import Outbox
+from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.server.admission import FORWARDED_CREDENTIAL, FORWARDED_NODE, FORWARDED_ROLE, RPCS, Rpc
 from swarmnet.manager.server.forward import Gateway
 from swarmnet.manager.server.identity import current_caller, set_caller

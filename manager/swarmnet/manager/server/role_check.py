@@ -15,7 +15,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, PermissionDenied, Unauthenticated
 from swarmnet.core.identity.clients import CLIENT_KINDS, counts, known_client
 from swarmnet.core.store.state import Event, State
-from swarmnet.host.cancellation import Cancellable
+from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.manager.cluster.roles import wanted_role
 from swarmnet.manager.server.identity import NODE_ROLES, Caller, current_caller
 from swarmnet.manager.server.server import AUTHORITY, DISPATCHER

@@ -18,8 +18,8 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Applied, Rejected, State, Transaction
-from swarmnet.host import switch_interval
-from swarmnet.host.switch_interval import joined
+from swarmnet.host.runtime import switch_interval
+from swarmnet.host.runtime.switch_interval import join_yielding_gil
 
 AT = Timestamp(seconds=1_700_000_000)
 
@@ -160,7 +160,7 @@ def test_who_encodes_a_snapshot_rests_so_that_other_threads_run(monkeypatch: pyt
     monkeypatch.setattr(switch_interval, "time", clock)
     state = new_state()
     put(state, *(f"n{number}" for number in range(100)))
-    assert state.freeze(joined)() == state.freeze()()
+    assert state.freeze(join_yielding_gil)() == state.freeze()()
     assert len(rests) == pytest.approx(104 / 6, abs=2)  # each of 104 parts takes 0.1 ms, a turn 0.5
 
 

@@ -11,9 +11,9 @@ import pytest
 from tests.unit.stand_in_manager import StandIn
 
 from swarmnet.core.errors import Internal
-from swarmnet.host.files import replace_file
 from swarmnet.host.node import identity_files
 from swarmnet.host.node.identity_files import IdentityFiles
+from swarmnet.host.system.files import replace_file
 from swarmnet.manager.ca.files import ManagerFiles
 
 Open: TypeAlias = Callable[[Path], IdentityFiles | ManagerFiles]

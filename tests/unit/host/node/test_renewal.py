@@ -101,7 +101,7 @@ def rotate(manager: StandIn) -> Authority:
 
 
 async def test_current_certificate_and_roots_are_reported(manager: StandIn, renewal: Renewal) -> None:
-    await renewal.keep()
+    await renewal.reconcile()
     assert manager.renewals == []
     (report,) = manager.reports
     assert report.certificate_pem.encode() == renewal.identity.certificate_pem
@@ -119,7 +119,7 @@ async def test_certificate_is_renewed_between_50_and_80_percent_of_its_lifetime(
 ) -> None:
     before = renewal.identity
     clock.now += timedelta(days=days)
-    await renewal.keep()
+    await renewal.reconcile()
     assert len(manager.renewals) == renewals
     assert (renewal.identity.key != before.key) == bool(renewals)
     assert renewal.identity.node_id == before.node_id
@@ -132,9 +132,9 @@ async def test_key_replacement_is_retried_until_it_succeeds(manager: StandIn, re
     with pytest.raises(Unavailable):
         await renewal.replace_key()
     manager.renewal_error = None
-    await renewal.keep()
+    await renewal.reconcile()
     assert renewal.identity.key != before.key
-    await renewal.keep()
+    await renewal.reconcile()
     assert len(manager.renewals) == 2
 
 
@@ -198,12 +198,12 @@ async def test_node_follows_a_root_rotation_and_drops_the_old_root(
     async with renewing(renewal):
         await manager.reported.acquire()
         rotate(manager)
-        renewal.hear_of_roots(manager.roots_pem)
+        renewal.observe_roots(manager.roots_pem)
         while manager.reports[-1].root_certificate_pem.encode() != manager.roots_pem:
             await manager.reported.acquire()
         assert renewal.identity.is_current()
     manager.roots_pem = manager.root.root_pem
-    await renewal.keep()
+    await renewal.reconcile()
     assert digests_of(renewal.identity.root_pem) == [manager.root.digest]
     assert len(manager.renewals) == 1
     assert files.load() == renewal.identity
@@ -218,7 +218,7 @@ async def test_renewal_recovers_from_a_crash_between_saving_roots_and_certificat
     identity = files.load()
     assert identity is not None
     again = Renewal(identity, files, lambda: [manager.address], random.Random(1))
-    await again.keep()
+    await again.reconcile()
     assert again.identity.is_current()
 
 
@@ -233,7 +233,7 @@ async def test_constantly_changing_roots_raise_an_error(
 
     monkeypatch.setattr(renewal, "_report", turning)
     with pytest.raises(Unavailable, match="keep changing"):
-        await renewal.keep()
+        await renewal.reconcile()
 
 
 async def test_root_without_a_cross_signature_is_rejected(
@@ -244,7 +244,7 @@ async def test_root_without_a_cross_signature_is_rejected(
     manager.root = Authority.create(CLUSTER, START)
     manager.roots_pem = manager.root.root_pem
     with pytest.raises(Internal, match="a certificate that does not match the request"):
-        await renewal.keep()
+        await renewal.reconcile()
     assert renewal.identity == files.load() == before
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.host import own_address
+from swarmnet.host.system import own_address
 from swarmnet.manager.cluster import address_change
 from swarmnet.manager.settings import Settings
 

@@ -11,7 +11,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.stand_in_manager import WORKER, StandIn
 
 from swarmnet.api.v1 import raft_pb2, raft_pb2_grpc
-from swarmnet.host import reachability
+from swarmnet.host.aio import reachability
 from swarmnet.host.node.enrol import Enrolment
 from swarmnet.manager.cluster import init_and_join
 from swarmnet.manager.raft.member import Member

@@ -105,7 +105,7 @@ def opened(folder: Path, unlock_key: SecretBytes | None) -> tuple[Identity | Non
         if not files.lock.needs_unlock_key:
             raise BadUnlockKey("it needs none")
         files.lock.unlock(unlock_key)
-    kek = directory.fitting(folder / "raft", files.lock.keks())
+    kek = directory.find_kek(folder / "raft", files.lock.keks())
     stored = directory.open_existing(folder / "raft", kek, layout=SMALL)
     stored.close()
     return files.load(), stored.keys.newest
@@ -160,7 +160,7 @@ def finished(copy: Path, before: SecretBytes | None, after: SecretBytes | None) 
         assert before is not None
         files.lock.unlock(before)
         turned = False
-    kek = directory.fitting(copy / "raft", files.lock.keks())
+    kek = directory.find_kek(copy / "raft", files.lock.keks())
     stored = directory.open_existing(copy / "raft", kek, layout=SMALL)
     if not turned:
         turn(files, stored, after)

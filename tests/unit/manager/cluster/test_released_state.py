@@ -19,7 +19,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
-from swarmnet.host.directories import claim
+from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
 from swarmnet.manager.cluster.recovery import become_only_manager, new_tokens, state_on_disk

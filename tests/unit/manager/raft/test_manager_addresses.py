@@ -26,20 +26,20 @@ def at(host: str, node_id: str = X) -> Member:
 def test_announced_address_wins_over_state_and_log() -> None:
     known, logged = KnownAddresses(at("me", ME)), at("log")
     assert (known.best(logged), known.others(logged)) == (logged, ())
-    known.agree({X: "state:2377"})
+    known.set_from_state({X: "state:2377"})
     assert (known.best(logged), known.others(logged)) == (at("state"), (logged,))
-    assert known.hear([at("told")])
-    known.say(at("said"))
-    assert not known.hear([at("told"), at("said")])
+    assert known.add_reported([at("told")])
+    known.announce(at("said"))
+    assert not known.add_reported([at("told"), at("said")])
     assert (known.best(logged), known.others(logged)) == (at("said"), (at("state"), at("told"), logged))
-    known.say(at("moved"))
+    known.announce(at("moved"))
     assert (known.best(logged), known.others(logged)[1]) == (at("moved"), at("said"))
 
 
 def test_reported_addresses_are_limited() -> None:
     known, logged = KnownAddresses(at("me", ME)), at("log")
-    known.hear(at(f"host{number}") for number in range(3 * MAX_REPORTED))
-    known.hear([at("h" * 1000)])
+    known.add_reported(at(f"host{number}") for number in range(3 * MAX_REPORTED))
+    known.add_reported([at("h" * 1000)])
     newest_first = (at(f"host{3 * MAX_REPORTED - 1 - number}") for number in range(MAX_REPORTED))
     assert known.others(logged) == tuple(newest_first)
 
@@ -81,7 +81,7 @@ async def test_all_moved_managers_reconnect_once_one_gets_the_addresses(tmp_path
     async with cluster(tmp_path, 3) as made:
         first, *others = made.managers
         await move(made.managers)
-        first.node.addresses.hear([each.member for each in others])
+        first.node.addresses.add_reported([each.member for each in others])
         await all_agree(made, b"together again")
 
 

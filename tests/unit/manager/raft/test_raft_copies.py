@@ -12,7 +12,7 @@ import pytest
 from tests.unit.raft_cluster import Cluster, Manager, cluster, until
 from tests.unit.raft_replay import Net
 
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.manager.raft.storage.anchor import is_copy, since, write_anchor
 from swarmnet.manager.raft.storage.disk import REAL_DISK, File, RealDisk
 

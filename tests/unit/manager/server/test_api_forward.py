@@ -45,8 +45,8 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.schema import new_state
 from swarmnet.core.status import refusal_of
+from swarmnet.host.daemon.tracing import TRACEPARENT, TRACING
 from swarmnet.host.node.channel import node_channel
-from swarmnet.host.tracing import TRACEPARENT, TRACING
 from swarmnet.manager.server import forward
 from swarmnet.manager.server.identity import Caller, CallerRole
 from swarmnet.manager.server.interceptor import refuse

@@ -15,7 +15,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from swarmnet.core.errors import ResourceExhausted
 from swarmnet.core.limits import CALLER_REQUEST_BYTES, CALLER_RUNNING_CALLS, WORKER_STREAMS
-from swarmnet.host.node.channel import answer_of, node_channel
+from swarmnet.host.node.channel import await_response, node_channel
 from swarmnet.manager.server.identity import Caller, CallerRole
 from swarmnet.manager.server.quotas import Quotas
 
@@ -67,7 +67,7 @@ async def test_a_workers_streams_are_limited_until_one_ends(listeners: Listeners
             await stream.write(dispatcher_pb2.WorkerMessage())
             await stream.read()
         with pytest.raises(ResourceExhausted, match="open streams"):
-            await answer_of(stub.Session(iter([dispatcher_pb2.WorkerMessage()])).read(), listeners.nodes)
+            await await_response(stub.Session(iter([dispatcher_pb2.WorkerMessage()])).read(), listeners.nodes)
         await streams[0].done_writing()
         await streams[0].code()
         assert len([each async for each in stub.Session(iter([dispatcher_pb2.WorkerMessage()]))]) == 1

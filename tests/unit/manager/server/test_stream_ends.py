@@ -18,7 +18,7 @@ from tests.unit.raft_cluster import until
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.core.errors import Unauthenticated, Unavailable
-from swarmnet.host.cancellation import Cancellable
+from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.manager.server.server import CONTROL
 from swarmnet.manager.server.stream_context import StreamContext

@@ -15,7 +15,7 @@ from tests.timeouts import TIMEOUT_S
 from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _until_dead, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process import taskdir
 
 __all__ = ["bench", "namespace"]

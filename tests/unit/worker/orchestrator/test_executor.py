@@ -20,7 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.dispatcher_pb2 import TaskStatus
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition, InUse
 from swarmnet.core.text.timestamps import duration
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.images.images import DEFAULT_PATH, ImageStore
 from swarmnet.worker.orchestrator.process import exec_process, shims, taskdir
 from swarmnet.worker.orchestrator.process.executor import Executor, TaskSpec, has_ended

@@ -13,7 +13,7 @@ from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.orchestrator.privileges import MORE_CAPABILITIES, capabilities_of
-from swarmnet.host import seccomp
+from swarmnet.host.system import seccomp
 from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.sandbox import syscalls
 

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.host import disk
+from swarmnet.host.system import disk
 from swarmnet.worker.session.disk_watch import DiskWatch
 
 
 def test_a_disk_that_fills_up_and_is_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     free = 200
-    monkeypatch.setattr(disk, "room", lambda folder: disk.Room(free << 20, 100 << 20))
+    monkeypatch.setattr(disk, "room", lambda folder: disk.DiskSpace(free << 20, 100 << 20))
     watch = DiskWatch(tmp_path, lambda: told.append(watch.trouble))
     for free in (150, 99, 50, 105, 98, 120, 105):  # noqa: B007 - what the disk has
         watch.look()

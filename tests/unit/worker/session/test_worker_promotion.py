@@ -18,7 +18,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import local_pb2, local_pb2_grpc
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, PermissionDenied
-from swarmnet.host.node.enrol import taken_over
+from swarmnet.host.node.enrol import identity_from_take_over
 from swarmnet.host.node.identity import MANAGER, Identity, make_request
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.worker.session import promotion as promotion_module
@@ -45,7 +45,7 @@ class ManagerDaemon(local_pb2_grpc.LocalServicer):
 
     async def TakeOver(self, request: local_pb2.TakeOverRequest, context: Any) -> local_pb2.TakeOverResponse:
         self.managers = list(request.manager_addresses)
-        self.taken.put_nowait(taken_over(request, self.offered, MANAGER))
+        self.taken.put_nowait(identity_from_take_over(request, self.offered, MANAGER))
         self.state = "pending"
         return local_pb2.TakeOverResponse()
 

@@ -33,7 +33,7 @@ from swarmnet.core.limits import MAX_QUESTIONS
 from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host import reachability
+from swarmnet.host.aio import reachability
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session import stream as session_module
 from swarmnet.worker.session.addresses import MAX_EARLIER, Managers

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
-from swarmnet.host.files import sync_folder
+from swarmnet.host.system.files import sync_folder
 
 
 class LegacyPairKeyFile:

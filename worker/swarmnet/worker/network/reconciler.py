@@ -23,7 +23,7 @@ from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import ip_of
-from swarmnet.host.background_writer import BackgroundWriter
+from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network import remote_endpoints
 from swarmnet.worker.network.datapath.report import NetworkReport, Report
 from swarmnet.worker.network.desired_state import desired_networks, desired_sandboxes

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.network.endpoints import Endpoint, latest
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 
 LINGER_S: Final = 30.0
 """A node that came back has told everything by then, also where every fifth packet of gossip is lost and its

@@ -12,7 +12,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.ids import id_of_request
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.compat.store_records import new_record
 
 

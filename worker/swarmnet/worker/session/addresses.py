@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmnet.api.v1.dispatcher_pb2 import ManagerAddress
 from swarmnet.core.errors import Internal
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 
 _FILE: Final = "managers.json"
 _UNKNOWN: Final = "unknown "

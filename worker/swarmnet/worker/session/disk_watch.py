@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from swarmnet.host import disk
+from swarmnet.host.system import disk
 
 _LOOK_S: Final = 30.0
 _MARGIN: Final = 1.1

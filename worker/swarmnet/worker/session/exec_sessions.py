@@ -18,8 +18,8 @@ from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
 from swarmnet.core.limits import MAX_EXEC_SESSIONS, QUESTION_TIMEOUT_S
-from swarmnet.host.node.channel import error_of
-from swarmnet.host.streams import keeping_status
+from swarmnet.host.aio.streams import preserve_status
+from swarmnet.host.node.channel import translate_rpc_error
 from swarmnet.worker.jobs import Jobs
 
 _UNHEARD_PAUSE_S: Final = 0.05
@@ -88,7 +88,7 @@ class ExecSessions:
         try:
             address = self._place()
             async with self._connect(address) as channel:
-                call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
+                call = preserve_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
                 await _join(call, question.session_id, address)
                 talk = _Talk(call, await self._start(question.spec))
                 if not begun.done():
@@ -110,7 +110,7 @@ async def _join(call: Any, session_id: str, address: str) -> None:
             if await call.read() is grpc.aio.EOF:
                 raise Unavailable(f"the manager at {address} joined nobody with it", hint="Try again.")
     except grpc.aio.AioRpcError as error:
-        raise error_of(error, address) from None
+        raise translate_rpc_error(error, address) from None
     except (TimeoutError, asyncio.InvalidStateError):
         raise Unavailable(f"the manager at {address} does not answer", hint="Try again.") from None
 

@@ -13,7 +13,7 @@ from typing import Final
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.network.gossip.members import Rumor
 from swarmnet.core.text.timestamps import duration, stamp
-from swarmnet.host import disk
+from swarmnet.host.system import disk
 
 _PROC: Final = Path("/proc")
 _IDLE: Final = (3, 4)
@@ -23,7 +23,7 @@ guests is counted there twice."""
 
 async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeHealth:
     """OSError if the state directory cannot be written."""
-    sync_s = await asyncio.to_thread(disk.sync_s, state_dir)
+    sync_s = await asyncio.to_thread(disk.measure_sync_s, state_dir)
     return health.NodeHealth(
         disk_sync=duration(sync_s),
         members=[

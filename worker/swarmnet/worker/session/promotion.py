@@ -20,7 +20,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.identity.session_proof import renewal_message
-from swarmnet.host.node.channel import ask_any, error_of
+from swarmnet.host.node.channel import ask_any, translate_rpc_error
 from swarmnet.worker.session.addresses import Managers
 
 log = structlog.get_logger()
@@ -145,4 +145,4 @@ class Promotion:
         try:
             return await call
         except grpc.aio.AioRpcError as error:
-            raise error_of(error, str(self._socket)) from None
+            raise translate_rpc_error(error, str(self._socket)) from None

@@ -12,7 +12,7 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.limits import MANAGER_PORT
 from swarmnet.core.text import hostport
-from swarmnet.host.node.channel import answer_of
+from swarmnet.host.node.channel import await_response
 
 MAX_ADDRESSES: Final = 16
 _ANSWER_S: Final = 5.0
@@ -44,7 +44,7 @@ async def _refusal(address: str, connect: Callable[[str], grpc.aio.Channel]) -> 
     async with connect(address) as channel:
         stub = ca_pb2_grpc.CertificateAuthorityStub(channel)
         try:
-            await answer_of(stub.GetRole(ca_pb2.GetRoleRequest(), timeout=_ANSWER_S), address)
+            await await_response(stub.GetRole(ca_pb2.GetRoleRequest(), timeout=_ANSWER_S), address)
         except Unavailable as error:
             return error if type(error) is Unavailable else None  # a manager without a leader says that
         except SwarmnetError:

@@ -31,9 +31,9 @@ from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
 from swarmnet.core.network.keys.key_chain import Opener
-from swarmnet.host.node.channel import error_of, unreachable
-from swarmnet.host.reachability import Port, in_reach
-from swarmnet.host.streams import keeping_status
+from swarmnet.host.aio.reachability import Port, probe_addresses
+from swarmnet.host.aio.streams import preserve_status
+from swarmnet.host.node.channel import translate_rpc_error, unreachable
 from swarmnet.worker.session.addresses import Managers
 
 log = structlog.get_logger()
@@ -183,7 +183,7 @@ class Session:
             places = {each.address: each for each in self._managers.order(last)}
             self._failures = {address: each for address, each in self._failures.items() if address in places}
             ports: set[Port] = set()
-            async with aclosing(in_reach(places)) as round_:
+            async with aclosing(probe_addresses(places)) as round_:
                 async for last, port in round_:
                     ports.add(port)
                     began = asyncio.get_running_loop().time()
@@ -234,7 +234,9 @@ class Session:
             hello.key_offer, hello.proof = opener.public, self._sign(proof_message(opener.public))
             hello.capabilities.cluster_version = CURRENT
             hello.life, hello.spoken = self._life, self._news.spoken
-            call = keeping_status(dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello)))
+            call = preserve_status(
+                dispatcher_pb2_grpc.DispatcherStub(channel).Session(stream.messages(hello))
+            )
             self._stream, limit_s = stream, self._patience_s
             try:
                 async with asyncio.timeout(limit_s) as self._limit:
@@ -256,7 +258,7 @@ class Session:
                 self._patience_s = min(2 * self._patience_s, LONGEST_ANSWER_S)
                 raise Unavailable(f"{place.address} gave no assignment in {limit_s:g} s") from None
             except grpc.aio.AioRpcError as error:
-                raise error_of(error, place.address) from None
+                raise translate_rpc_error(error, place.address) from None
             finally:
                 self._stream = self._limit = None
                 stream.end()

@@ -24,7 +24,7 @@ from swarmnet.cli.parsing.groups import DockerCommand
 from swarmnet.core.errors import InvalidArgument, Unavailable
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.hostport import host_of
-from swarmnet.host.manual import page
+from swarmnet.host.daemon.manual import page
 
 _PIECE_BYTES: Final = 1024 * 1024
 _MAX_PASSPHRASE_BYTES: Final = 4096

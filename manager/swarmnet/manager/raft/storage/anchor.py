@@ -29,8 +29,8 @@ def is_copy(disk: Disk, directory: Path) -> bool:
 
 def has_rebooted(disk: Disk, directory: Path) -> bool:
     """Report whether the machine has rebooted since the directory was last used."""
-    *_, boot = _read_anchor(disk, directory)
-    return boot not in {"", disk.boot()}
+    *_, boot_id = _read_anchor(disk, directory)
+    return boot_id not in {"", disk.boot_id()}
 
 
 def since(disk: Disk, directory: Path) -> int:
@@ -67,8 +67,8 @@ def _read_anchor(disk: Disk, directory: Path) -> tuple[str, str, str]:
         fields = disk.read(directory / _NAME).decode(errors="replace").split("\n")
     except FileNotFoundError:
         fields = []
-    birth, began, boot, *_ = [*fields, "", "", ""]
-    return birth, began, boot
+    birth, began, boot_id, *_ = [*fields, "", "", ""]
+    return birth, began, boot_id
 
 
 def write_anchor(disk: Disk, directory: Path, began: int) -> None:
@@ -81,7 +81,7 @@ def write_anchor(disk: Disk, directory: Path, began: int) -> None:
             raise
         return
     try:
-        file.write(0, f"{disk.birth(temporary) or _UNKNOWN}\n{began}\n{disk.boot()}".encode())
+        file.write(0, f"{disk.birth(temporary) or _UNKNOWN}\n{began}\n{disk.boot_id()}".encode())
         file.sync()
     except OSError as error:
         if not is_full(error):

@@ -144,7 +144,7 @@ def has_log(directory: Path, disk: Disk = REAL_DISK) -> bool:
     return Segments.exist(disk, directory / "journal") or "snapshot" in disk.names(directory)
 
 
-def fitting(directory: Path, keks: Sequence[SecretBytes], disk: Disk = REAL_DISK) -> SecretBytes:
+def find_kek(directory: Path, keks: Sequence[SecretBytes], disk: Disk = REAL_DISK) -> SecretBytes:
     """Return the key-encryption key that opens the directory, or the last (newest) one if none does."""
     for kek in reversed(keks):
         with suppress(FailedPrecondition, FileNotFoundError):

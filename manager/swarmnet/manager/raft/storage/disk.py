@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from swarmnet.core.errors import Internal
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 
 T = TypeVar("T")
 _RESERVE: Final = 8
@@ -67,7 +67,7 @@ class Disk(Protocol):
     def birth(self, path: Path) -> str:
         """Return an ID that distinguishes the file from any copy, or "" if the file system has none."""
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         """Return an ID that changes at each boot of the machine."""
 
     def lock(self, path: Path) -> Lock:
@@ -118,7 +118,7 @@ class RealDisk:
     def birth(self, path: Path) -> str:
         return _with_reserve(lambda: libc.birth(str(path)))
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         return self.read(_BOOT_ID).decode().strip()
 
     def lock(self, path: Path) -> Lock:

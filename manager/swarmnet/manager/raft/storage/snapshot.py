@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidTag
 from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import raft_pb2 as raft
-from swarmnet.host.switch_interval import joined
+from swarmnet.host.runtime.switch_interval import join_yielding_gil
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.storage.disk import Disk, damaged, replace_file
 from swarmnet.manager.raft.storage.seal import DataKeys
@@ -82,7 +82,9 @@ class SnapshotFile(os.PathLike[str]):
         start = _START.pack(key.number)
         pieces = chain((snapshot.SerializeToString(),), _encoded_state(state))
         replace_file(
-            self._disk, self._path, joined(chain((start,), key.seal_in_pieces(pieces, _CONTEXT + start)))
+            self._disk,
+            self._path,
+            join_yielding_gil(chain((start,), key.seal_in_pieces(pieces, _CONTEXT + start))),
         )
         self.sealed_under = key.number
 

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from swarmnet.api.v1 import raft_pb2 as raft
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.host.reachability import Port, in_reach
+from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.manager.raft.member import Member, from_messages, host_and_port
 from swarmnet.manager.raft.storage.snapshot import MAX_SNAPSHOT_BYTES
 from swarmnet.manager.raft.transport.connection import Connection
@@ -194,7 +194,7 @@ class Link:
         for each in self._addresses:
             targets.setdefault(each.raft_address, each)
         failures: dict[str, tuple[str, Absence, bool]] = {}
-        async with aclosing(in_reach(targets)) as probes:
+        async with aclosing(probe_addresses(targets)) as probes:
             async for address, port in probes:
                 self.absence, reason = Absence.SILENT, str(port)
                 if port is not Port.SILENT:

@@ -15,8 +15,8 @@ from typing import Final, TypeAlias
 
 import structlog
 
-from swarmnet.host.background_writer import BackgroundWriter
-from swarmnet.host.files import replace_file
+from swarmnet.host.aio.background_writer import BackgroundWriter
+from swarmnet.host.system.files import replace_file
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.transport.wire import Wire
 
@@ -42,19 +42,19 @@ class KnownAddresses:
         self._announced: dict[str, Member] = {me.node_id: me}
         self._in_state: dict[str, str] = {}
         self._reported: dict[str, tuple[Member, ...]] = {}
-        self.hear(reported)
+        self.add_reported(reported)
 
-    def say(self, member: Member) -> None:
+    def announce(self, member: Member) -> None:
         """Record the address at which a manager has proved its identity."""
         if (before := self._announced.get(member.node_id)) not in (None, member):
             self._remember(before)
         self._announced[member.node_id] = member
 
-    def agree(self, addresses: Mapping[str, str]) -> None:
+    def set_from_state(self, addresses: Mapping[str, str]) -> None:
         """Set the managers' API addresses (host:port by node ID) from the replicated state."""
         self._in_state = dict(addresses)
 
-    def hear(self, members: Iterable[Member]) -> bool:
+    def add_reported(self, members: Iterable[Member]) -> bool:
         """Add addresses that others report. Return True if any was new."""
         before = self._reported
         self._reported = dict(before)
@@ -108,24 +108,24 @@ class ManagerAddresses:
         self._logged, self._presumed_members = members, presumed_members
         self._publish()
 
-    def say(self, member: Member) -> None:
+    def announce(self, member: Member) -> None:
         """Record the address that an authenticated manager has announced."""
-        self._known_addresses.say(member)
+        self._known_addresses.announce(member)
         self._publish()
 
     def move(self, me: Member) -> None:
         """Change this manager's own address and announce it to the peers."""
         self._wire.thread.post(partial(self._wire.move, me))
-        self.say(me)
+        self.announce(me)
 
-    def agree(self, addresses: Mapping[str, str]) -> None:
+    def set_from_state(self, addresses: Mapping[str, str]) -> None:
         """Set the managers' API addresses (host:port by node ID) from the replicated state."""
-        self._known_addresses.agree(addresses)
+        self._known_addresses.set_from_state(addresses)
         self._publish()
 
-    def hear(self, members: Iterable[Member]) -> None:
+    def add_reported(self, members: Iterable[Member]) -> None:
         """Add possible addresses of managers that a peer or an operator reports."""
-        if self._known_addresses.hear(members):
+        if self._known_addresses.add_reported(members):
             self._publish()
 
     def initialize_wire(self) -> None:

@@ -14,7 +14,7 @@ from tests.unit.datapath_cases import desired, network
 from swarmnet.core.errors import Internal
 from swarmnet.core.network.datapath.layout import Layout, layout
 from swarmnet.core.network.datapath.xfrm import Sa
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.network.datapath.report import NetworkReport, report
 from swarmnet.worker.network.ipsec import ledger as ledger_module
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.host import supervisor
+from swarmnet.host.daemon import systemd as supervisor
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Sockets
 
@@ -51,8 +51,8 @@ class Systemd:
             "LISTEN_FDS": str(len(numbers)),
             "LISTEN_FDNAMES": ":".join(names),
         }
-        inherited = supervisor.inherited
-        monkeypatch.setattr(supervisor, "inherited", lambda _: inherited(environment, first))
+        inherited = supervisor.inherited_descriptors
+        monkeypatch.setattr(supervisor, "inherited_descriptors", lambda _: inherited(environment, first))
 
     def close(self) -> None:
         for descriptors in self.held.values():
@@ -142,5 +142,5 @@ async def test_half_of_a_pair_is_no_use_and_stops_no_worker(
 def test_descriptors_of_another_process_are_not_taken() -> None:
     """As when a shell that systemd started starts this one."""
     environment = {"LISTEN_PID": "1", "LISTEN_FDS": "1", "LISTEN_FDNAMES": "x"}
-    assert supervisor.inherited(environment) == {}
+    assert supervisor.inherited_descriptors(environment) == {}
     assert environment == {}

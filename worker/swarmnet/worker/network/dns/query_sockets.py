@@ -13,7 +13,7 @@ from typing import Final, ParamSpec
 
 import structlog
 
-from swarmnet.host import supervisor
+from swarmnet.host.daemon import systemd
 from swarmnet.worker.network.dns.resolver import Inside, Sockets
 
 log = structlog.get_logger()
@@ -28,7 +28,7 @@ class QuerySockets:
 
     def __init__(self, inside: Inside) -> None:
         self._inside = inside
-        held = supervisor.inherited(os.environ)
+        held = systemd.inherited_descriptors(os.environ)
         mine = {name.removeprefix(_PREFIX): held[name] for name in held if name.startswith(_PREFIX)}
         self._entrusted = set(mine)
         self._waiting = {task_id: pair for task_id in mine if (pair := _adopted(mine[task_id]))}
@@ -38,10 +38,10 @@ class QuerySockets:
         if (waiting := self._waiting.pop(task_id, None)) is not None:
             return waiting
         if task_id in self._entrusted:  # else their port is taken
-            _tell(supervisor.take_back, _PREFIX + task_id)
+            _tell(systemd.remove_descriptors, _PREFIX + task_id)
         sockets = await self._inside(task_id, listen)
         self._entrusted.add(task_id)
-        _tell(supervisor.entrust, _PREFIX + task_id, [each.fileno() for each in sockets])
+        _tell(systemd.store_descriptors, _PREFIX + task_id, [each.fileno() for each in sockets])
         return sockets
 
     def keep_only(self, task_ids: Collection[str]) -> None:
@@ -50,7 +50,7 @@ class QuerySockets:
             for each in self._waiting.pop(gone, ()):
                 each.close()
             self._entrusted.discard(gone)
-            _tell(supervisor.take_back, _PREFIX + gone)
+            _tell(systemd.remove_descriptors, _PREFIX + gone)
 
 
 def _adopted(descriptors: Iterable[int]) -> Sockets | None:

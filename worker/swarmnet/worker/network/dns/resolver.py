@@ -19,7 +19,7 @@ import structlog
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.dns_names import View
-from swarmnet.host.background_writer import BackgroundWriter
+from swarmnet.host.aio.background_writer import BackgroundWriter
 from swarmnet.worker.network.dns.answers import NotHere, answer, failure
 from swarmnet.worker.network.dns.saved_views import load, save
 from swarmnet.worker.network.dns.upstream import Outside, framed, read_framed

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from swarmnet.core.network.dns_names import Address, View, Zone
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 
 
 def load(path: Path) -> dict[str, View]:

@@ -24,7 +24,7 @@ from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.firewall.balancer import UDP_COUNTER, UDP_COUNTER_NAME, balancer_rules
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
-from swarmnet.host.libc import check, libc
+from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.firewall.kernel_limits import conntrack_table_size
 from swarmnet.worker.network.netlink.netlink import (
     NETLINK_NETFILTER,

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.network.netlink.netlink import family_of
 
 _UDP_ENCAP: Final = 100

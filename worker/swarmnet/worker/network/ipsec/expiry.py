@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from swarmnet.core.errors import NotSupportedHere
-from swarmnet.host.libc import numbers, pointer
+from swarmnet.host.system.libc import numbers, pointer
 from swarmnet.worker.network.ipsec.xfrm import SA_INFO_BYTES, is_own
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, messages_of
 

@@ -32,8 +32,8 @@ from typing import Any, Final, NamedTuple
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.network.datapath.xfrm import Sa
-from swarmnet.host import libc
-from swarmnet.host.files import replace_file
+from swarmnet.host.system import libc
+from swarmnet.host.system.files import replace_file
 
 _HOME: Final = "home"
 _OWN: Final = ""

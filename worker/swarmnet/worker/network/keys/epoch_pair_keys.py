@@ -26,7 +26,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.interface import NetworkAssignment
 
 log = structlog.get_logger()

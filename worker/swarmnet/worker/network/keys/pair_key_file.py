@@ -18,7 +18,7 @@ import structlog
 
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES, PairKey
 from swarmnet.core.secret import SecretBytes
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.worker.compat.legacy_pair_key import LegacyPairKeyFile
 
 log = structlog.get_logger()

@@ -17,7 +17,7 @@ import structlog
 from swarmnet.core.errors import Internal
 from swarmnet.core.limits import MAX_NETWORKS
 from swarmnet.core.network.keys.epochs import Epochs, without_retired
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 
 log = structlog.get_logger()
 

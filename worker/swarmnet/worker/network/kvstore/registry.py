@@ -25,7 +25,7 @@ from swarmnet.api.v1 import shared_pb2 as shared
 from swarmnet.core.errors import Conflict, FailedPrecondition, ResourceExhausted, SwarmnetError
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.kvstore.cache import NETWORKS, ROOT, Row, StoreCache
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.kvstore.stores.store import ABSENT, KeyValueStore, Seen
 
 log = structlog.get_logger()

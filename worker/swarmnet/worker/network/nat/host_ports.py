@@ -26,7 +26,7 @@ from swarmnet.core.network.datapath.desired import Desired, needs_encap
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, install_beside
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import is_taken, led_ports

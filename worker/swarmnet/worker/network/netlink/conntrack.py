@@ -20,7 +20,7 @@ from typing import Final
 from swarmnet.core.limits import RESOLVER_ADDRESS
 from swarmnet.core.network.datapath.balancing import Flow
 from swarmnet.core.network.firewall.quotas import UDP_IDLE_H
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
 from typing import Any, Final
 
-from swarmnet.host.imports import hollow
+from swarmnet.host.runtime.imports import lazy_module
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
     AF_INET6,
@@ -28,7 +28,9 @@ from swarmnet.worker.network.netlink.netlink import (
 
 _PYROUTE2: Final = find_spec("pyroute2")
 assert _PYROUTE2 is not None
-with hollow("pyroute2", __path__=_PYROUTE2.submodule_search_locations):  # the package imports all that it has
+with lazy_module(
+    "pyroute2", __path__=_PYROUTE2.submodule_search_locations
+):  # the package imports all that it has
     import pyroute2.config  # noqa: F401 (the package would give it to those that follow)
     from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
     from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg

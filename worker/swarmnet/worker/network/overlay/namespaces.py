@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.limits import RESOLVER_ADDRESS
-from swarmnet.host.libc import MNT_DETACH, check, libc
+from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 
 _CLONE_NEWNET: Final = 0x40000000

@@ -9,7 +9,7 @@ from threading import Lock
 from typing import Final
 
 from swarmnet.core.errors import Internal
-from swarmnet.host.libc import MNT_DETACH, check, libc
+from swarmnet.host.system.libc import MNT_DETACH, check, libc
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8

@@ -26,7 +26,7 @@ from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, Not
 from swarmnet.core.orchestrator import image_names
 from swarmnet.core.orchestrator.image_names import HOST
 from swarmnet.core.text.signals import signal_of
-from swarmnet.host.files import sync_folder
+from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images import oci
 from swarmnet.worker.orchestrator.images.unpacked_images import UnpackedImages
 from swarmnet.worker.threads import Threads

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any, BinaryIO, Final, NoReturn, cast
 
 from swarmnet.core.orchestrator import image_names
-from swarmnet.host.libc import syncfs
+from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import compression, oci
 from swarmnet.worker.orchestrator.images.layers import Room
 from swarmnet.worker.orchestrator.images.unpacking import confine

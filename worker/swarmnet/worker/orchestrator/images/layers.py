@@ -13,7 +13,7 @@ import tarfile
 from pathlib import Path, PurePosixPath
 from typing import IO, BinaryIO, Final
 
-from swarmnet.host import disk
+from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.images import compression
 from swarmnet.worker.orchestrator.images.oci import inside
 

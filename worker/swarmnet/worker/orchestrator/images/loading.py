@@ -19,7 +19,7 @@ from typing import Final
 
 from swarmnet.api.v1.images_pb2 import ImageLoad, ImagePortion
 from swarmnet.core.errors import FailedPrecondition, InUse, ResourceExhausted, SwarmnetError
-from swarmnet.host.files import make_folder
+from swarmnet.host.system.files import make_folder
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.threads import Threads
 

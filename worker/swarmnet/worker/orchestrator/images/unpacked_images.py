@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
-from swarmnet.host.files import sync_folder
+from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images.oci import Contents
 from swarmnet.worker.orchestrator.images.unpacking import ROOT
 from swarmnet.worker.orchestrator.process.programs import program

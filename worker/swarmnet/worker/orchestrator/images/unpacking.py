@@ -19,8 +19,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NoReturn
 
-from swarmnet.host.files import sync_folder
-from swarmnet.host.libc import check, libc, syncfs
+from swarmnet.host.system.files import sync_folder
+from swarmnet.host.system.libc import check, libc, syncfs
 from swarmnet.worker.orchestrator.images.layers import Tree, decompressed
 from swarmnet.worker.orchestrator.images.oci import open_blob
 

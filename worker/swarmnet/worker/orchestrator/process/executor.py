@@ -25,7 +25,7 @@ from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.orchestrator.task_display import task_name
-from swarmnet.host import disk, libc
+from swarmnet.host.system import disk, libc
 from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.network.dns.upstream import read_resolv_conf, task_resolv_conf
@@ -290,7 +290,9 @@ class Executor:
                 pid, ready = await self._threads.run(self._start_shim, run, spec, run.image.result())
         except (SwarmnetError, OSError) as error:
             text = (
-                error.message if isinstance(error, SwarmnetError) else disk.explained(error, self._state_dir)
+                error.message
+                if isinstance(error, SwarmnetError)
+                else disk.describe_error(error, self._state_dir)
             )
             state = types.TASK_STATE_SHUTDOWN if run.stopping else types.TASK_STATE_REJECTED
             self._finish(run, state, text)

@@ -21,7 +21,7 @@ from swarmnet.core.orchestrator.privileges import ALL, LIMITS, MAY_GAIN, USUAL_S
 from swarmnet.core.orchestrator.processes import obstacles
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups

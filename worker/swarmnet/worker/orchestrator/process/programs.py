@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmnet.core import limits
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 
 _ROOTS: Final = sorted(
     {str(Path(each).parents[2]) for each in (limits.__file__, libc.__file__)}

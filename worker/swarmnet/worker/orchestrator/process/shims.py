@@ -18,7 +18,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
 from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOCKET_FD

@@ -12,7 +12,7 @@ from typing import Final
 
 from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import InUse
-from swarmnet.host.files import replace_file
+from swarmnet.host.system.files import replace_file
 
 _REMOVED: Final = ".removed-"
 """The name prefix of a volume that awaits deletion. Real volume names begin with a letter or digit."""

@@ -23,7 +23,7 @@ import select
 import sys
 import time
 
-from swarmnet.host.libc import check, libc, numbers
+from swarmnet.host.system.libc import check, libc, numbers
 from swarmnet.worker.orchestrator.sandbox.aio_share import Share
 from swarmnet.worker.orchestrator.sandbox.restrictions import listen
 from swarmnet.worker.orchestrator.sandbox.rootfs import has_own_names, put_names_back

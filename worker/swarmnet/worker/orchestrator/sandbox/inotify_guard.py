@@ -22,7 +22,7 @@ from typing import Final
 
 import structlog
 
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
 from swarmnet.worker.orchestrator.sandbox import cgroups

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from swarmnet.host.libc import check, libc, numbers, pointer
+from swarmnet.host.system.libc import check, libc, numbers, pointer
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
 
 TYPE_CHECKING = False

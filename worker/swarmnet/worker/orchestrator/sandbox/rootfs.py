@@ -10,7 +10,7 @@ import errno
 import os
 import stat
 
-from swarmnet.host.libc import MNT_DETACH, check, libc, numbers
+from swarmnet.host.system.libc import MNT_DETACH, check, libc, numbers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -14,15 +14,15 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from swarmnet.host.seccomp import (
+from swarmnet.host.system.seccomp import (
     EQUAL,
     MASKED_EQUAL,
     NOT_EQUAL,
     Condition,
     Rule,
     calls,
-    compiled,
-    handing_over,
+    compile_filter,
+    compile_notify_filter,
 )
 from swarmnet.worker.orchestrator.sandbox.counted_calls import NUMBERS
 
@@ -66,14 +66,14 @@ _VSOCK: Final = 40
 @cache
 def filter_for(capabilities: tuple[int, ...]) -> bytes:
     """Return the seccomp filter for tasks with these capabilities. Raise OSError if it cannot be built."""
-    return compiled(_rules(capabilities))
+    return compile_filter(_rules(capabilities))
 
 
 @cache
 def handed_over() -> bytes:
     """Return the seccomp filter that sends calls to a task's init, or b"" if it cannot be built."""
     with suppress(OSError):
-        return handing_over(NUMBERS)
+        return compile_notify_filter(NUMBERS)
     return b""
 
 

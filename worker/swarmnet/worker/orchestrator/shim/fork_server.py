@@ -18,7 +18,7 @@ from __future__ import annotations
 import _socket
 import os
 
-from swarmnet.host import libc
+from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.shim import (
     health,  # noqa: F401 - preloaded, as an upgrade may replace its file
     shim,

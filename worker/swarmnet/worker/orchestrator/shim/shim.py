@@ -22,7 +22,7 @@ import os
 import sys
 import time
 
-from swarmnet.host.libc import libc, numbers
+from swarmnet.host.system.libc import libc, numbers
 from swarmnet.worker.orchestrator.sandbox import counted_calls, rootfs
 from swarmnet.worker.orchestrator.sandbox.restrictions import become, restrain
 from swarmnet.worker.orchestrator.sandbox.rootfs import call

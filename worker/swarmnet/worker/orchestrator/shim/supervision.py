@@ -6,7 +6,7 @@ import os
 import select
 import time
 
-from swarmnet.host.libc import check, libc
+from swarmnet.host.system.libc import check, libc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import errno
 import os
 from _ctypes import get_errno
 
-from swarmnet.host.libc import MNT_DETACH, check, libc, numbers
+from swarmnet.host.system.libc import MNT_DETACH, check, libc, numbers
 from swarmnet.worker.orchestrator.shim import bencode
 
 TYPE_CHECKING = False

@@ -16,7 +16,7 @@ from swarmnet.api import etcd_pb2 as pb
 from swarmnet.api import etcd_pb2_grpc as rpc
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.grpc_channels import DIRECT
-from swarmnet.host.streams import keeping_status
+from swarmnet.host.aio.streams import preserve_status
 from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.connect_errors import connect_error
 from swarmnet.worker.network.kvstore.stores.store import (
@@ -91,7 +91,7 @@ class Etcd:
             key=prefix.encode(), range_end=_end(prefix), start_revision=revision + 1, progress_notify=True
         )
         requests = _endless(pb.WatchRequest(create_request=create))
-        call = keeping_status(rpc.WatchStub(self._open()).Watch(requests, metadata=self._metadata()))
+        call = preserve_status(rpc.WatchStub(self._open()).Watch(requests, metadata=self._metadata()))
         try:
             async for answer in call:
                 if answer.canceled:
@@ -120,7 +120,7 @@ class Etcd:
         request = pb.LeaseKeepAliveRequest(ID=int(lease))
 
         async def ask(channel: grpc.aio.Channel, options: Any) -> pb.LeaseKeepAliveResponse:
-            call = keeping_status(rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options))
+            call = preserve_status(rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options))
             try:
                 async for each in call:
                     return each

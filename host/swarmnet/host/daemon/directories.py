@@ -1,0 +1,81 @@
+"""Creation of a daemon's directories, and the check that this release can read their state format."""
+
+from __future__ import annotations
+
+import json
+import os
+from importlib.metadata import version
+from pathlib import Path
+from typing import Final
+
+from swarmnet.core.compat.features import state_format
+from swarmnet.core.compat.version import CURRENT
+from swarmnet.core.errors import FailedPrecondition
+from swarmnet.host.daemon.manual import page
+from swarmnet.host.system.files import replace_file
+
+STATE_FORMAT: Final = state_format(CURRENT)
+"""The newest format that this release reads. A directory has format 1 until `set_format` changes it."""
+RELEASE_FILE: Final = "release.json"
+"""A file in a state directory that names its format and the release that used it last."""
+
+
+def prepare(directory: Path, kind: str, mode: int, daemon: str) -> None:
+    """Create the state or run directory (`kind`). Raise FailedPrecondition if it is not writable.
+
+    `mode` is applied to a new directory, and always to the state directory.
+    """
+    probe = directory / f".writable.{os.getpid()}"
+    try:
+        directory.mkdir(mode=mode, parents=True, exist_ok=True)
+        if kind == "state":
+            directory.chmod(mode)
+        probe.touch()
+        probe.unlink()
+    except OSError as error:
+        raise FailedPrecondition(
+            f"the {kind} directory {directory} is not writable: {error.strerror}",
+            hint=f"Run {daemon} as root, or choose another: --{kind}-dir DIR.",
+        ) from error
+
+
+def claim(state_dir: Path, daemon: str) -> None:
+    """Record that this release uses the state directory.
+
+    Raise FailedPrecondition, and change nothing, if the directory has a newer format.
+    """
+    written, release = _read_stamp(state_dir)
+    if written > STATE_FORMAT:
+        raise FailedPrecondition(
+            f"{state_dir} was used by {daemon} {release}, whose format {written} this release "
+            f"({version('swarmnet')}, format {STATE_FORMAT}) cannot read",
+            hint=f"Install {release} or later to keep using this state. To downgrade, see "
+            f'{page("installing.md")}, "Downgrading".',
+        )
+    if release != version("swarmnet"):
+        _write_stamp(state_dir, written)
+
+
+def set_format(state_dir: Path, number: int) -> None:
+    """Record the directory's format. Releases that do not know that format refuse to start on it."""
+    if _read_stamp(state_dir)[0] != number:
+        _write_stamp(state_dir, number)
+
+
+def _read_stamp(state_dir: Path) -> tuple[int, str]:
+    stamp = state_dir / RELEASE_FILE
+    try:
+        last = json.loads(stamp.read_text())
+        return int(last["format"]), str(last["release"])
+    except FileNotFoundError:
+        return 1, ""
+    except (ValueError, KeyError, TypeError) as error:
+        raise FailedPrecondition(
+            f"{stamp} is damaged: {error}",
+            hint="Remove it, unless a newer release has used this directory.",
+        ) from error
+
+
+def _write_stamp(state_dir: Path, number: int) -> None:
+    stamp = {"format": number, "release": version("swarmnet")}
+    replace_file(state_dir / RELEASE_FILE, json.dumps(stamp).encode())

@@ -1,0 +1,64 @@
+"""Probing yields every address and does not wait for unresponsive hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import aclosing
+
+import pytest
+from tests.ports import free_port, silent_address
+from tests.timeouts import TIMEOUT_S
+
+from swarmnet.host.aio import reachability
+from swarmnet.host.aio.reachability import Port
+
+
+@pytest.fixture
+def silent() -> Iterator[str]:
+    with silent_address() as address:
+        yield address
+
+
+@pytest.fixture
+def open_() -> Iterator[str]:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+
+
+async def found(*addresses: str) -> list[tuple[str, Port]]:
+    async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.probe_addresses(addresses)) as round_:
+        return [each async for each in round_]
+
+
+async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
+    silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "SILENT_S", 0.5)
+    refusing = f"127.0.0.1:{free_port()}"
+    assert await found(silent, refusing, open_, silent) == [
+        (refusing, Port.CLOSED),
+        (open_, Port.WORTH_TRYING),
+        (silent, Port.SILENT),
+    ]
+    assert await found() == []
+
+
+async def test_unresponsive_host_does_not_delay_the_others(
+    silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
+    async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.probe_addresses([silent, open_])) as round_:
+        assert await anext(round_) == (open_, Port.WORTH_TRYING)
+
+
+async def test_later_addresses_are_not_probed_while_hosts_respond(open_: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        other.setblocking(False)
+        async with aclosing(
+            reachability.probe_addresses([open_, f"127.0.0.1:{other.getsockname()[1]}"])
+        ) as round_:
+            assert await anext(round_) == (open_, Port.WORTH_TRYING)
+        with pytest.raises(BlockingIOError):
+            other.accept()
