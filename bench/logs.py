@@ -23,12 +23,12 @@ from typing import Any, Final
 
 import structlog
 from bench.report import Report, Target, new_parser, parse, reporting
-from tests.unit.engine_stand_in import StandIn, frame
+from tests.unit.fake_engine import FakeEngine, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
-from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.docker.files import SecretFiles
 
 _LOG_BYTES: Final = 10 << 30
 _LINES: Final = {"long lines": 16_000, "short lines": 20}
@@ -39,7 +39,7 @@ _LONGEST_TURN_S: Final = 0.1
 
 async def _serve(socket: Path, size: int) -> None:
     """Until this process is ended."""
-    engine = StandIn(socket)
+    engine = FakeEngine(socket)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     lines = frame(10**18, b"x" * size + b"\n") * max((64 << 10) // size, 1)
     engine.endless = ((10**18, lines) for _ in range(_LOG_BYTES // len(lines)))
@@ -68,7 +68,7 @@ class Turns:
 async def _read(socket: Path, answers: int, turns: Turns) -> tuple[float, float, int]:
     """MiB of memory, the longest turn, and how much was read."""
     client = EngineContainers(
-        Engine(f"unix://{socket}"), socket.parent, Files(socket.parent / "f"), lambda: None
+        Engine(f"unix://{socket}"), socket.parent, SecretFiles(socket.parent / "f"), lambda: None
     )
     await client.adopt()
     before, got = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, 0

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process.taskdir import Launch
-from swarmnet.worker.orchestrator.sandbox.rootfs import TERMINALS
+from swarmnet.worker.orchestrator.sandbox.rootfs import MAX_TERMINALS
 
 _ALLOW_ALL: Final = "060000000000ff7f"
 """A filter of one instruction: every system call is made."""
@@ -81,7 +81,7 @@ PROCESSES: Final = 50
 """What the test leaves to a task in place of a quarter of its host's."""
 _FORK: Final = _python(f"import os, signal\nfor _ in range({2 * PROCESSES}): os.fork() or signal.pause()")
 _OPEN_TERMINALS: Final = _python(
-    f'import os\nfor _ in range({TERMINALS + 1}): os.open("/dev/ptmx", os.O_RDWR)'
+    f'import os\nfor _ in range({MAX_TERMINALS + 1}): os.open("/dev/ptmx", os.O_RDWR)'
 )
 USER: Final = 54321
 """One that has no processes, and one instance of inotify: the test's."""

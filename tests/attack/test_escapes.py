@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from tests.attack.escapes import ESCAPES, KEYCTL, PROCESSES, USER, Escape, run_of
-from tests.unit.worker.orchestrator.test_executor import Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private
@@ -39,7 +39,7 @@ def aims(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
         (here / "swarmnet").mkdir()
         (here / "swarmnet/key").touch()
         monkeypatch.setattr(private, "_USUAL", (here / "swarmnet",))
-        monkeypatch.setattr(cgroups, "_SHARES", cgroups.most_processes() // PROCESSES)
+        monkeypatch.setattr(cgroups, "_SHARES", cgroups.host_pid_limit() // PROCESSES)
         os.mknod(here / "device", 0o666 | stat.S_IFCHR, os.makedev(1, 5))
         shutil.copy(str(shutil.which("id")), here / "id")
         (here / "id").chmod(0o4755)

@@ -20,7 +20,7 @@ from swarmnet.api.v1.usage_pb2 import TaskUsage
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.docker.client import Engine as Client
 from swarmnet.worker.orchestrator.docker.containers import EngineContainers
-from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.executor import TaskSpec, has_ended
 from swarmnet.worker.orchestrator.process.usage import read_usage
@@ -57,7 +57,7 @@ class Bench:
         self.containers = self.make()
 
     def make(self) -> EngineContainers:
-        files = Files(self.owner / "files")
+        files = SecretFiles(self.owner / "files")
         return EngineContainers(Client(self.engine.url), self.owner, files, self.changes.set)
 
     def start(
@@ -65,7 +65,7 @@ class Bench:
         *command: str,
         image: str = IMAGE,
         grace_s: float = 5,
-        asked: types.ServiceSpec | None = None,
+        service_spec: types.ServiceSpec | None = None,
         blobs: Mapping[str, bytes] | None = None,
     ) -> None:
         self.containers.start(
@@ -79,7 +79,7 @@ class Bench:
                 variables=("X=y=z",),
                 grace_s=grace_s,
                 namespace=self.namespace,
-                asked=asked or types.ServiceSpec(),
+                service_spec=service_spec or types.ServiceSpec(),
                 blobs=blobs or {},
             )
         )
@@ -131,7 +131,7 @@ async def test_what_a_task_uses(bench: Bench) -> None:
     usage = TaskUsage()
     async with asyncio.timeout(TIMEOUT_S):
         while usage.threads < 2:  # the shell, and what it has started by then
-            (usage,) = read_usage({TASK: await bench.containers.first_process(TASK)})
+            (usage,) = read_usage({TASK: await bench.containers.init_pid(TASK)})
     assert usage.memory_bytes > 0
 
 
@@ -166,7 +166,7 @@ async def test_what_the_engine_refuses_is_told(bench: Bench) -> None:
 
 async def test_a_named_volume_outlives_its_task(bench: Bench) -> None:
     mount = types.Mount(source="data", target="/data", volume_labels={"team": "shop"})
-    bench.start("touch", "/data/x", asked=types.ServiceSpec(mounts=[mount]))
+    bench.start("touch", "/data/x", service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
     with pytest.raises(FailedPrecondition, match="volume is in use"):
         await bench.containers.remove_volume("data")
@@ -186,8 +186,10 @@ async def test_an_image_that_only_some_may_pull(bench: Bench) -> None:
         bench.containers.forget(TASK)
         await bench.until(lambda: TASK not in bench.containers.statuses())
         auth = types.RegistryAuth(username=registry.USER, password=registry.PASSWORD)
-        asked = types.ServiceSpec(registry_auth="auth")
-        bench.start("true", image=registry.IMAGE, asked=asked, blobs={"auth": auth.SerializeToString()})
+        service_spec = types.ServiceSpec(registry_auth="auth")
+        bench.start(
+            "true", image=registry.IMAGE, service_spec=service_spec, blobs={"auth": auth.SerializeToString()}
+        )
         await bench.reached(types.TASK_STATE_COMPLETE)
 
 
@@ -214,7 +216,7 @@ async def test_a_task_waits_for_an_engine_that_is_away(
 
 async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Path) -> None:
     (tmp_path / "given").write_text("from the node")
-    asked = types.ServiceSpec(
+    service_spec = types.ServiceSpec(
         user="1000:1000",
         groups=["7"],
         workdir="/tmp",
@@ -226,7 +228,7 @@ async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Pat
     )
     show = "id -u; id -G; pwd; cat /given /run/secrets/key /etc/site /etc/resolv.conf"
     script = f"{show}; echo bad >&2; touch /etc/site"
-    bench.start("sh", "-c", script, asked=asked, blobs={"s1": b"hidden\n", "c1": b"open\n"})
+    bench.start("sh", "-c", script, service_spec=service_spec, blobs={"s1": b"hidden\n", "c1": b"open\n"})
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 1
     assert bench.engine.docker("inspect", "-f", "{{.Config.Labels.team}}", NAME).strip() == "shop"
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
@@ -242,7 +244,7 @@ async def test_a_task_gets_what_its_service_asks_for(bench: Bench, tmp_path: Pat
 
 
 async def test_what_a_task_may_do(bench: Bench) -> None:
-    asked = types.ServiceSpec(
+    service_spec = types.ServiceSpec(
         entrypoint=["sh", "-c"],
         cap_add=["CHOWN"],
         cap_drop=["ALL"],
@@ -253,7 +255,7 @@ async def test_what_a_task_may_do(bench: Bench) -> None:
         dns=types.DnsConfig(search=["example.com"], options=["ndots:3"]),
     )
     look = "grep CapBnd /proc/self/status; ulimit -n; cat /proc/sys/net/core/somaxconn /etc/resolv.conf"
-    bench.start(f"{look}; touch /x", asked=asked)
+    bench.start(f"{look}; touch /x", service_spec=service_spec)
     assert (await bench.reached(types.TASK_STATE_FAILED)).exit_code == 1
     question = dispatcher.LogQuestion(tasks=[dispatcher.LogPosition(task_id=TASK, tail=-1)])
     said = [each.data.decode() for each in (await bench.containers.read_logs(question)).lines]
@@ -271,7 +273,7 @@ async def test_a_task_gains_no_rights_and_sees_nothing_of_swarmnet_in_what_is_bo
         type=types.MOUNT_TYPE_BIND, source=str(tmp_path / "all"), target="/all", read_only=True
     )
     script = "grep NoNewPrivs /proc/self/status; ls -R /all"
-    bench.start("sh", "-c", script, asked=types.ServiceSpec(mounts=[mount]))
+    bench.start("sh", "-c", script, service_spec=types.ServiceSpec(mounts=[mount]))
     await bench.reached(types.TASK_STATE_COMPLETE)
     said = bench.engine.docker("logs", NAME).split()
     assert said == ["NoNewPrivs:", "1", "/all:", "other", "swarmnet", "/all/other:", "/all/swarmnet:"]
@@ -288,12 +290,12 @@ async def test_a_healthy_task_runs_before_its_engine_looks(bench: Bench) -> None
     check = types.HealthCheck(test=["CMD-SHELL", "test -e /up"])
     check.interval.FromSeconds(3600)
     script = "sleep 1; touch /up; sleep 600"
-    bench.start("sh", "-c", script, grace_s=0, asked=types.ServiceSpec(health=check))
+    bench.start("sh", "-c", script, grace_s=0, service_spec=types.ServiceSpec(health=check))
     await bench.reached(types.TASK_STATE_RUNNING)
 
 
 async def test_an_unhealthy_task_is_given_up(bench: Bench) -> None:
     check = types.HealthCheck(test=["CMD-SHELL", "echo not well; exit 1"], retries=1)
     check.interval.FromMilliseconds(200)
-    bench.start("sleep", "600", grace_s=0, asked=types.ServiceSpec(health=check))
+    bench.start("sleep", "600", grace_s=0, service_spec=types.ServiceSpec(health=check))
     assert "not well" in (await bench.reached(types.TASK_STATE_FAILED)).message

@@ -12,7 +12,7 @@ from tests.engine.engine import IMAGE, Engine, network_of_its_own, running
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.worker.orchestrator.docker import networks as shown
-from swarmnet.worker.orchestrator.docker.networks import PLUGINS, Networks
+from swarmnet.worker.orchestrator.docker.networks import PLUGINS, NetworkDriver
 
 DRIVER = f"swarmnet-{os.getpid()}"
 
@@ -28,7 +28,7 @@ async def test_docker_run_is_refused_on_a_swarm_network(
 ) -> None:
     monkeypatch.setattr(shown, "_RETRY_S", 1.0)
     client = Docker(engine.url)
-    networks = Networks(client, DRIVER)
+    networks = NetworkDriver(client, DRIVER)
     job = asyncio.create_task(networks.run())
     try:
         networks.show(frozenset({"front", "back"}))

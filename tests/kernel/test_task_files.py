@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import BLOBS, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import BLOBS, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import Bench, bench, namespace
-from tests.unit.worker.orchestrator.test_inotify_instances import takes_its_own
+from tests.unit.worker.orchestrator.process.test_executor import Bench, bench, namespace
+from tests.unit.worker.orchestrator.sandbox.test_inotify_instances import check_inotify_is_per_task
 
 __all__ = ["bench", "namespace"]
 pytestmark = pytest.mark.kernel
 
 
 async def test_a_task_that_takes_all_takes_its_own(bench: Bench) -> None:
-    await takes_its_own(bench)
+    await check_inotify_is_per_task(bench)

@@ -71,7 +71,7 @@ def test_an_update_ends_the_same_whoever_leads(seed: int, ends: str) -> None:
             work(state, now)
         _check(state, parallelism)
         now += chance.uniform(0, 0.3)
-        if not updates.is_moving(web(state)):
+        if not updates.is_in_progress(web(state)):
             break
     assert types.UpdateState.Name(web(state).update_status.state) == f"UPDATE_STATE_{ends}", seed
     expected = "X=new" if ends == "COMPLETED" else "X=old"

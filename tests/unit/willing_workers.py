@@ -61,7 +61,7 @@ def rest(state: State, now: float) -> float | None:
 
 def finish(state: State, now: float) -> float:
     """Until the update is over or paused. Returns when that was."""
-    while updates.is_moving(web(state)):
+    while updates.is_in_progress(web(state)):
         due = rest(state, now)
         if due is None:
             break

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, MORE_CAPABILITIES
+from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL_CAPABILITIES
 
 UNITS = Path(__file__).parents[3] / "packaging/systemd"
 DAEMONS = [unit for unit in sorted(UNITS.glob("*.service")) if "Type=oneshot" not in unit.read_text()]
@@ -23,7 +23,7 @@ def test_daemons_always_restart_without_a_start_limit(unit: Path) -> None:
 def test_worker_has_every_capability_that_tasks_may_request() -> None:
     unit = (UNITS / "swarmnet-worker.service").read_text()
     named = " ".join(re.findall(r"^CapabilityBoundingSet=(.*)", unit, re.MULTILINE)).split()
-    assert {f"CAP_{each}" for each in DEFAULT_CAPABILITIES | MORE_CAPABILITIES} <= set(named)
+    assert {f"CAP_{each}" for each in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES} <= set(named)
 
 
 def test_worker_has_no_seccomp_filter_that_tasks_would_inherit() -> None:

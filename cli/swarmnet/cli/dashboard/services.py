@@ -12,9 +12,9 @@ from swarmnet.cli.commands.service.document import replicas_text
 from swarmnet.cli.dashboard.restarts import ENDED
 from swarmnet.cli.dashboard.snapshot import memoized
 from swarmnet.core.ids import SHORT_ID_LENGTH
-from swarmnet.core.orchestrator.modes import mode_word
-from swarmnet.core.orchestrator.restarts import WAITS
-from swarmnet.core.orchestrator.task_display import state_word
+from swarmnet.core.orchestrator.modes import mode_name
+from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
+from swarmnet.core.orchestrator.task_display import state_name
 from swarmnet.core.text.plain import plain
 from swarmnet.core.text.timestamps import seconds
 
@@ -112,7 +112,9 @@ def _problem_tasks(tasks: Iterable[types.Task]) -> Mapping[str, list[types.Task]
     for task in tasks:
         failed = task.state in (types.TASK_STATE_FAILED, types.TASK_STATE_REJECTED)
         waiting = (
-            task.state <= types.TASK_STATE_RUNNING and not task.after and task.message not in ("", WAITS)
+            task.state <= types.TASK_STATE_RUNNING
+            and not task.after
+            and task.message not in ("", RESTART_DELAY_MESSAGE)
         )
         if failed or waiting:
             affected[task.service_id].append(task)
@@ -129,7 +131,7 @@ def _problem(task: types.Task, hostnames: Mapping[str, str]) -> TaskProblem:
         "task": task.meta.id[:SHORT_ID_LENGTH],
         "slot": task.slot,
         "node": hostnames.get(task.node_id, ""),
-        "state": state_word(task.state),
+        "state": state_name(task.state),
         "ended": task.state in ENDED,
         "message": plain(task.message),
         "at": seconds(task.state_at),
@@ -141,7 +143,7 @@ def _service(view: control.ServiceView, problems: list[TaskProblem]) -> Service:
     return {
         "id": view.service.meta.id,
         "name": spec.name,
-        "mode": mode_word(spec),
+        "mode": mode_name(spec),
         "replicas": replicas_text(view),
         "image": plain(spec.image),
         "ports": [_port(each) for each in spec.endpoint.ports],

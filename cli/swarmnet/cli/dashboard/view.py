@@ -26,7 +26,7 @@ from swarmnet.cli.doctor import swarm_health
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import ROTATION_DEADLINE_S
 from swarmnet.core.network.keys.rotation import number_of
-from swarmnet.core.orchestrator.task_display import state_word
+from swarmnet.core.orchestrator.task_display import state_name
 from swarmnet.core.text.timestamps import seconds
 
 
@@ -193,7 +193,7 @@ def _tasks(tasks: Sequence[types.Task]) -> Mapping[str, list[Task]]:
     for task in sorted(live, key=lambda each: (each.spec.name, each.slot)):
         id_, service = task.meta.id[:SHORT_ID_LENGTH], task.spec.name
         by_node[task.node_id].append(
-            {"id": id_, "service": service, "slot": task.slot, "state": state_word(task.state)}
+            {"id": id_, "service": service, "slot": task.slot, "state": state_name(task.state)}
         )
     return by_node
 

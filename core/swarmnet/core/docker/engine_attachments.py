@@ -12,7 +12,7 @@ from typing import Any, Final
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.reading import is_said
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, MORE_CAPABILITIES, capability_name
+from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL_CAPABILITIES, capability_name
 
 LABEL: Final = "swarmnet.place"
 TASK_LABEL: Final = "swarmnet.task"
@@ -55,7 +55,7 @@ class Asked:
     def _refused(self) -> Iterator[str]:
         yield from (why for name, why in _HOST.items() if is_said(self._host.get(name)))
         for name in map(str, self._host.get("CapAdd") or ()):
-            if capability_name(name) not in DEFAULT_CAPABILITIES | MORE_CAPABILITIES:
+            if capability_name(name) not in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES:
                 yield f"--cap-add {name}: it could undo its network"
         if is_said(self._body.get("MacAddress")):
             yield _ENDPOINT["MacAddress"]

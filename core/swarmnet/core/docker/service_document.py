@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.objects import Document, ordered, word
-from swarmnet.core.orchestrator.modes import is_job, seats
+from swarmnet.core.orchestrator.modes import is_job, max_concurrent
 
 _FILE_MODE: Final = 0o444
 
@@ -31,7 +31,7 @@ def _mode(spec: types.ServiceSpec) -> Document:
     if spec.mode == types.SERVICE_MODE_REPLICATED:
         return {"Replicated": {"Replicas": spec.replicas}}
     if spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
-        return {"ReplicatedJob": {"MaxConcurrent": seats(spec), "TotalCompletions": spec.replicas}}
+        return {"ReplicatedJob": {"MaxConcurrent": max_concurrent(spec), "TotalCompletions": spec.replicas}}
     return {"GlobalJob": {}} if is_job(spec) else {"Global": {}}
 
 

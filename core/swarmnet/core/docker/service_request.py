@@ -17,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.container_request import read_container
 from swarmnet.core.docker.reading import Fields, refuse_rest
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.orchestrator.modes import is_job, job_for_ever
+from swarmnet.core.orchestrator.modes import endless_job_error, is_job
 
 V = TypeVar("V")
 _CONDITIONS: Final = {
@@ -114,7 +114,7 @@ def _read_template(spec: types.ServiceSpec, template: Fields) -> None:
         restart = template.fields("RestartPolicy")
         condition = restart.text("Condition")
         if is_job(spec) and condition == "any":
-            raise job_for_ever()
+            raise endless_job_error()
         spec.restart.condition = choice(_CONDITIONS, condition, "RestartPolicy.Condition")
         read_duration(spec.restart.delay, restart, "Delay")
         read_duration(spec.restart.window, restart, "Window")

@@ -10,13 +10,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.filters import Tests, has_label
 from swarmnet.core.docker.objects import Document, meta, moment, word
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
-from swarmnet.core.orchestrator.modes import is_job, mode_word, seats
+from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
 TESTS: Final[Tests[control.ServiceView]] = {
     "id": lambda each, value: each.service.meta.id.startswith(value),
     "name": lambda each, value: each.service.spec.name.startswith(value),
     "label": lambda each, value: has_label(each.service.spec.labels, value),
-    "mode": lambda each, value: value == mode_word(each.service.spec),
+    "mode": lambda each, value: value == mode_name(each.service.spec),
     "runtime": lambda each, value: value == "container",
 }
 
@@ -35,7 +35,7 @@ def service_document(view: control.ServiceView, *, status: bool = False, default
     if status:
         document["ServiceStatus"] = {
             "RunningTasks": view.running,
-            "DesiredTasks": seats(service.spec) or view.desired,
+            "DesiredTasks": max_concurrent(service.spec) or view.desired,
             "CompletedTasks": view.completed,
         }
     if is_job(service.spec):

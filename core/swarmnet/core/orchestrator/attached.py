@@ -10,5 +10,5 @@ from typing import Final
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns"
 _PROCESS: Final = "user groups workdir entrypoint init health stop_signal stop_grace_period oom_score_adj"
 _PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
-OF_A_COMMAND: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
+RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
 """The ServiceSpec fields that the command of `swarmnet run` may set."""

@@ -13,14 +13,14 @@ Objects: TypeAlias = State | Transaction
 Blob: TypeAlias = types.Secret | types.Config
 
 
-def held(objects: Objects, blob: Blob) -> bytes:
+def read_data(objects: Objects, blob: Blob) -> bytes:
     if isinstance(blob, types.Config):
         return blob.data
     stored = objects.peek(store.SecretData, blob.meta.id)
     return stored.data if stored is not None else b""
 
 
-def at(objects: Objects, spec: types.ServiceSpec, kind: str, path: str) -> bytes:
+def read_at_path(objects: Objects, spec: types.ServiceSpec, kind: str, path: str) -> bytes:
     """Return the data of the secret or config (`kind`) that a service mounts at `path`, or raise NotFound."""
     references = spec.secrets if kind == "secret" else spec.configs
     id_ = next((each.id for each in references if each.target == path), "")
@@ -30,7 +30,7 @@ def at(objects: Objects, spec: types.ServiceSpec, kind: str, path: str) -> bytes
             f"a template asks for the {kind} at {path}, which service {spec.name} does not have",
             hint=f"Add it to the service with --{kind} source=NAME,target={path}.",
         )
-    return held(objects, blob)
+    return read_data(objects, blob)
 
 
 def templates(objects: Objects, spec: types.ServiceSpec) -> list[tuple[types.FileReference, Blob]]:

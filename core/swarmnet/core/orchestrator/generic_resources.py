@@ -56,7 +56,7 @@ def _count(value: str, text: str) -> int:
     return int(value)
 
 
-def left(
+def remaining(
     owned: Iterable[types.GenericResource], taken: Iterable[types.GenericResource]
 ) -> dict[str, types.GenericResource]:
     """Return a node's unreserved generic resources, by kind."""

@@ -8,7 +8,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.quantities import size_bytes
 
-FILES: Final = ("", "json-file", "local")
+FILE_DRIVERS: Final = ("", "json-file", "local")
 """The log drivers that write files on the node. All other drivers need a Docker engine."""
 _MAX_FILES: Final = 1000
 

@@ -17,7 +17,7 @@ REPLICATED: Final = (types.SERVICE_MODE_REPLICATED, types.SERVICE_MODE_REPLICATE
 _JOBS: Final = (types.SERVICE_MODE_REPLICATED_JOB, types.SERVICE_MODE_GLOBAL_JOB)
 
 
-def mode_word(spec: types.ServiceSpec) -> str:
+def mode_name(spec: types.ServiceSpec) -> str:
     return next(name for name, mode in MODES.items() if mode == spec.mode)
 
 
@@ -26,13 +26,13 @@ def is_job(spec: types.ServiceSpec) -> bool:
     return spec.mode in _JOBS
 
 
-def job_for_ever() -> InvalidArgument:
+def endless_job_error() -> InvalidArgument:
     return InvalidArgument(
         "a job cannot have the restart condition any: it would never be over", hint="Use on-failure or none."
     )
 
 
-def seats(spec: types.ServiceSpec) -> int:
+def max_concurrent(spec: types.ServiceSpec) -> int:
     """Return how many tasks of a replicated job may run concurrently, or 0 for other modes."""
     if spec.mode != types.SERVICE_MODE_REPLICATED_JOB:
         return 0

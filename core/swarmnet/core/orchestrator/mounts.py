@@ -66,7 +66,7 @@ def file_system(mount: types.Mount) -> FileSystem | None:
     return FileSystem(kind, device, options)
 
 
-def typed_labels(mount: types.Mount) -> list[str]:
+def user_labels(mount: types.Mount) -> list[str]:
     """Return the names of the volume's labels that the user set, as opposed to docker's client."""
     return sorted(name for name in mount.volume_labels if not name.startswith(_DOCKER_LABEL_PREFIX))
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.mounts import LOCAL, typed_labels
+from swarmnet.core.orchestrator.mounts import LOCAL, user_labels
 
 
 def _any_mount(uses: Callable[[types.Mount], object]) -> Callable[[types.ServiceSpec], bool]:
@@ -19,7 +19,7 @@ def _any_mount(uses: Callable[[types.Mount], object]) -> Callable[[types.Service
 
 FEATURES: Final[Mapping[str, Callable[[types.ServiceSpec], bool]]] = {
     "volume drivers": _any_mount(lambda mount: mount.volume_driver not in LOCAL or mount.volume_options),
-    "volume-label": _any_mount(typed_labels),
+    "volume-label": _any_mount(user_labels),
     "volume-nocopy": _any_mount(lambda mount: mount.volume_nocopy),
     "tty": lambda spec: spec.tty,
     "stdin": lambda spec: spec.open_stdin,
@@ -33,5 +33,5 @@ them, so their meanings must not change.
 """
 
 
-def needed(spec: types.ServiceSpec) -> frozenset[str]:
+def required_features(spec: types.ServiceSpec) -> frozenset[str]:
     return frozenset(name for name, uses in FEATURES.items() if uses(spec))

@@ -28,7 +28,7 @@ DEFAULT_CAPABILITIES: Final = frozenset(
     )
 )
 """Docker's default capabilities, without MKNOD."""
-MORE_CAPABILITIES: Final = frozenset(
+OPTIONAL_CAPABILITIES: Final = frozenset(
     _words(
         "IPC_LOCK IPC_OWNER SYS_NICE SYS_RESOURCE SYS_PACCT LEASE NET_BROADCAST WAKE_ALARM BLOCK_SUSPEND "
         "MKNOD"
@@ -55,7 +55,7 @@ _SYSCTLS: Final = frozenset(
         "kernel.shm_rmid_forced"
     )
 )
-USUAL_SYSCTLS: Final = (
+DEFAULT_SYSCTLS: Final = (
     "net.ipv4.ip_unprivileged_port_start=0",
     "net.ipv4.ping_group_range=0 2147483647",
 )

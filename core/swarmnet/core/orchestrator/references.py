@@ -8,11 +8,11 @@ from typing import Final, Literal, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.store.state import Transaction
 
-What: TypeAlias = Literal["name", "network", "config", "secret", "credentials", "port"]
+ReferenceKind: TypeAlias = Literal["name", "network", "config", "secret", "credentials", "port"]
 """The kinds of reference. The key of a port is `port_entry`, that of a service's own name is `name_entry`,
 and all others are ids.
 """
-Reference: TypeAlias = tuple[What, str]
+Reference: TypeAlias = tuple[ReferenceKind, str]
 _NONE: Final[Mapping[str, types.Service]] = {}
 
 
@@ -46,7 +46,7 @@ def service_conflict_keys(old: types.Service | None, new: types.Service) -> Iter
     return [("uses", *each) for each in references(new) - before]
 
 
-def services_using(transaction: Transaction, what: What, id_: str) -> list[types.Service]:
+def services_using(transaction: Transaction, what: ReferenceKind, id_: str) -> list[types.Service]:
     """Return the services that refer to an object. The commit is rejected if another starts to first."""
     transaction.require_unchanged("uses", what, id_)
     stored = transaction.get_index(References).users(what, id_).values()
@@ -60,7 +60,7 @@ class References:
     def __init__(self) -> None:
         self._services: dict[Reference, dict[str, types.Service]] = {}
 
-    def users(self, kind: What, id_: str) -> Mapping[str, types.Service]:
+    def users(self, kind: ReferenceKind, id_: str) -> Mapping[str, types.Service]:
         """Return the services that refer to an object, by id, oldest first."""
         return self._services.get((kind, id_), _NONE)
 

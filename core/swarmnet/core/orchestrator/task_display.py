@@ -11,7 +11,7 @@ def task_name(service: str, slot: int, node_id: str) -> str:
     return f"{service}.{slot or node_id}"
 
 
-def state_word(state: types.TaskState.ValueType) -> str:
+def state_name(state: types.TaskState.ValueType) -> str:
     """Return a state's display name, such as `Running` for TASK_STATE_RUNNING."""
     return types.TaskState.Name(state).removeprefix("TASK_STATE_").capitalize()
 

@@ -25,7 +25,7 @@ from swarmnet.core.orchestrator.task_display import task_name
 OPENING: Final = "{{"
 GOLANG: Final = "golang"
 """The only supported template driver for secrets and configs."""
-FACTS: Final = (
+FIELDS: Final = (
     ".Service.ID",
     ".Service.Name",
     ".Service.Labels",
@@ -46,7 +46,7 @@ _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class TemplateContext:
     """The values available to one task's templates. `functions` is set only for secrets and configs."""
 
     fields: Mapping[str, str]
@@ -54,7 +54,7 @@ class Subject:
     functions: Mapping[str, Callable[[str], str]] = field(default_factory=dict)
 
 
-def subject_of(task: types.Task, node: types.Node) -> Subject:
+def task_context(task: types.Task, node: types.Node) -> TemplateContext:
     """Return the template context of a task on a node."""
     capabilities, name = node.capabilities, task_name(task.spec.name, task.slot, task.node_id)
     values = (
@@ -69,21 +69,21 @@ def subject_of(task: types.Task, node: types.Node) -> Subject:
         capabilities.os or "linux",
         capabilities.architecture,
     )
-    return Subject(dict(zip(FACTS, values, strict=True)), task.spec.labels)
+    return TemplateContext(dict(zip(FIELDS, values, strict=True)), task.spec.labels)
 
 
-def sample_of(spec: types.ServiceSpec) -> Subject:
+def sample_context(spec: types.ServiceSpec) -> TemplateContext:
     """Return a template context for a made-up task and node, to validate a service's templates."""
     id_ = "x" * ID_LENGTH
     node = types.Node(
         meta=types.Meta(id=id_), hostname="node", capabilities=types.NodeCapabilities(architecture="x86_64")
     )
-    return subject_of(
+    return task_context(
         types.Task(meta=types.Meta(id=id_), service_id=id_, slot=1, node_id=id_, spec=spec), node
     )
 
 
-def fill(text: str, context: Subject, limit: int = MAX_FILLED_BYTES) -> str:
+def expand(text: str, context: TemplateContext, limit: int = MAX_FILLED_BYTES) -> str:
     """Expand the placeholders in `text`.
 
     Raise InvalidArgument for an unknown placeholder, or if the result is longer than `limit`.
@@ -91,22 +91,22 @@ def fill(text: str, context: Subject, limit: int = MAX_FILLED_BYTES) -> str:
     if OPENING not in text:
         return text
     filled = []
-    for piece in pieces(text, context):
+    for piece in expand_pieces(text, context):
         limit -= len(piece)
         if limit < 0:
-            raise too_long("a template")
+            raise too_long_error("a template")
         filled.append(piece)
     return "".join(filled)
 
 
-def too_long(what: str) -> InvalidArgument:
+def too_long_error(what: str) -> InvalidArgument:
     return InvalidArgument(
         f"{what} is longer than {MAX_FILLED_BYTES} bytes with its placeholders filled in",
         hint="Use fewer placeholders or shorter values.",
     )
 
 
-def pieces(text: str, context: Subject) -> Iterator[str]:
+def expand_pieces(text: str, context: TemplateContext) -> Iterator[str]:
     """Yield the expanded text in pieces, so that the caller can stop before building an oversized result."""
     at, strip = 0, False
     while True:
@@ -125,7 +125,7 @@ def pieces(text: str, context: Subject) -> Iterator[str]:
         at = match.end()
 
 
-def _value(words: Sequence[str], context: Subject, placeholder: str) -> str:
+def _value(words: Sequence[str], context: TemplateContext, placeholder: str) -> str:
     match words:
         case [path] if path in context.fields:
             return context.fields[path]
@@ -142,7 +142,7 @@ def _value(words: Sequence[str], context: Subject, placeholder: str) -> str:
     raise _unknown(placeholder, files=bool(context.functions))
 
 
-def _label(context: Subject, name: str) -> str:
+def _label(context: TemplateContext, name: str) -> str:
     if name not in context.labels:
         raise InvalidArgument(
             f"a template asks for the label {name!r}, which the service does not have",
@@ -163,11 +163,11 @@ def _unknown(placeholder: str, *, files: bool = False) -> InvalidArgument:
     functions = "".join(f', {{{{{each} "NAME"}}}}' for each in FUNCTIONS) if files else ""
     return InvalidArgument(
         f"the placeholder {placeholder} is not known",
-        hint=f'Use {", ".join(FACTS)}{functions}. For two literal braces, write {{{{"{{{{"}}}}.',
+        hint=f'Use {", ".join(FIELDS)}{functions}. For two literal braces, write {{{{"{{{{"}}}}.',
     )
 
 
-def fill_spec(spec: types.ServiceSpec, context: Subject) -> None:
+def expand_spec(spec: types.ServiceSpec, context: TemplateContext) -> None:
     """Expand the templates in a spec's hostname, mounts and environment, in place and under one size limit.
 
     The hostname and mounts were validated earlier. A variable with an invalid template is left unchanged,
@@ -178,7 +178,7 @@ def fill_spec(spec: types.ServiceSpec, context: Subject) -> None:
     def filled(text: str) -> str:
         nonlocal left
         if OPENING in text:
-            text = fill(text, context, left)
+            text = expand(text, context, left)
             left -= len(text)
         return text
 
@@ -214,7 +214,9 @@ def _texts(spec: types.ServiceSpec) -> Iterator[str]:
         yield from (*mount.volume_options.values(), *mount.volume_labels.values())
 
 
-def of_files(context: Subject, spec: types.ServiceSpec, read: Callable[[str, str], bytes]) -> Subject:
+def file_context(
+    context: TemplateContext, spec: types.ServiceSpec, read: Callable[[str, str], bytes]
+) -> TemplateContext:
     """Return the context for templated secrets and configs, which adds the functions env, secret and config.
 
     `spec` must already be expanded. `read(kind, path)` returns the unexpanded data of the secret or config at
@@ -226,7 +228,7 @@ def of_files(context: Subject, spec: types.ServiceSpec, read: Callable[[str, str
         "secret": lambda name: as_text(read("secret", _absolute("/run/secrets/", name))),
         "config": lambda name: as_text(read("config", _absolute("/", name))),
     }
-    return Subject(context.fields, context.labels, functions)
+    return TemplateContext(context.fields, context.labels, functions)
 
 
 def as_text(data: bytes) -> str:

@@ -6,7 +6,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
-from swarmnet.core.orchestrator.modes import REPLICATED, is_job, seats
+from swarmnet.core.orchestrator.modes import REPLICATED, is_job, max_concurrent
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import name_entry, services_using
 from swarmnet.core.store.calls import call_of, first_applied
@@ -30,7 +30,7 @@ from swarmnet.manager.control.specs.templates import check_templates
 from swarmnet.manager.control.specs.warnings import warnings_of
 from swarmnet.manager.control.versions import check_version
 from swarmnet.manager.orchestrator import jobs, updates
-from swarmnet.manager.orchestrator.rollbacks import settle_return
+from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 
 
 class ServiceNoun(Noun):
@@ -144,7 +144,7 @@ class ServiceNoun(Noun):
                 )
             left = transaction.edit(service).spec
             now = seconds(self._store.now())
-            settle_return(transaction, service, now)
+            prepare_rollback(transaction, service, now)
             updates.roll_back(service, now, "manually requested rollback")
             service.previous_spec.CopyFrom(left)
             transaction.put(service)
@@ -217,7 +217,7 @@ def _scale(service: types.Service, replicas: int, now: float) -> None:
     takes back only the update."""
     if is_job(service.spec):
         jobs.begin(service, now)
-    elif updates.is_moving(service) or updates.is_paused(service):
+    elif updates.is_in_progress(service) or updates.is_paused(service):
         if service.HasField("previous_spec"):
             service.previous_spec.replicas = replicas
     else:
@@ -241,12 +241,12 @@ def _change(service: types.Service, spec: types.ServiceSpec, now: float) -> bool
         jobs.begin(service, now)
         return True
     replaced = updates.needs_update(service.spec, spec)
-    if not updates.is_unproven(service) and (replaced or not (paused or updates.is_moving(service))):
+    if not updates.is_unfinished(service) and (replaced or not (paused or updates.is_in_progress(service))):
         service.previous_spec.CopyFrom(service.spec)
     service.spec.CopyFrom(spec)
     if replaced or paused:
         updates.begin(service, now)
-    elif not updates.is_moving(service):
+    elif not updates.is_in_progress(service):
         service.ClearField("update_status")  # who waits would take the end of the last one for that of this
     return True
 
@@ -274,7 +274,7 @@ def _view(state: State, service: types.Service) -> control.ServiceView:
         left = service.spec.replicas - done if service.spec.replicas else to_end
         return control.ServiceView(
             service=service,
-            desired=min(left, seats(service.spec) or left),
+            desired=min(left, max_concurrent(service.spec) or left),
             running=sum(task.state == types.TASK_STATE_RUNNING for task in wanted),
             completed=done,
         )

@@ -25,7 +25,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.orchestrator.attached import OF_A_COMMAND
+from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of, find_created
 from swarmnet.core.store.state import Transaction
@@ -128,7 +128,7 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     """The spec of the task. InvalidArgument for what is wrong with it, and for what only services can
     have."""
     for field, _ in request.spec.ListFields():
-        if field.name not in OF_A_COMMAND:
+        if field.name not in RUN_SPEC_FIELDS:
             raise InvalidArgument(
                 f"`swarmnet run` cannot ask for {field.name}",
                 hint="Make a service of it: `swarmnet service create`.",

@@ -17,11 +17,11 @@ from swarmnet.core.orchestrator.generic_resources import variables
 from swarmnet.core.orchestrator.templates import (
     as_bytes,
     as_text,
-    fill,
-    fill_spec,
+    expand,
+    expand_spec,
+    file_context,
     has_templates,
-    of_files,
-    subject_of,
+    task_context,
 )
 from swarmnet.core.store.state import State
 
@@ -31,7 +31,7 @@ def fill_task(state: State, task: types.Task) -> None:
     spec = task.spec
     if has_templates(spec) and (node := state.get(types.Node, task.node_id)) is not None:
         with suppress(SwarmnetError):  # a hostname that release 0.1.0 accepted as plain text
-            fill_spec(spec, subject_of(task, node))
+            expand_spec(spec, task_context(task, node))
     if resources := task.generic_resources:
         spec.env.extend(variables(resources))
     for each, _ in contents.templates(state, spec):
@@ -48,11 +48,13 @@ def filled_blobs(
     filled = types.Task()
     filled.CopyFrom(task)
     with suppress(SwarmnetError):  # as in `fill_task`: the node's other tasks have to get theirs
-        fill_spec(filled.spec, subject_of(task, node))
-    subject = of_files(subject_of(task, node), filled.spec, partial(contents.at, state, task.spec))
+        expand_spec(filled.spec, task_context(task, node))
+    subject = file_context(
+        task_context(task, node), filled.spec, partial(contents.read_at_path, state, task.spec)
+    )
     for reference, blob in templates:
         with suppress(SwarmnetError):
-            data = as_bytes(fill(as_text(contents.held(state, blob)), subject))
+            data = as_bytes(expand(as_text(contents.read_data(state, blob)), subject))
             yield dispatcher.AssignedBlob(id=_own_id(reference.id, task), data=data)
 
 

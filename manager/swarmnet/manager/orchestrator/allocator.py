@@ -26,11 +26,11 @@ from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.networks import give_numbers
 from swarmnet.core.network.numbering import Numbering, TakenBlocks
 from swarmnet.core.orchestrator.placement import Placement
-from swarmnet.core.orchestrator.restarts import WAITS
+from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, until_stopped
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 
 KINDS = (types.Task, types.Network, types.Service)
 
@@ -205,8 +205,8 @@ class _Pass:
 def _why_waiting(task: types.Task) -> str:
     """What a task waits for that has its addresses, besides a node; empty for nothing."""
     if task.after:
-        return until_stopped(task.after)
-    return WAITS if task.HasField("not_before") else ""
+        return waiting_message(task.after)
+    return RESTART_DELAY_MESSAGE if task.HasField("not_before") else ""
 
 
 def _balanced_on(service: types.Service) -> set[str]:

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.orchestrator.modes import seats
+from swarmnet.core.orchestrator.modes import max_concurrent
 from swarmnet.core.orchestrator.restarts import may_restart
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
-from swarmnet.manager.orchestrator.updates import Place
+from swarmnet.manager.orchestrator.updates import Slot
 
 
 def begin(service: types.Service, now: float) -> None:
@@ -26,7 +26,7 @@ def begin(service: types.Service, now: float) -> None:
     service.run_at.CopyFrom(stamp(now))
 
 
-def due(service: types.Service, slots: Sequence[Place]) -> list[Place]:
+def due(service: types.Service, slots: Sequence[Slot]) -> list[Slot]:
     """Return the job's slots that should have a task now, within its concurrency limit."""
     active, free = [], []
     for slot in slots:
@@ -39,11 +39,11 @@ def due(service: types.Service, slots: Sequence[Place]) -> list[Place]:
         elif any(not is_ended(task) or may_restart(task, run, service.spec.restart) for task in wanted):
             active.append(slot)
     if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
-        free = free[: max(0, seats(service.spec) - len(active))]
+        free = free[: max(0, max_concurrent(service.spec) - len(active))]
     return active + free
 
 
-def needless(service: types.Service, slots: Iterable[Place]) -> Iterator[types.Task]:
+def redundant_tasks(service: types.Service, slots: Iterable[Slot]) -> Iterator[types.Task]:
     """Yield replacement tasks in slots that are already done, because a task completed before it could be
     stopped.
     """

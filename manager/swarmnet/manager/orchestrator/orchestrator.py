@@ -31,9 +31,9 @@ from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.keymanager import request_limited_rotation
 from swarmnet.manager.orchestrator import jobs, updates
 from swarmnet.manager.orchestrator.constraints import allowed
-from swarmnet.manager.orchestrator.rollbacks import settle_return
+from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_lost, is_wanted
-from swarmnet.manager.orchestrator.updates import Place
+from swarmnet.manager.orchestrator.updates import Slot
 
 KINDS = (types.Service, types.Task, types.Node)
 _TIMES: Final = ("state_at", "started_at")
@@ -194,7 +194,7 @@ class _Pass:
             tasks = by_service[service.meta.id]
             if is_job(service.spec):
                 slots = self._job_slots(service, tasks)
-                self._remove_all(list(jobs.needless(service, slots)))
+                self._remove_all(list(jobs.redundant_tasks(service, slots)))
                 self._fill_all(service, jobs.due(service, slots))
                 continue
             replicated = service.spec.mode == types.SERVICE_MODE_REPLICATED
@@ -207,7 +207,7 @@ class _Pass:
                 self.due[service.meta.id] = at
             self._fill_all(self._services[service.meta.id], slots)
 
-    def _job_slots(self, service: types.Service, tasks: Iterable[types.Task]) -> list[Place]:
+    def _job_slots(self, service: types.Service, tasks: Iterable[types.Task]) -> list[Slot]:
         """Return a job's slots, and remove the tasks of earlier runs.
 
         A completed task counts regardless of what later happened to its node.
@@ -217,15 +217,15 @@ class _Pass:
             for task in tasks
         ]
         if service.spec.mode == types.SERVICE_MODE_REPLICATED_JOB:
-            slots = {number: Place(slot=number) for number in range(1, service.spec.replicas + 1)}
+            slots = {number: Slot(slot=number) for number in range(1, service.spec.replicas + 1)}
             for task in now:
                 if task.slot in slots:
                     slots[task.slot].tasks.append(task)
             return list(slots.values())
         return self._global_slots(service, now, self._shut_down_all)
 
-    def _replicated_slots(self, service: types.Service, tasks: Sequence[types.Task]) -> list[Place]:
-        slots = [Place(slot=number) for number in range(1, service.spec.replicas + 1)]
+    def _replicated_slots(self, service: types.Service, tasks: Sequence[types.Task]) -> list[Slot]:
+        slots = [Slot(slot=number) for number in range(1, service.spec.replicas + 1)]
         for task in tasks:
             if task.slot > len(slots):
                 self._stop(task, types.TASK_STATE_REMOVE)
@@ -238,7 +238,7 @@ class _Pass:
         service: types.Service,
         tasks: Iterable[types.Task],
         stop: Callable[[Iterable[types.Task]], None],
-    ) -> list[Place]:
+    ) -> list[Slot]:
         """Return a global service's slots, one per eligible node.
 
         Tasks on ineligible nodes are passed to `stop`. A paused node gets no slot, so its tasks stay
@@ -254,17 +254,17 @@ class _Pass:
             if not fits or is_lost(node) or _is_drained(node, service.spec):
                 stop(here)
             elif service.spec.mesh or node.availability == types.AVAILABILITY_ACTIVE:
-                slots.append(Place(node_id=node.meta.id, tasks=here))
+                slots.append(Slot(node_id=node.meta.id, tasks=here))
         for left_over in by_node.values():
             self._remove_all(left_over)
         return slots
 
-    def _update(self, service: types.Service, slots: Sequence[Place]) -> float | None:
+    def _update(self, service: types.Service, slots: Sequence[Slot]) -> float | None:
         """Advance the service's update by one step, or update slots that a finished update skipped.
 
         Return the time of the next step, or None.
         """
-        updating = updates.is_moving(service)
+        updating = updates.is_in_progress(service)
         if not updating and (
             updates.is_paused(service) or not any(map(partial(updates.is_behind, service), slots))
         ):
@@ -282,20 +282,20 @@ class _Pass:
                 self._replace(service, slot)
         return step.due
 
-    def _keep_unchanged_tasks(self, service: types.Service, slots: Sequence[Place]) -> None:
+    def _keep_unchanged_tasks(self, service: types.Service, slots: Sequence[Slot]) -> None:
         """Move tasks to the new spec version in place if the new spec does not require replacing them."""
-        making = updates.making(service.spec)
+        making = updates.task_template(service.spec)
         for slot in slots:
             for i, task in enumerate(slot.tasks):
                 if not is_wanted(task) or task.spec_version == service.spec_version or self._batch.full:
                     continue
                 node = self._node(task.node_id)
-                if updates.making(task.spec) == making and (
+                if updates.task_template(task.spec) == making and (
                     node is None or allowed(service.spec.constraints, node)
                 ):
                     slot.tasks[i] = self._keep(task, service)
 
-    def _clamp_future_times(self, service: types.Service, slots: Sequence[Place]) -> None:
+    def _clamp_future_times(self, service: types.Service, slots: Sequence[Slot]) -> None:
         """Reset task timestamps that lie in the future to now, so that an update waits only for its own
         delay.
 
@@ -315,7 +315,7 @@ class _Pass:
     def _prepare_rollback(self, service: types.Service) -> str:
         """Prepare the service's previous spec for a rollback. Return an error message, or "" on success."""
         try:
-            settle_return(self._transaction, service, self._now)
+            prepare_rollback(self._transaction, service, self._now)
         except SwarmnetError as error:
             return error.message
         return ""
@@ -330,7 +330,7 @@ class _Pass:
         self._put(kept)
         return kept
 
-    def _replace(self, service: types.Service, slot: Place) -> None:
+    def _replace(self, service: types.Service, slot: Slot) -> None:
         """Create a task with the current spec in the slot. Stop the old task now, unless the order is
         start-first.
         """
@@ -340,7 +340,7 @@ class _Pass:
                 slot.tasks[slot.tasks.index(task)] = self._stop(task, types.TASK_STATE_SHUTDOWN)
         self._create(service, slot, self._now)
 
-    def _fill_all(self, service: types.Service, slots: Sequence[Place]) -> None:
+    def _fill_all(self, service: types.Service, slots: Sequence[Slot]) -> None:
         failures = 0
         for slot in slots:
             failures += self._fill(service, slot)
@@ -351,7 +351,7 @@ class _Pass:
             changed.update_status.failures += failures
             self._put_service(changed)
 
-    def _fill(self, service: types.Service, slot: Place) -> bool:
+    def _fill(self, service: types.Service, slot: Slot) -> bool:
         """Ensure that the slot has one task that should run, applying the restart policy.
 
         Report whether a task was replaced that counts as a failure of the current update.
@@ -377,9 +377,9 @@ class _Pass:
         self._stop(best, types.TASK_STATE_SHUTDOWN)
         delay_s = restarts.delay_s(best, service.spec.restart) if newest else 0  # no delay for a new spec
         self._create(service, slot, self._now + delay_s)
-        return updates.is_moving(service) and updates.failed_early(best, service)
+        return updates.is_in_progress(service) and updates.failed_early(best, service)
 
-    def _create(self, service: types.Service, slot: Place, not_before: float) -> None:
+    def _create(self, service: types.Service, slot: Slot, not_before: float) -> None:
         task = types.Task(
             meta=types.Meta(id=make_task_id(secrets.token_bytes(16), service.meta.id)),
             service_id=service.meta.id,

@@ -15,7 +15,7 @@ from swarmnet.manager.control.specs.sent_specs import note_service, sent_form
 from swarmnet.manager.control.specs.service_spec import check_image
 
 
-def settle_return(transaction: Transaction, service: types.Service, now: float) -> None:
+def prepare_rollback(transaction: Transaction, service: types.Service, now: float) -> None:
     """Update the object ids and ports in the service's previous spec so that it can be restored.
 
     Raise FailedPrecondition if the rollback is not possible.

@@ -24,18 +24,18 @@ from swarmnet.manager.network.endpoint_keys import sign_endpoints
 from swarmnet.manager.orchestrator.scheduler_filters import (
     BY_LOAD,
     FIXED,
-    Ask,
-    Sifted,
+    Filtered,
+    Requirements,
+    apply_filters,
     fits,
     generic_left,
     has_room,
-    sift,
-    why_none,
+    no_suitable_node,
 )
-from swarmnet.manager.orchestrator.scheduler_stuck import Kind, Stuck, kind_of
 from swarmnet.manager.orchestrator.scheduler_usage import Spread, Usage
 from swarmnet.manager.orchestrator.start_first import Predecessors, starts_first
-from swarmnet.manager.orchestrator.tasks import is_wanted, until_stopped
+from swarmnet.manager.orchestrator.tasks import is_wanted, waiting_message
+from swarmnet.manager.orchestrator.unschedulable import TaskGroup, Unschedulable, group_of
 
 KINDS = (types.Task, types.Node, types.Network)
 
@@ -52,7 +52,7 @@ class Scheduler:
         self._queue = WorkQueue(*KINDS, concerned=self._concerned, everything=_all_waiting)
         self._changed: set[str] = set()
         """The ids of the nodes that changed or lost a task since the last pass."""
-        self._unschedulable = Stuck()
+        self._unschedulable = Unschedulable()
         self._restart_at: dict[str, dict[str, float]] = {}
         """The end of each task's restart delay on the queue's clock, fixed when first seen, by service and
         task id.
@@ -70,7 +70,7 @@ class Scheduler:
             self._schedule_service(service_id, work, unexplained)
             if work.is_full:
                 break
-        self._queue.add(*self._unschedulable.released(work), *self._unschedulable.explained(work, now))
+        self._queue.add(*self._unschedulable.recheck(work), *self._unschedulable.refresh_reasons(work, now))
         work.write_reasons(unexplained)
         work.put_placed()
         return soonest(self._queue.rest(), self._unschedulable.rest(now))
@@ -96,7 +96,7 @@ class Scheduler:
         status message does not give the current reason.
         """
         recorded, until = self._restart_at.pop(service_id, {}), dict[str, float]()
-        groups: dict[Kind, int] = defaultdict(int)
+        groups: dict[TaskGroup, int] = defaultdict(int)
         settled = True
         for task in work.pending(service_id):
             if (left_s := self._left_s(task, recorded, work.now)) > 0:
@@ -104,7 +104,7 @@ class Scheduler:
                 continue
             if work.waits_for_predecessor(task):
                 continue
-            group = kind_of(task)
+            group = group_of(task)
             if not (reason := self._unschedulable.reason(group)):
                 if work.is_full:
                     self._restart_at[service_id] = {**recorded, **until}
@@ -114,7 +114,7 @@ class Scheduler:
                     continue
                 self._unschedulable.note(group, task, reason, work.now)
             if starts_first(task) and (
-                not self._unschedulable.is_sure(group) or work.stop_predecessor_first(task)
+                not self._unschedulable.is_up_to_date(group) or work.stop_predecessor_first(task)
             ):
                 settled = False
                 continue
@@ -162,7 +162,7 @@ class _Candidates:
         self._heap = [(load(node), node.meta.id, node) for node in nodes]
         heapify(self._heap)
 
-    def least_loaded(self, needs: Ask) -> types.Node | None:
+    def least_loaded(self, needs: Requirements) -> types.Node | None:
         """Return the least loaded node that still has capacity, or None."""
         while self._heap:
             recorded, id_, node = self._heap[0]
@@ -184,11 +184,11 @@ class _Pass:
         self._evaluations = 0
         self._placed: list[types.Task] = []
         self._transaction = transaction
-        self._requirements: dict[Kind, Ask] = {}
-        self._candidates: dict[Kind, _Candidates] = {}
+        self._requirements: dict[TaskGroup, Requirements] = {}
+        self._candidates: dict[TaskGroup, _Candidates] = {}
         self._spreads: dict[str, dict[tuple[str, ...], Spread]] = defaultdict(dict)
         """The spread counters, by service id and placement preferences."""
-        self._fixed: dict[tuple[object, ...], Sifted] = {}
+        self._fixed: dict[tuple[object, ...], Filtered] = {}
         """The results of the FIXED filters, cached by `Requirements.fixed`, which most services share."""
         self._predecessors: dict[str, Predecessors] = {}
 
@@ -202,10 +202,10 @@ class _Pass:
 
     @property
     def is_full(self) -> bool:
-        return self._batch.full or self.looked_enough
+        return self._batch.full or self.out_of_budget
 
     @property
-    def looked_enough(self) -> bool:
+    def out_of_budget(self) -> bool:
         return self._evaluations >= _MAX_EVALUATIONS
 
     @property
@@ -223,13 +223,13 @@ class _Pass:
         before = self._transaction.peek(types.Task, task.after) if task.after else None
         return before is not None and is_on_node(before)
 
-    def place(self, task: types.Task, group: Kind) -> str:
+    def place(self, task: types.Task, group: TaskGroup) -> str:
         """Assign the task to a node and return "", or return the reason why no node is suitable."""
         needs = self._requirements_of(task, group)
         if (candidates := self._candidates.get(group)) is None:
             candidates = self._candidates[group] = self._find_candidates(needs)
         if (node := candidates.least_loaded(needs)) is None:
-            return self.why_nowhere(task)
+            return self.explain(task)
         # Read these as preconditions, so that a concurrent change to them makes the decision be retried.
         self._transaction.get(types.Node, node.meta.id)
         for network_id in task.spec.networks:
@@ -264,10 +264,10 @@ class _Pass:
             with self._usage.without(before):
                 return self.fits(task, before.node_id)
 
-        if (before := known.giving_way(task, would_fit)) is None:
+        if (before := known.find_blocker(task, would_fit)) is None:
             return False
         changed = self._transaction.edit(task)
-        changed.after, changed.message = before.meta.id, until_stopped(before.meta.id)
+        changed.after, changed.message = before.meta.id, waiting_message(before.meta.id)
         self._transaction.put(changed)
         self._batch.add(changed)
         return True
@@ -279,14 +279,14 @@ class _Pass:
         return (
             node is not None
             and node.role == types.ROLE_WORKER
-            and fits(self._requirements_of(task, kind_of(task)), node)
+            and fits(self._requirements_of(task, group_of(task)), node)
         )
 
-    def why_nowhere(self, task: types.Task) -> str:
+    def explain(self, task: types.Task) -> str:
         self._evaluations += self.count
-        needs = self._requirements_of(task, kind_of(task))
+        needs = self._requirements_of(task, group_of(task))
         nodes, reasons = self._apply_fixed_filters(needs)
-        return why_none([*reasons, *sift(BY_LOAD, needs, nodes)[1]])
+        return no_suitable_node([*reasons, *apply_filters(BY_LOAD, needs, nodes)[1]])
 
     def write_reasons(self, unexplained: Iterable[_Unexplained]) -> None:
         """Write the reasons to the unschedulable tasks' status messages, until the batch is full."""
@@ -298,14 +298,14 @@ class _Pass:
             self._transaction.put(changed)
             self._batch.add(changed)
 
-    def _requirements_of(self, task: types.Task, group: Kind) -> Ask:
+    def _requirements_of(self, task: types.Task, group: TaskGroup) -> Requirements:
         if group not in self._requirements:
             networks = (self._transaction.peek(types.Network, each) for each in task.spec.networks)
             encrypted = any(network is not None and network.encrypted for network in networks)
-            self._requirements[group] = Ask.of(task, self._usage, encrypted=encrypted)
+            self._requirements[group] = Requirements.of(task, self._usage, encrypted=encrypted)
         return self._requirements[group]
 
-    def _find_candidates(self, needs: Ask) -> _Candidates:
+    def _find_candidates(self, needs: Requirements) -> _Candidates:
         self._evaluations += self.count
         task, nodes = needs.task, self._apply_fixed_filters(needs)[0]
         if needs.needs_room:
@@ -323,13 +323,15 @@ class _Pass:
 
         return _Candidates(nodes, load)
 
-    def _apply_fixed_filters(self, needs: Ask) -> Sifted:
+    def _apply_fixed_filters(self, needs: Requirements) -> Filtered:
         """Apply the filters that do not depend on load. A global service's task tries only its node."""
         if node_id := needs.task.node_id:
             node = self._transaction.peek(types.Node, node_id)
-            return sift(FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else [])
+            return apply_filters(
+                FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else []
+            )
         if needs.fixed not in self._fixed:
-            self._fixed[needs.fixed] = sift(FIXED, needs, self._workers)
+            self._fixed[needs.fixed] = apply_filters(FIXED, needs, self._workers)
         return self._fixed[needs.fixed]
 
     def put_placed(self) -> None:

@@ -11,7 +11,7 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator import generic_resources
 from swarmnet.core.orchestrator.image_names import untagged
-from swarmnet.core.orchestrator.node_features import needed
+from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
 from swarmnet.manager.cluster.roles import is_leaving_work
 from swarmnet.manager.orchestrator.constraints import Constraint, parse_constraints
@@ -25,7 +25,7 @@ _FOR_MANAGERS: Final = "managers run no tasks, so join swarmnet-worker on a mana
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class Requirements:
     """The requirements that a task places on its node, and the current usage of all nodes."""
 
     task: types.Task
@@ -38,7 +38,7 @@ class Ask:
     features: AbstractSet[str]
 
     @classmethod
-    def of(cls, task: types.Task, usage: Usage, *, encrypted: bool) -> Ask:
+    def of(cls, task: types.Task, usage: Usage, *, encrypted: bool) -> Requirements:
         spec = task.spec
         constraints = parse_constraints(spec.constraints)
         reserved = spec.reservations
@@ -50,7 +50,7 @@ class Ask:
             reserved.nano_cpus,
             reserved.memory_bytes,
             host_ports(task),
-            needed(spec),
+            required_features(spec),
         )
 
     @property
@@ -75,15 +75,15 @@ class Ask:
         return self.task.spec.reservations.generic
 
 
-Sifted = tuple[list[types.Node], list[str]]
+Filtered = tuple[list[types.Node], list[str]]
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
     """A test of a node for a task. `explain` describes a non-empty list of nodes that failed it."""
 
-    passes: Callable[[Ask, types.Node], bool]
-    explain: Callable[[Ask, Sequence[types.Node]], str]
+    passes: Callable[[Requirements, types.Node], bool]
+    explain: Callable[[Requirements, Sequence[types.Node]], str]
 
 
 def _count(nodes: Sequence[types.Node]) -> str:
@@ -105,24 +105,24 @@ def _without_esp(node: types.Node) -> str:
     return ". ".join(node.capabilities.esp_reason.splitlines()).rstrip(".")
 
 
-def _explain_constraints(needs: Ask, nodes: Sequence[types.Node]) -> str:
+def _explain_constraints(needs: Requirements, nodes: Sequence[types.Node]) -> str:
     unmet = [each for each in needs.constraints if not all(each.allows(node) for node in nodes)]
     for_managers = any(each.key == "node.role" and each.allows(_WORKER_ON_MANAGER_HOST) for each in unmet)
     advice = f": {_FOR_MANAGERS}" if for_managers else ""
     return f"constraint {', '.join(each.text for each in unmet)} not met by {_count(nodes)}{advice}"
 
 
-def _unreserved(needs: Ask, node: types.Node) -> tuple[int, int]:
+def _unreserved(needs: Requirements, node: types.Node) -> tuple[int, int]:
     """Return a node's unreserved CPU, in billionths of a core, and its unreserved memory in bytes."""
     total, id_ = node.capabilities, node.meta.id
     return total.nano_cpus - needs.usage.nano_cpus[id_], total.memory_bytes - needs.usage.memory_bytes[id_]
 
 
-def generic_left(needs: Ask, node: types.Node) -> Mapping[str, types.GenericResource]:
-    return generic_resources.left(node.capabilities.generic_resources, needs.usage.generic[node.meta.id])
+def generic_left(needs: Requirements, node: types.Node) -> Mapping[str, types.GenericResource]:
+    return generic_resources.remaining(node.capabilities.generic_resources, needs.usage.generic[node.meta.id])
 
 
-def _generic_shortages(needs: Ask, node: types.Node) -> list[str]:
+def _generic_shortages(needs: Requirements, node: types.Node) -> list[str]:
     if not needs.generic:
         return []
     free = generic_left(needs, node)
@@ -134,7 +134,7 @@ def _generic_shortages(needs: Ask, node: types.Node) -> list[str]:
     ]
 
 
-def _has_resources(needs: Ask, node: types.Node) -> bool:
+def _has_resources(needs: Requirements, node: types.Node) -> bool:
     if _generic_shortages(needs, node):
         return False
     if not (needs.nano_cpus or needs.memory_bytes):
@@ -143,7 +143,7 @@ def _has_resources(needs: Ask, node: types.Node) -> bool:
     return needs.nano_cpus <= max(cpus, 0) and needs.memory_bytes <= max(memory, 0)
 
 
-def _shortage(needs: Ask, node: types.Node) -> str:
+def _shortage(needs: Requirements, node: types.Node) -> str:
     """Describe the resources of which a node has too little for the task."""
     total, cpus, memory = node.capabilities, *_unreserved(needs, node)
     lacks = _generic_shortages(needs, node)
@@ -154,12 +154,12 @@ def _shortage(needs: Ask, node: types.Node) -> str:
     return " and ".join(lacks)
 
 
-def _missing_features(needs: Ask, node: types.Node) -> str:
+def _missing_features(needs: Requirements, node: types.Node) -> str:
     """Describe the features that the task needs and the node's worker does not support."""
     return f"no {', '.join(sorted(needs.features - set(node.capabilities.features)))}"
 
 
-def _at_max_replicas(needs: Ask, node: types.Node) -> bool:
+def _at_max_replicas(needs: Requirements, node: types.Node) -> bool:
     limit = needs.task.spec.max_replicas_per_node
     return bool(limit) and needs.usage.of_service[needs.task.service_id][node.meta.id] >= limit
 
@@ -227,7 +227,7 @@ FIXED: Final = (FENCED, READY, AVAILABLE, ROLE, CONSTRAINTS, ESP, FEATURES, IMAG
 BY_LOAD: Final = (RESOURCES, MAX_REPLICAS, HOST_PORTS)
 
 
-def sift(filters: Sequence[Filter], needs: Ask, nodes: Sequence[types.Node]) -> Sifted:
+def apply_filters(filters: Sequence[Filter], needs: Requirements, nodes: Sequence[types.Node]) -> Filtered:
     """Return the nodes that pass every filter, and an explanation for each filter that rejected some."""
     left, reasons = list(nodes), []
     for filter_ in filters:
@@ -239,17 +239,17 @@ def sift(filters: Sequence[Filter], needs: Ask, nodes: Sequence[types.Node]) -> 
     return left, reasons
 
 
-def has_room(needs: Ask, node: types.Node) -> bool:
+def has_room(needs: Requirements, node: types.Node) -> bool:
     """Report whether a node passes the filters that depend on its current tasks."""
     return all(each.passes(needs, node) for each in BY_LOAD)
 
 
-def fits(needs: Ask, node: types.Node) -> bool:
+def fits(needs: Requirements, node: types.Node) -> bool:
     """Report whether a node passes all filters for the task."""
     return all(each.passes(needs, node) for each in FIXED) and has_room(needs, node)
 
 
-def why_none(reasons: Sequence[str]) -> str:
+def no_suitable_node(reasons: Sequence[str]) -> str:
     """Return the status message for a task that no node is suitable for."""
     reason = "; ".join(reasons) or "the swarm has no workers"
     return f"no suitable node ({reason[:_MAX_REASON_CHARS]})"

@@ -33,7 +33,7 @@ class Predecessors:
             self._busy |= bool(in_slot) or not _runs(task) or task.meta.id in waited_for
             in_slot.append(task)
 
-    def giving_way(self, task: types.Task, would_fit: Callable[[types.Task], bool]) -> types.Task | None:
+    def find_blocker(self, task: types.Task, would_fit: Callable[[types.Task], bool]) -> types.Task | None:
         """Return the task in the same slot that must stop to make room for `task`, or None.
 
         `would_fit(old)` reports whether `task` would fit on the node of `old` once that has stopped.

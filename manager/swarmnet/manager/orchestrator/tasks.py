@@ -20,7 +20,7 @@ def is_wanted(task: types.Task) -> bool:
     return task.desired_state <= types.TASK_STATE_RUNNING
 
 
-def until_stopped(task_id: str) -> str:
+def waiting_message(task_id: str) -> str:
     """Return the status message of a task that waits for the task `task_id` to stop."""
     return f"waits until task {task_id} has stopped"
 

@@ -34,7 +34,7 @@ _EXITED: Final = frozenset({types.TASK_STATE_COMPLETE, types.TASK_STATE_FAILED, 
 
 
 @dataclass(slots=True)
-class Place:
+class Slot:
     """A numbered slot of a replicated service, or a node of a global one, with its tasks, oldest first."""
 
     slot: int = 0
@@ -50,12 +50,12 @@ class Step:
     `due` is the time of the next step if nothing else changes.
     """
 
-    replace: Sequence[Place] = ()
+    replace: Sequence[Slot] = ()
     service: types.Service | None = None
     due: float | None = None
 
 
-def is_moving(service: types.Service) -> bool:
+def is_in_progress(service: types.Service) -> bool:
     """Report whether an update or rollback of the service is in progress and not paused."""
     return service.update_status.state in _IN_PROGRESS
 
@@ -64,7 +64,7 @@ def is_paused(service: types.Service) -> bool:
     return service.update_status.state in _PAUSED
 
 
-def is_unproven(service: types.Service) -> bool:
+def is_unfinished(service: types.Service) -> bool:
     """Report whether the service has an unfinished or paused update, and a previous spec to roll back to."""
     forward = service.update_status.state in (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_PAUSED)
     return forward and service.HasField("previous_spec")
@@ -75,7 +75,7 @@ def specs_held(service: types.Service) -> Sequence[types.ServiceSpec]:
 
     This includes the previous spec until the update has finished, because it may roll back automatically.
     """
-    finished = not (is_moving(service) or is_paused(service))
+    finished = not (is_in_progress(service) or is_paused(service))
     return [service.spec] if finished else [service.spec, service.previous_spec]
 
 
@@ -84,7 +84,7 @@ def policy_of(service: types.Service) -> types.UpdatePolicy:
     return service.spec.rollback if rolling_back else service.spec.update
 
 
-def making(spec: types.ServiceSpec) -> types.ServiceSpec:
+def task_template(spec: types.ServiceSpec) -> types.ServiceSpec:
     """Return the part of a spec that defines its tasks. Tasks need no replacement while it is unchanged."""
     out = types.ServiceSpec()
     out.CopyFrom(spec)
@@ -119,7 +119,7 @@ def needs_update(old: types.ServiceSpec, new: types.ServiceSpec) -> bool:
     A new restart policy keeps the tasks but gives them the new spec version, which resets their restart
     attempts.
     """
-    return making(old) != making(new) or any(
+    return task_template(old) != task_template(new) or any(
         getattr(old, name) != getattr(new, name) for name in ("restart", *_PLACEMENT_FIELDS)
     )
 
@@ -142,7 +142,7 @@ def roll_back(service: types.Service, now: float, message: str) -> None:
 
 def step(
     service: types.Service,
-    slots: Sequence[Place],
+    slots: Sequence[Slot],
     now: float,
     prepare_rollback: Callable[[types.Service], str] = lambda service: "",
 ) -> Step:
@@ -168,7 +168,7 @@ def step(
     return Step(due=end) if now < end else Step(service=_completed(service, now))
 
 
-def catch_up(service: types.Service, slots: Sequence[Place], now: float) -> Step:
+def catch_up(service: types.Service, slots: Sequence[Slot], now: float) -> Step:
     """Return the next step for slots that a finished update skipped because their nodes were paused.
 
     They are replaced at the update's pace, without affecting the update's status.
@@ -177,14 +177,14 @@ def catch_up(service: types.Service, slots: Sequence[Place], now: float) -> Step
     return _replace(list(filter(partial(is_behind, service), slots)), states, policy_of(service), now)
 
 
-def is_behind(service: types.Service, slot: Place) -> bool:
+def is_behind(service: types.Service, slot: Slot) -> bool:
     """Report whether the slot has tasks that should run, and all of them have an older spec version."""
     versions = {task.spec_version for task in slot.tasks if is_wanted(task)}
     return bool(versions) and service.spec_version not in versions
 
 
 def _replace(
-    waiting: Sequence[Place], states: Iterable[_Progress], policy: types.UpdatePolicy, now: float
+    waiting: Sequence[Slot], states: Iterable[_Progress], policy: types.UpdatePolicy, now: float
 ) -> Step:
     """Choose the waiting slots to replace now, within the parallelism that busy slots leave free."""
     delay_s = max(seconds(policy.delay), min(monitor_s(policy), UPDATE_PACE_S))
@@ -227,7 +227,7 @@ class _Progress:
         return self.settled_at is None or now < self.settled_at + delay_s
 
 
-def _slot_progress(slot: Place, version: int) -> _Progress:
+def _slot_progress(slot: Slot, version: int) -> _Progress:
     newest = [task for task in slot.tasks if task.spec_version == version]
     return _Progress(
         outdated=not any(map(is_wanted, newest)),
@@ -249,7 +249,7 @@ def _settle_times(tasks: Iterable[types.Task]) -> Iterator[float]:
             yield seconds(task.started_at)
 
 
-def _runs(slot: Place) -> bool:
+def _runs(slot: Slot) -> bool:
     """Report whether the slot has a running task. Slots without one are updated first."""
     return any(task.state == types.TASK_STATE_RUNNING and is_wanted(task) for task in slot.tasks)
 

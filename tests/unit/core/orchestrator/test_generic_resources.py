@@ -8,18 +8,18 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.generic_resources import (
     amount,
     choose,
-    left,
     parse_owned,
     parse_wanted,
+    remaining,
     variables,
 )
 
 
 def test_tasks_get_distinct_resources_until_none_are_left() -> None:
     owned = parse_owned(["gpu=a", "gpu=b", "gpu=c", "ssd=3"])
-    taken = list(choose(left(owned, []), parse_wanted(["gpu=2", "ssd=2"])))
+    taken = list(choose(remaining(owned, []), parse_wanted(["gpu=2", "ssd=2"])))
     assert list(variables(taken)) == ["DOCKER_RESOURCE_GPU=a,b", "DOCKER_RESOURCE_SSD=2"]
-    free = left(owned, taken)
+    free = remaining(owned, taken)
     assert (list(free["gpu"].names), amount(free["gpu"]), amount(free["ssd"])) == (["c"], 1, 1)
     assert amount(free.get("tpu")) == 0
 
@@ -30,8 +30,8 @@ def test_tasks_get_distinct_resources_until_none_are_left() -> None:
 def test_reservations_persist_when_node_switches_between_names_and_counts(
     before: list[str], after: list[str]
 ) -> None:
-    taken = list(choose(left(parse_owned(before), []), {"gpu": 2}))
-    assert amount(left(parse_owned(after), taken)["gpu"]) == 1
+    taken = list(choose(remaining(parse_owned(before), []), {"gpu": 2}))
+    assert amount(remaining(parse_owned(after), taken)["gpu"]) == 1
 
 
 @pytest.mark.parametrize(

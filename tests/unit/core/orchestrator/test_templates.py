@@ -9,7 +9,13 @@ import pytest
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_FILLED_BYTES
-from swarmnet.core.orchestrator.templates import Subject, fill, fill_spec, of_files, subject_of
+from swarmnet.core.orchestrator.templates import (
+    TemplateContext,
+    expand,
+    expand_spec,
+    file_context,
+    task_context,
+)
 
 NODE = types.Node(hostname="w1", capabilities=types.NodeCapabilities(architecture="x86_64"))
 
@@ -19,8 +25,8 @@ def task(**fields: object) -> types.Task:
     return types.Task(meta=types.Meta(id="t1"), service_id="s1", node_id="n1", spec=spec, **fields)  # type: ignore[arg-type]
 
 
-def context() -> Subject:
-    return subject_of(task(slot=3), NODE)
+def context() -> TemplateContext:
+    return task_context(task(slot=3), NODE)
 
 
 @pytest.mark.parametrize(
@@ -42,11 +48,11 @@ def context() -> Subject:
     ],
 )
 def test_placeholders_expand_as_docker_documents(text: str, filled: str) -> None:
-    assert fill(text, context()) == filled
+    assert expand(text, context()) == filled
 
 
 def test_the_slot_of_a_global_service_is_its_node() -> None:
-    assert fill("{{.Task.Slot}} {{.Task.Name}}", subject_of(task(), NODE)) == "n1 web.n1.t1"
+    assert expand("{{.Task.Slot}} {{.Task.Name}}", task_context(task(), NODE)) == "n1 web.n1.t1"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +71,7 @@ def test_the_slot_of_a_global_service_is_its_node() -> None:
 )
 def test_unsupported_placeholder_is_named_in_error(text: str, named: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        fill(text, context())
+        expand(text, context())
     assert named in refused.value.message
 
 
@@ -73,7 +79,7 @@ def test_malformed_templates_are_parsed_in_linear_time() -> None:
     begun = time.process_time()
     for text in ("{{" * 200_000, '{{"' + "\\a" * 200_000, "{{" + '"a"' * 100_000, "{{`" + " " * 400_000):
         with pytest.raises(InvalidArgument):
-            fill(text, context())
+            expand(text, context())
     assert time.process_time() - begun < 5
 
 
@@ -84,7 +90,7 @@ def test_env_hostname_and_mounts_are_expanded() -> None:
         mounts=[types.Mount(source="data-{{.Task.Slot}}", target="/data/{{.Node.Hostname}}")],
         command=["echo", "{{.Task.Slot}}"],
     )
-    fill_spec(spec, context())
+    expand_spec(spec, context())
     assert (spec.hostname, list(spec.env)) == ("web-3", ["SLOT=3", "FORMAT={{.Message}}"])
     assert (spec.mounts[0].source, spec.mounts[0].target) == ("data-3", "/data/w1")
     assert list(spec.command) == ["echo", "{{.Task.Slot}}"]
@@ -92,15 +98,15 @@ def test_env_hostname_and_mounts_are_expanded() -> None:
 
 def test_file_templates_can_read_env_secrets_and_configs() -> None:
     spec = types.ServiceSpec(env=["PORT=80"])
-    inside = of_files(context(), spec, lambda kind, path: f"<{kind} {path}>".encode())
+    inside = file_context(context(), spec, lambda kind, path: f"<{kind} {path}>".encode())
     text = '{{env "PORT"}} {{env "NONE"}} {{secret "key"}} {{secret "/etc/key"}} {{config "site.conf"}}'
-    assert fill(text, inside) == "80  <secret /run/secrets/key> <secret /etc/key> <config /site.conf>"
+    assert expand(text, inside) == "80  <secret /run/secrets/key> <secret /etc/key> <config /site.conf>"
 
 
 def test_volume_options_and_labels_are_expanded() -> None:
     options, labels = {"device": ":/data/{{.Task.Slot}}"}, {"of": "{{.Service.Name}}"}
     spec = types.ServiceSpec(mounts=[types.Mount(volume_options=options, volume_labels=labels)])
-    fill_spec(spec, context())
+    expand_spec(spec, context())
     assert (dict(spec.mounts[0].volume_options), dict(spec.mounts[0].volume_labels)) == (
         {"device": ":/data/3"},
         {"of": "web"},
@@ -109,9 +115,9 @@ def test_volume_options_and_labels_are_expanded() -> None:
 
 def test_expanded_spec_has_a_size_limit() -> None:
     """The limit applies to the sum of all entries."""
-    long = Subject({".Service.Labels": "x" * (MAX_FILLED_BYTES // 4)}, {})
+    long = TemplateContext({".Service.Labels": "x" * (MAX_FILLED_BYTES // 4)}, {})
     spec = types.ServiceSpec(env=["{{.Service.Labels}}"] * 9)
-    fill_spec(spec, long)
+    expand_spec(spec, long)
     assert [len(each) for each in spec.env] == [MAX_FILLED_BYTES // 4] * 4 + [len("{{.Service.Labels}}")] * 5
     with pytest.raises(InvalidArgument, match="longer than"):
-        fill_spec(types.ServiceSpec(hostname="{{.Service.Labels}}" * 5), long)
+        expand_spec(types.ServiceSpec(hostname="{{.Service.Labels}}" * 5), long)

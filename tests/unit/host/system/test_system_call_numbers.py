@@ -9,7 +9,7 @@ import pytest
 
 from swarmnet.host import bpf
 from swarmnet.host.system import libc, seccomp
-from swarmnet.worker.orchestrator.sandbox import counted_calls, restrictions, rootfs
+from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs, seccomp_notify
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 """AUDIT_ARCH_ of linux/audit.h."""
@@ -41,6 +41,6 @@ def test_numbers_of_calls_handled_by_a_tasks_init_match_libseccomp() -> None:
     """On aarch64, some of these calls exist only for 32-bit programs."""
     resolve = seccomp._load().seccomp_syscall_resolve_name_arch
     machines = (*_ARCHITECTURES.values(), *seccomp._COMPAT_ARCHITECTURE.values())
-    for name, ours in counted_calls.NUMBERS.items():
+    for name, ours in seccomp_notify.NUMBERS.items():
         theirs = {each: resolve(ctypes.c_uint32(each), name.encode()) for each in machines}
         assert {machine: number for machine, number in theirs.items() if number >= 0} == ours

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import exec_process, shims

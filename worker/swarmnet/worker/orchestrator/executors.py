@@ -57,7 +57,7 @@ class Runner(Protocol):
     def forget(self, task_id: str) -> None: ...
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution: ...
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> Program: ...
-    async def first_process(self, task_id: str) -> int: ...
+    async def init_pid(self, task_id: str) -> int: ...
     async def volumes(self) -> list[Volume]: ...
     async def remove_volume(self, name: str) -> bool: ...
     async def forget_all(self) -> None: ...
@@ -218,7 +218,7 @@ class Executors:
     async def read_usage(self, question: UsageQuestion) -> NodeUsage:
         """Return the resource usage of those requested tasks that are running here."""
         request = {
-            task_id: runner.first_process(task_id)
+            task_id: runner.init_pid(task_id)
             for runner in self._all
             for task_id in question.task_ids
             if runner.is_alive(task_id)
@@ -293,10 +293,10 @@ def make_executors(config: Config, changed: Callable[[], None]) -> Executors:
         return Executors(processes, store, changed)
     from swarmnet.worker.orchestrator.docker.client import Engine  # imported late: it costs 20 MiB
     from swarmnet.worker.orchestrator.docker.containers import EngineContainers
-    from swarmnet.worker.orchestrator.docker.files import Files
-    from swarmnet.worker.orchestrator.docker.networks import Networks
+    from swarmnet.worker.orchestrator.docker.files import SecretFiles
+    from swarmnet.worker.orchestrator.docker.networks import NetworkDriver
 
     engine = Engine(config.docker_host)
-    files = Files(config.run_dir / "files")
+    files = SecretFiles(config.run_dir / "files")
     containers = EngineContainers(engine, owner_of(config.state_dir), files, changed)
-    return Executors(processes, store, changed, containers, Networks(engine))
+    return Executors(processes, store, changed, containers, NetworkDriver(engine))

@@ -11,7 +11,7 @@ LONG_S: Final = 10.0
 
 
 @contextmanager
-def named(what: str, report: Callable[[str], None]) -> Iterator[None]:
+def report_if_slow(what: str, report: Callable[[str], None]) -> Iterator[None]:
     """Call `report(what)` if the enclosed block takes longer than LONG_S, then `report("")` at its end."""
     reported = False
 

@@ -12,8 +12,8 @@ from swarmnet.cli.connection.manager import Manager
 from swarmnet.cli.output.progress import newer_of
 from swarmnet.core.errors import FailedPrecondition, NotFound
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
-from swarmnet.core.orchestrator.restarts import WAITS, may_restart
-from swarmnet.core.orchestrator.task_display import state_word, task_name
+from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE, may_restart
+from swarmnet.core.orchestrator.task_display import state_name, task_name
 
 _LISTED_TASKS: Final = 20
 """Maximum number of tasks listed individually. Above it only the total is shown, as in docker."""
@@ -99,7 +99,7 @@ class Convergence:
                 continue
             same_place = [each for each in self._tasks.values() if _place(each) == _place(task)]
             if not may_restart(task, same_place, self._service.spec.restart):
-                name, why = self._service.spec.name, task.message or state_word(task.state).lower()
+                name, why = self._service.spec.name, task.message or state_name(task.state).lower()
                 raise FailedPrecondition(
                     f"task {task_name(name, task.slot, task.node_id)} will not be restarted: {why}",
                     hint=f"Run `swarmnet service logs {name}` to see its output, and "
@@ -172,7 +172,7 @@ class Convergence:
         """Return a task's line for a terminal: a progress bar, or the reason why it is not running."""
         if task is None:
             return ""
-        word, reason = state_word(task.state).lower(), _own_reason(task)
+        word, reason = state_name(task.state).lower(), _own_reason(task)
         if not reason and (failed := self._failure_before(task)):
             reason = f"failed: {failed}"
         if reason and not _is_running(task):
@@ -188,7 +188,7 @@ class Convergence:
         """Return a task's line for non-terminal output, which changes on failures but not on each step."""
         if task is None:
             return "starting"
-        word = state_word(task.state).lower()
+        word = state_name(task.state).lower()
         reason = "" if _is_running(task) or task.state in _FAILED else _own_reason(task)
         if reason:
             return f"{word}: {reason}"
@@ -237,12 +237,12 @@ def _failures(failed: Sequence[types.Task]) -> str:
     if not failed:
         return ""
     times = f" {len(failed)} times" if len(failed) > 1 else ""
-    return f"failed{times}: {failed[-1].message or state_word(failed[-1].state).lower()}"
+    return f"failed{times}: {failed[-1].message or state_name(failed[-1].state).lower()}"
 
 
 def _own_reason(task: types.Task) -> str:
     """Return the task's message, unless it only reports a restart delay. The earlier failure says more."""
-    return "" if task.message == WAITS else task.message
+    return "" if task.message == RESTART_DELAY_MESSAGE else task.message
 
 
 def _is_running(task: types.Task) -> bool:

@@ -19,7 +19,7 @@ from swarmnet.core.docker.service_document import (
     policy_document,
     spec_document,
 )
-from swarmnet.core.orchestrator.modes import is_job, mode_word, seats
+from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
 
 def replicas_text(view: control_pb2.ServiceView) -> str:
@@ -28,7 +28,7 @@ def replicas_text(view: control_pb2.ServiceView) -> str:
     if not is_job(spec):
         return f"{view.running}/{view.desired}"
     total = spec.replicas or view.desired + view.completed
-    return f"{view.running}/{seats(spec) or view.desired} ({view.completed}/{total} completed)"
+    return f"{view.running}/{max_concurrent(spec) or view.desired} ({view.completed}/{total} completed)"
 
 
 def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
@@ -73,7 +73,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("ID", service.meta.id),
         ("Name", spec.name),
         ("Labels", sorted_map(spec.labels)),
-        ("Service Mode", mode_word(spec).capitalize()),
+        ("Service Mode", mode_name(spec).capitalize()),
         ("Replicas", replicas_text(view)),
         ("UpdateStatus", _status_lines(status) if status.state else {}),
         ("Constraints", list(spec.constraints)),

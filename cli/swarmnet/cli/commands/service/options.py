@@ -31,9 +31,9 @@ from swarmnet.cli.parsing.values import (
     parse_ulimit,
 )
 from swarmnet.core.errors import InvalidArgument
-from swarmnet.core.orchestrator.attached import OF_A_COMMAND
+from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
-from swarmnet.core.orchestrator.modes import is_job, job_for_ever
+from swarmnet.core.orchestrator.modes import endless_job_error, is_job
 from swarmnet.core.orchestrator.privileges import ALL, capability_name
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -467,7 +467,7 @@ _NO_ALIASES: Final[Mapping[str, Sequence[str]]] = {}
 
 
 def _applies_to_run(option: Setting | Collection) -> bool:
-    return option.path.partition(".")[0] in OF_A_COMMAND
+    return option.path.partition(".")[0] in RUN_SPEC_FIELDS
 
 
 def run_options(command: F) -> F:
@@ -547,7 +547,7 @@ def apply_settings(spec: types.ServiceSpec, given: Mapping[str, Any]) -> None:
         if given.get(setting.name) is not None:
             setting.apply(spec, given[setting.name])
     if is_job(spec) and given.get("restart_condition") == "any":
-        raise job_for_ever()
+        raise endless_job_error()
     if given.get("log_driver") is not None:
         spec.log_driver.ClearField("options")  # they belong to the previous driver
     spec.log_driver.options.update(parse_pairs(given.get("log_opt", ()), "--log-opt"))

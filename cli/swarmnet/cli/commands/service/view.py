@@ -14,8 +14,8 @@ from swarmnet.cli.output.printing import Listing, Row, first_few, labels_text, s
 from swarmnet.cli.parsing.filters import Matcher, has_label
 from swarmnet.cli.parsing.values import port_text
 from swarmnet.core.ids import SHORT_ID_LENGTH
-from swarmnet.core.orchestrator.modes import mode_word
-from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, state_word, task_name
+from swarmnet.core.orchestrator.modes import mode_name
+from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, state_name, task_name
 
 SERVICES: Final = Listing(
     {
@@ -35,7 +35,7 @@ SERVICE_FILTERS: Final[Mapping[str, Matcher[control_pb2.ServiceView]]] = {
     "name": lambda view, text: view.service.spec.name.startswith(text),
     "id": lambda view, text: view.service.meta.id.startswith(text),
     "label": lambda view, text: has_label(view.service.spec.labels, text),
-    "mode": lambda view, text: mode_word(view.service.spec) == text,
+    "mode": lambda view, text: mode_name(view.service.spec) == text,
 }
 TASKS: Final = Listing(
     {
@@ -70,7 +70,7 @@ def service_row(view: control_pb2.ServiceView, *, no_trunc: bool) -> Row:
     return {
         "ID": meta.id if no_trunc else meta.id[:SHORT_ID_LENGTH],
         "Name": spec.name,
-        "Mode": mode_word(spec),
+        "Mode": mode_name(spec),
         "Replicas": replicas_text(view),
         "Image": spec.image,
         "Ports": ", ".join(port_text(port) for port in spec.endpoint.ports),
@@ -110,8 +110,8 @@ def _task_row(task: types.Task, name: str, hostnames: Mapping[str, str]) -> Row:
         "Name": name,
         "Image": task.spec.image,
         "Node": hostnames.get(task.node_id, task.node_id),
-        "DesiredState": state_word(_desired(task)),
-        "CurrentState": f"{state_word(task.state)} {ago(task.state_at)}".strip(),
+        "DesiredState": state_name(_desired(task)),
+        "CurrentState": f"{state_name(task.state)} {ago(task.state_at)}".strip(),
         "Error": _quoted(task.message),
         "Ports": ",".join(port_text(port) for port in published_on_node(task)),
         "NodeID": task.node_id,

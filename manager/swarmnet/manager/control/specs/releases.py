@@ -12,7 +12,7 @@ from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.ipam import given_out
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
-from swarmnet.core.orchestrator.node_features import needed
+from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.templates import has_templates
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.orchestrator.constraints import parse_constraints
@@ -43,7 +43,7 @@ def _check(transaction: Transaction, new: Iterable[str]) -> None:
 
 
 def _new(transaction: Transaction, spec: types.ServiceSpec) -> Iterator[str]:
-    yield from needed(spec)
+    yield from required_features(spec)
     for constraint in parse_constraints(spec.constraints):
         if not constraint.key.startswith(_KEYS):
             yield f"constraints by {constraint.key}"

@@ -12,7 +12,7 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.limits import MAX_REPLICAS, RESTART_DELAY_S, STOP_GRACE_PERIOD_S, UPDATE_MONITOR_S
 from swarmnet.core.orchestrator.modes import MODES, REPLICATED, is_job
-from swarmnet.core.orchestrator.processes import obstacles
+from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.manager.control.specs.task_privileges import check_privileges
 from swarmnet.manager.control.specs.task_spec import check_task, check_texts, check_time
 from swarmnet.manager.control.specs.templates import sample
@@ -149,8 +149,8 @@ def check_own_health(spec: types.ServiceSpec) -> None:
 def check_host_tasks(spec: types.ServiceSpec, before: types.ServiceSpec | None = None) -> None:
     """InvalidArgument for what tasks of the image `host` cannot have, as these are processes on every node.
     What the service had `before` stays: release 0.1.0 accepted it."""
-    known = set(obstacles(before)) if before is not None and before.image == HOST_IMAGE else set()
-    for why in obstacles(spec) if spec.image == HOST_IMAGE else ():
+    known = set(unsupported_options(before)) if before is not None and before.image == HOST_IMAGE else set()
+    for why in unsupported_options(spec) if spec.image == HOST_IMAGE else ():
         if why not in known:
             raise InvalidArgument(why)
 

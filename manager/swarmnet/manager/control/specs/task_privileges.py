@@ -14,7 +14,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.privileges import (
     DEFAULT_CAPABILITIES,
     LIMITS,
-    MORE_CAPABILITIES,
+    OPTIONAL_CAPABILITIES,
     capability_name,
     is_namespaced,
 )
@@ -27,10 +27,10 @@ def check_privileges(spec: types.ServiceSpec) -> None:
     _name_capabilities(spec.cap_add)
     _name_capabilities(spec.cap_drop)
     for name in spec.cap_add:
-        if name not in DEFAULT_CAPABILITIES | MORE_CAPABILITIES:
+        if name not in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES:
             raise InvalidArgument(
                 f"capability {name} is not for tasks: with it one could undo its network or get at its host",
-                hint=f"Tasks may have in addition: {', '.join(sorted(MORE_CAPABILITIES))}.",
+                hint=f"Tasks may have in addition: {', '.join(sorted(OPTIONAL_CAPABILITIES))}.",
             )
     for ulimit in spec.ulimits:
         _check_ulimit(ulimit)

@@ -16,7 +16,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.ids import check_name
 from swarmnet.core.orchestrator.generic_resources import parse_wanted
-from swarmnet.core.orchestrator.log_options import FILES, rotation
+from swarmnet.core.orchestrator.log_options import FILE_DRIVERS, rotation
 from swarmnet.core.orchestrator.mounts import check_options
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.signals import signal_of
@@ -100,7 +100,7 @@ def _check_output(spec: types.ServiceSpec) -> None:
     """Checks the log driver, and what is killed first."""
     if not -1000 <= spec.oom_score_adj <= 1000:
         raise InvalidArgument(f"oom-score-adj {spec.oom_score_adj}", hint="Use a number from -1000 to 1000.")
-    if spec.log_driver.name in FILES:
+    if spec.log_driver.name in FILE_DRIVERS:
         rotation(spec.log_driver)
 
 

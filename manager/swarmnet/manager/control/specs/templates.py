@@ -14,14 +14,14 @@ from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.templates import (
     GOLANG,
     OPENING,
-    Subject,
+    TemplateContext,
     as_text,
     count_placeholders,
-    fill_spec,
-    of_files,
-    pieces,
-    sample_of,
-    too_long,
+    expand_pieces,
+    expand_spec,
+    file_context,
+    sample_context,
+    too_long_error,
 )
 from swarmnet.core.store.state import Transaction
 
@@ -47,8 +47,8 @@ def check_template(driver: str, data: bytes) -> None:
                 "the template is in UTF-16, where no placeholder is found", hint="Save it as UTF-8."
             )
         nothing = types.ServiceSpec()
-        facts = replace(sample_of(nothing), labels=_EveryLabel())
-        _measure([as_text(data)], of_files(facts, nothing, lambda kind, path: b""), "it")
+        facts = replace(sample_context(nothing), labels=_EveryLabel())
+        _measure([as_text(data)], file_context(facts, nothing, lambda kind, path: b""), "it")
 
 
 def sample(spec: types.ServiceSpec) -> types.ServiceSpec:
@@ -62,7 +62,7 @@ def sample(spec: types.ServiceSpec) -> types.ServiceSpec:
         )
     filled = types.ServiceSpec()
     filled.CopyFrom(spec)
-    fill_spec(filled, sample_of(spec))
+    expand_spec(filled, sample_context(spec))
     return filled
 
 
@@ -73,27 +73,27 @@ def check_templates(
     what had no meaning then needs none."""
     old = set[str]()
     if before is not None:
-        then = sample_of(before)
+        then = sample_context(before)
         old = {entry for entry in before.env if OPENING in entry and not _has_meaning(entry, then)}
-    subject = sample_of(spec)
+    subject = sample_context(spec)
     _measure((entry for entry in spec.env if entry not in old), subject, "the environment")
     filled = sample(spec)
-    inside = of_files(subject, filled, partial(contents.at, transaction, spec))
+    inside = file_context(subject, filled, partial(contents.read_at_path, transaction, spec))
     for _, each in contents.templates(transaction, spec):
-        _measure([as_text(contents.held(transaction, each))], inside, each.name)
+        _measure([as_text(contents.read_data(transaction, each))], inside, each.name)
 
 
-def _has_meaning(text: str, subject: Subject) -> bool:
+def _has_meaning(text: str, subject: TemplateContext) -> bool:
     try:
-        return all(piece is not None for piece in pieces(text, subject))
+        return all(piece is not None for piece in expand_pieces(text, subject))
     except InvalidArgument:
         return False
 
 
-def _measure(texts: Iterable[str], subject: Subject, what: str) -> None:
+def _measure(texts: Iterable[str], subject: TemplateContext, what: str) -> None:
     left = MAX_FILLED_BYTES
     for text in texts:
-        for piece in pieces(text, subject) if OPENING in text else ():
+        for piece in expand_pieces(text, subject) if OPENING in text else ():
             left -= len(piece)
             if left < 0:
-                raise too_long(what)
+                raise too_long_error(what)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import raft_cluster
-from tests.unit.engine_stand_in import StandIn
+from tests.unit.fake_engine import FakeEngine
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecSpec
@@ -17,19 +17,19 @@ from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.docker import containers, engine_attachments, holder
 from swarmnet.worker.orchestrator.docker.client import Engine
 from swarmnet.worker.orchestrator.docker.containers import TASK_LABEL, EngineContainers
-from swarmnet.worker.orchestrator.docker.creation import Maker
-from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.docker.creation import ContainerFactory
+from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 
 
 @pytest.fixture
-async def engine(tmp_path: Path) -> StandIn:
-    return StandIn(tmp_path / "docker.sock")
+async def engine(tmp_path: Path) -> FakeEngine:
+    return FakeEngine(tmp_path / "docker.sock")
 
 
 @pytest.mark.parametrize("versions", [(44, 52), (1, 40)])
 async def test_api_version_is_renegotiated_after_engine_upgrade(
-    engine: StandIn, versions: tuple[int, int]
+    engine: FakeEngine, versions: tuple[int, int]
 ) -> None:
     client = Engine(engine.url)
     async with engine.serving():
@@ -40,10 +40,10 @@ async def test_api_version_is_renegotiated_after_engine_upgrade(
     await client.close()
 
 
-async def test_container_exit_during_engine_upgrade_is_detected(engine: StandIn, tmp_path: Path) -> None:
+async def test_container_exit_during_engine_upgrade_is_detected(engine: FakeEngine, tmp_path: Path) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
 
     async def until(state: types.TaskState.ValueType) -> None:
         async with asyncio.timeout(TIMEOUT_S):
@@ -62,12 +62,12 @@ async def test_container_exit_during_engine_upgrade_is_detected(engine: StandIn,
 
 
 async def test_task_fails_if_engine_cannot_read_its_state(
-    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(containers, "_ENGINE_POLL_S", 0.001)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         engine.unreadable = True
         await client.adopt()
@@ -81,9 +81,9 @@ async def test_task_fails_if_engine_cannot_read_its_state(
 
 
 @pytest.mark.slow
-async def test_task_started_during_engine_downtime_waits(engine: StandIn, tmp_path: Path) -> None:
+async def test_task_started_during_engine_downtime_waits(engine: FakeEngine, tmp_path: Path) -> None:
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
 
     async def until(state: types.TaskState.ValueType, message: str) -> None:
         while (client.statuses()["t"].state, client.statuses()["t"].message) != (state, message):
@@ -101,13 +101,13 @@ async def test_task_started_during_engine_downtime_waits(engine: StandIn, tmp_pa
 
 
 async def test_task_status_reports_waiting_for_engine(
-    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_waits, "LONG_S", 0.01)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
     health = engine.container["State"]["Health"] = {"Status": "starting"}
     changed = asyncio.Event()
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), changed.set)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), changed.set)
 
     async def until(task_id: str, message: str) -> None:
         async with asyncio.timeout(TIMEOUT_S):
@@ -132,11 +132,11 @@ async def test_task_status_reports_waiting_for_engine(
 
 @pytest.mark.slow
 async def test_exec_times_out_if_engine_hangs(
-    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(containers, "EXECUTION_TIMEOUT_S", 0.1)
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
     async with engine.serving():
         await client.adopt()
         async with asyncio.timeout(TIMEOUT_S):
@@ -147,19 +147,19 @@ async def test_exec_times_out_if_engine_hangs(
 
 @pytest.mark.slow
 async def test_hanging_engine_does_not_block_usage_and_volume_queries(
-    engine: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine.containers = [{"Id": "c", "Names": ["/c"], "Labels": {TASK_LABEL: "t"}, "State": "running"}]
-    client = EngineContainers(Engine(engine.url), tmp_path, Files(tmp_path / "files"), lambda: None)
+    client = EngineContainers(Engine(engine.url), tmp_path, SecretFiles(tmp_path / "files"), lambda: None)
     async with engine.serving(), asyncio.timeout(TIMEOUT_S):
         await client.adopt()
         monkeypatch.setattr(containers, "_TIMEOUT_S", 0.1)
         engine.hangs = True
-        assert (await client.first_process("t"), await client.volumes()) == (0, [])
+        assert (await client.init_pid("t"), await client.volumes()) == (0, [])
     await client.close()
 
 
-async def test_waiting_for_many_containers_does_not_exhaust_connections(engine: StandIn) -> None:
+async def test_waiting_for_many_containers_does_not_exhaust_connections(engine: FakeEngine) -> None:
     client = Engine(engine.url)
     async with engine.serving():
         waits = [asyncio.create_task(client.containers.container(f"{n}").wait()) for n in range(150)]
@@ -172,9 +172,9 @@ async def test_waiting_for_many_containers_does_not_exhaust_connections(engine: 
     await client.close()
 
 
-async def test_tasks_of_one_image_pull_it_once(engine: StandIn, tmp_path: Path) -> None:
+async def test_tasks_of_one_image_pull_it_once(engine: FakeEngine, tmp_path: Path) -> None:
     client = Engine(engine.url)
-    factory = Maker(client, Files(tmp_path / "files"))
+    factory = ContainerFactory(client, SecretFiles(tmp_path / "files"))
     spec = TaskSpec("t", "web.1", "web.1", "web", "nginx", (), (), 1, tmp_path)
     async with engine.serving():
         await asyncio.gather(*(factory.provide(spec) for _ in range(10)))
@@ -183,14 +183,14 @@ async def test_tasks_of_one_image_pull_it_once(engine: StandIn, tmp_path: Path) 
 
 
 async def test_attachment_is_released_even_if_engine_never_answers_wait(
-    engine: StandIn, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine_attachments, "_WAIT_S", 0.05)
     monkeypatch.setattr(engine_attachments, "_POLL_S", 0.01)
     engine.containers = [{"Id": "c"}]
     client = Engine(engine.url)
     async with engine.serving():
-        left = asyncio.create_task(engine_attachments.until_left(client, "t"))
+        left = asyncio.create_task(engine_attachments.wait_until_removed(client, "t"))
         async with asyncio.timeout(TIMEOUT_S):
             while not engine.waiting:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientError
 from tests.timeouts import TIMEOUT_S
-from tests.unit.engine_stand_in import StandIn, frame
+from tests.unit.fake_engine import FakeEngine, frame
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -24,8 +24,8 @@ MAX_BYTES = 64 * 1024
 
 
 @pytest.fixture
-async def engine(tmp_path: Path) -> AsyncIterator[StandIn]:
-    engine = StandIn(tmp_path / "docker.sock")
+async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
+    engine = FakeEngine(tmp_path / "docker.sock")
     async with engine.serving():
         yield engine
 
@@ -55,7 +55,7 @@ class Reader:
 
 
 @pytest.fixture
-async def client(engine: StandIn) -> AsyncIterator[Logs]:
+async def client(engine: FakeEngine) -> AsyncIterator[Logs]:
     client = Engine(engine.url)
     reading = Logs(client)
     yield reading
@@ -75,7 +75,7 @@ async def client(engine: StandIn) -> AsyncIterator[Logs]:
         b"x" * 16000,
     ],
 )
-async def test_line_content_is_preserved(engine: StandIn, client: Logs, text: bytes) -> None:
+async def test_line_content_is_preserved(engine: FakeEngine, client: Logs, text: bytes) -> None:
     engine.write(START, text + b"\n")
     engine.write(START + 1, b"next\n", error=True)
     lines = await Reader(client).all()
@@ -86,7 +86,7 @@ async def test_line_content_is_preserved(engine: StandIn, client: Logs, text: by
     assert [each.at.ToNanoseconds() for each in lines] == [START, START + 1]
 
 
-async def test_long_line_is_returned_in_continued_parts(engine: StandIn, client: Logs) -> None:
+async def test_long_line_is_returned_in_continued_parts(engine: FakeEngine, client: Logs) -> None:
     for _ in range(2):
         engine.write(START, b"x" * 16384)
     engine.write(START, b"end\n")
@@ -94,7 +94,7 @@ async def test_long_line_is_returned_in_continued_parts(engine: StandIn, client:
     assert [(len(each.data), each.continued) for each in lines] == [(16384, True), (16384, True), (3, False)]
 
 
-async def test_long_line_is_not_split_across_replies(engine: StandIn, client: Logs) -> None:
+async def test_long_line_is_not_split_across_replies(engine: FakeEngine, client: Logs) -> None:
     engine.write(START, b"short\n")
     for _ in range(3):
         engine.write(START + 1, b"x" * 16384)
@@ -113,7 +113,7 @@ def test_terminal_log_is_parsed_without_frames() -> None:
     assert ([each.data for each in lines], rest) == ([b"th"], b"")
 
 
-async def test_endless_log_is_read_only_as_far_as_requested(engine: StandIn, client: Logs) -> None:
+async def test_endless_log_is_read_only_as_far_as_requested(engine: FakeEngine, client: Logs) -> None:
     engine.endless = ((START + n, frame(START + n, b"x" * 100 + b"\n")) for n in count())
     reader, got = Reader(client), 0
     for _ in range(20):
@@ -131,7 +131,7 @@ async def test_endless_log_is_read_only_as_far_as_requested(engine: StandIn, cli
 
 
 async def test_parsing_runs_off_the_event_loop(
-    engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, client: Logs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     threads, read = set(), frames.read_lines
 
@@ -146,7 +146,7 @@ async def test_parsing_runs_off_the_event_loop(
     assert threading.get_ident() not in threads
 
 
-async def test_following_reader_scans_the_history_once(engine: StandIn, client: Logs) -> None:
+async def test_following_reader_scans_the_history_once(engine: FakeEngine, client: Logs) -> None:
     for number in range(100):
         engine.write(START + number, b"%d\n" % number)
     readers = Reader(client), Reader(client)
@@ -164,7 +164,7 @@ async def test_following_reader_scans_the_history_once(engine: StandIn, client: 
     assert engine.histories == 2
 
 
-async def test_tail_returns_the_last_lines(engine: StandIn, client: Logs) -> None:
+async def test_tail_returns_the_last_lines(engine: FakeEngine, client: Logs) -> None:
     for number in range(100):
         engine.write(START + number, b"%d\n" % number, error=number % 2 == 0)
     reader = Reader(client, tail=3)
@@ -174,7 +174,7 @@ async def test_tail_returns_the_last_lines(engine: StandIn, client: Logs) -> Non
 
 
 async def test_idle_response_is_closed(
-    engine: StandIn, client: Logs, monkeypatch: pytest.MonkeyPatch
+    engine: FakeEngine, client: Logs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs, "_IDLE_S", 0.01)
     engine.endless = ((START + n, frame(START + n, b"x\n")) for n in count())
@@ -187,7 +187,7 @@ async def test_idle_response_is_closed(
     assert (await reader.ask())[0].at.ToNanoseconds() == first[-1].at.ToNanoseconds() + 1
 
 
-async def test_concurrent_history_reads_are_limited(engine: StandIn, client: Logs) -> None:
+async def test_concurrent_history_reads_are_limited(engine: FakeEngine, client: Logs) -> None:
     engine.write(START, b"x\n")
     others = [Reader(client, task=f"{number}") for number in range(logs._MAX_HISTORIES)]
     for other in others:
@@ -198,7 +198,7 @@ async def test_concurrent_history_reads_are_limited(engine: StandIn, client: Log
     assert [len(await each.all()) for each in (*others, reader)] == [1] * (len(others) + 1)
 
 
-async def test_malformed_log_is_rejected(engine: StandIn, client: Logs) -> None:
+async def test_malformed_log_is_rejected(engine: FakeEngine, client: Logs) -> None:
     engine.endless = ((START, b"\x01\x00\x00\x00\xff\xff\xff\xff" + b"x" * MAX_BYTES) for _ in count())
     reader = Reader(client)
     with pytest.raises(ClientError, match="malformed log data"):

@@ -11,11 +11,11 @@ import pytest
 from aiohttp import ClientSession, UnixConnector
 from structlog.testing import capture_logs
 from tests.timeouts import TIMEOUT_S
-from tests.unit.engine_stand_in import StandIn
+from tests.unit.fake_engine import FakeEngine
 
 from swarmnet.worker.orchestrator.docker import networks
 from swarmnet.worker.orchestrator.docker.client import Engine
-from swarmnet.worker.orchestrator.docker.networks import Networks
+from swarmnet.worker.orchestrator.docker.networks import NetworkDriver
 
 
 async def test_driver_keeps_retrying_if_socket_cannot_be_created(
@@ -24,9 +24,9 @@ async def test_driver_keeps_retrying_if_socket_cannot_be_created(
     (tmp_path / "file").touch()
     monkeypatch.setattr(networks, "PLUGINS", tmp_path / "file/plugins")
     monkeypatch.setattr(networks, "_RETRY_S", 0.01)
-    engine = StandIn(tmp_path / "docker.sock")
+    engine = FakeEngine(tmp_path / "docker.sock")
     client = Engine(engine.url)
-    plugin = Networks(client)
+    plugin = NetworkDriver(client)
     async with engine.serving():
         with capture_logs() as logs:
             running = asyncio.create_task(plugin.run())
@@ -60,7 +60,7 @@ async def test_refusal_names_a_network_that_is_still_being_created(
 ) -> None:
     monkeypatch.setattr(networks, "PLUGINS", tmp_path)
     engine: Any = SlowEngine()
-    plugin = Networks(engine, "swarm")
+    plugin = NetworkDriver(engine, "swarm")
     plugin.show(frozenset({"front"}))
     running = asyncio.create_task(plugin.run())
     async with asyncio.timeout(TIMEOUT_S):

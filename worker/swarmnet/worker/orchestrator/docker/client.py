@@ -65,15 +65,15 @@ def untyped(part: object) -> Any:
 
 
 @contextmanager
-def refusals() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Convert engine errors and connection errors to FailedPrecondition."""
     try:
         yield
     except (DockerError, ClientError) as error:
-        raise FailedPrecondition(explained(error)) from None
+        raise FailedPrecondition(describe_error(error)) from None
 
 
-def explained(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return a message for operators that describes an error of the engine or the worker."""
     if isinstance(error, SwarmnetError):
         return error.message

@@ -32,13 +32,19 @@ from swarmnet.core.limits import EXECUTION_TIMEOUT_S
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
 from swarmnet.worker.orchestrator.docker import engine_attachments, exec_container
-from swarmnet.worker.orchestrator.docker.client import NOT_FOUND, Engine, delete, explained, refusals
-from swarmnet.worker.orchestrator.docker.creation import HOLDER_LABEL, Maker
+from swarmnet.worker.orchestrator.docker.client import (
+    NOT_FOUND,
+    Engine,
+    delete,
+    describe_error,
+    translate_errors,
+)
+from swarmnet.worker.orchestrator.docker.creation import HOLDER_LABEL, ContainerFactory
 from swarmnet.worker.orchestrator.docker.exec_container import ExecContainer
-from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.docker.logs import Limits, Logs
 from swarmnet.worker.orchestrator.docker.volumes import EngineVolumes
-from swarmnet.worker.orchestrator.process.exec_process import too_long
+from swarmnet.worker.orchestrator.process.exec_process import timeout_error
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
 from swarmnet.worker.threads import Threads
 
@@ -92,7 +98,7 @@ class EngineContainers:
     `owner` is the state directory that identifies this worker in container labels.
     """
 
-    def __init__(self, engine: Engine, owner: Path, files: Files, changed: Callable[[], None]) -> None:
+    def __init__(self, engine: Engine, owner: Path, files: SecretFiles, changed: Callable[[], None]) -> None:
         self._engine = engine
         self._files = files
         self._owner = str(owner)
@@ -101,7 +107,7 @@ class EngineContainers:
         self._jobs = Jobs()
         self._adopted = asyncio.Event()
         self._logs = Logs(engine)
-        self._factory = Maker(engine, files)
+        self._factory = ContainerFactory(engine, files)
         self._volumes = EngineVolumes(engine, f"{_WORKER_LABEL}={owner}", _OWN_LABELS)
         self._threads = Threads()
 
@@ -205,7 +211,7 @@ class EngineContainers:
             ended = run.ended.is_set()
             return await self._logs.read(run.container.id, position, since_ns, ended=ended, limits=limits), ""
         except Exception as error:
-            return dispatcher.LogAnswer(next=[position]), explained(error)
+            return dispatcher.LogAnswer(next=[position]), describe_error(error)
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
         """Run a command in the task's container to completion, and return its exit status and output.
@@ -215,10 +221,10 @@ class EngineContainers:
         """
         try:
             async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-                with refusals():
+                with translate_errors():
                     return await exec_container.run_to_completion(self._runs[task_id].container, command)
         except TimeoutError:
-            raise too_long() from None
+            raise timeout_error() from None
 
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> ExecContainer:
         """Start an interactive command in the task's container.
@@ -227,7 +233,7 @@ class EngineContainers:
         """
         try:
             async with asyncio.timeout(EXECUTION_TIMEOUT_S):
-                with refusals():
+                with translate_errors():
                     return await exec_container.start(self._runs[task_id].container, spec)
         except TimeoutError:
             raise DeadlineExceeded(
@@ -235,7 +241,7 @@ class EngineContainers:
                 hint="Check the container engine on the task's node.",
             ) from None
 
-    async def first_process(self, task_id: str) -> int:
+    async def init_pid(self, task_id: str) -> int:
         """Return the host pid of the container's init, or 0 if there is none or the engine is unreachable."""
         with suppress(DockerError, ClientError, TimeoutError):
             async with asyncio.timeout(_TIMEOUT_S):
@@ -243,7 +249,7 @@ class EngineContainers:
         return 0
 
     async def until_left(self, task_id: str) -> None:
-        await engine_attachments.until_left(self._engine, task_id)
+        await engine_attachments.wait_until_removed(self._engine, task_id)
 
     async def volumes(self) -> list[Volume]:
         return await self._volumes.all()
@@ -321,7 +327,7 @@ class EngineContainers:
             except (DockerError, ClientError, SwarmnetError, OSError) as error:
                 if await self._is_reachable():
                     await self._remove(run)
-                    self._finish(run, types.TASK_STATE_REJECTED, explained(error))
+                    self._finish(run, types.TASK_STATE_REJECTED, describe_error(error))
                     return
                 self._set_status(run, types.TASK_STATE_PREPARING, _WAITING)
                 while not await self._is_reachable():  # noqa: ASYNC110
@@ -396,7 +402,7 @@ class EngineContainers:
                 errors = errors + 1 if await self._is_reachable() else 0
                 if errors == _MAX_STATE_ERRORS:
                     await self._remove(run)
-                    reason = f"its state cannot be read: {explained(error)}"
+                    reason = f"its state cannot be read: {describe_error(error)}"
                     self._finish(run, types.TASK_STATE_FAILED, reason)
                     return
                 await asyncio.sleep(_ENGINE_POLL_S)
@@ -462,7 +468,7 @@ class EngineContainers:
             if not run.ended.is_set():
                 self._set_status(run, run.status.state, text)
 
-        return long_waits.named(what, set_message)
+        return long_waits.report_if_slow(what, set_message)
 
     def _set_status(
         self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0

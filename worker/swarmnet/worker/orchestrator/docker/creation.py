@@ -16,10 +16,10 @@ from aiodocker.containers import DockerContainer
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.docker import holder, requests
 from swarmnet.worker.orchestrator.docker.client import NOT_FOUND, Engine
-from swarmnet.worker.orchestrator.docker.files import Files
+from swarmnet.worker.orchestrator.docker.files import SecretFiles
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
-from swarmnet.worker.orchestrator.sharing import Shared
+from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
 
 HOLDER_LABEL: Final = "swarmnet.holder"
@@ -35,17 +35,17 @@ _USER_NAMESPACE_OPTIONS: Final = {
 """The engine's security options that put containers in user namespaces, with a description of each."""
 
 
-class Maker:
-    def __init__(self, engine: Engine, files: Files) -> None:
+class ContainerFactory:
+    def __init__(self, engine: Engine, files: SecretFiles) -> None:
         self._engine, self._files = engine, files
-        self._images: Shared[tuple[str, str]] = Shared()
+        self._images: SingleFlight[tuple[str, str]] = SingleFlight()
         self._threads = Threads()
 
     async def provide(self, spec: TaskSpec) -> None:
         """Pull the task's image and load the holder image if the engine lacks them. Concurrent tasks share
         one pull.
         """
-        for name, auth in ((holder.IMAGE, ""), (spec.image, spec.asked.registry_auth)):
+        for name, auth in ((holder.IMAGE, ""), (spec.image, spec.service_spec.registry_auth)):
             try:
                 await self._engine.images.inspect(name)
             except DockerError as error:

@@ -22,7 +22,7 @@ _WAIT_S: Final = 10.0
 """The timeout of one wait request. The engine never answers a request made while it removes the container."""
 
 
-async def until_left(engine: Docker, task_id: str) -> None:
+async def wait_until_removed(engine: Docker, task_id: str) -> None:
     """Wait until the container that uses an attachment is removed, or until none has appeared in time.
 
     A stopped container keeps its attachment, because it can be restarted. The timeout starts again while the

@@ -16,7 +16,7 @@ _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
 _MODE: Final = 0o444
 
 
-class Files:
+class SecretFiles:
     """The tmpfs at `folder`, with one directory of secrets and configs per task. All methods block."""
 
     def __init__(self, folder: Path) -> None:
@@ -28,7 +28,7 @@ class Files:
 
         Raise OSError if memory runs out.
         """
-        files = (*spec.asked.secrets, *spec.asked.configs)
+        files = (*spec.service_spec.secrets, *spec.service_spec.configs)
         if not files:
             return []
         self._mount()

@@ -37,7 +37,7 @@ _RESPONSES: Final[Mapping[str, Mapping[str, Any]]] = {
 """The responses to supported driver calls. All other calls concern a container and are refused."""
 
 
-class Networks:
+class NetworkDriver:
     """The network driver plugin. While `run` is active, the engine lists this node's swarm networks."""
 
     def __init__(self, engine: Docker, driver: str = DRIVER) -> None:

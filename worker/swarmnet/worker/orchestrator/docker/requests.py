@@ -27,7 +27,7 @@ _NO_RESTART: Final = {"Name": "no"}
 
 def for_pull(spec: TaskSpec) -> dict[str, Any]:
     """Return the arguments for aiodocker's `pull`, including the service's registry credentials."""
-    if (credentials := spec.blobs.get(spec.asked.registry_auth)) is None:
+    if (credentials := spec.blobs.get(spec.service_spec.registry_auth)) is None:
         return {"from_image": spec.image}
     auth = types.RegistryAuth.FromString(credentials)
     token, by_name = auth.identity_token, {"username": auth.username, "password": auth.password}
@@ -51,8 +51,8 @@ def for_holder(spec: TaskSpec, labels: Mapping[str, str]) -> dict[str, Any]:
         "HostConfig": {
             "NetworkMode": "none",
             "Dns": [RESOLVER_ADDRESS],
-            "DnsSearch": list(spec.asked.dns.search),
-            "DnsOptions": list(spec.asked.dns.options) or ["ndots:0"],
+            "DnsSearch": list(spec.service_spec.dns.search),
+            "DnsOptions": list(spec.service_spec.dns.options) or ["ndots:0"],
             "CapDrop": ["ALL"],
             "CapAdd": ["SYS_ADMIN"],
             "Binds": [f"{spec.namespace}:{holder.NAMESPACE}:ro"],
@@ -75,38 +75,46 @@ def for_task(
     expose a directory in `hidden`. The engine's default capabilities exclude NET_ADMIN, so a task cannot
     reconfigure its network.
     """
-    asked = spec.asked
+    service_spec = spec.service_spec
     bound = [_bind(str(source), target, read_only=True) for source, target in files]
     return {
         "Image": spec.image,
-        "Entrypoint": list(asked.entrypoint) or None,
+        "Entrypoint": list(service_spec.entrypoint) or None,
         "Cmd": list(spec.command) or None,
         "Env": [*spec.own_variables, *spec.variables],
-        "User": asked.user,
-        "WorkingDir": asked.workdir,
-        "Labels": {**dict(each.split("=", 1) for each in asked.container_labels), **labels},
-        "Tty": asked.tty,
-        "OpenStdin": asked.open_stdin,
-        "StopSignal": asked.stop_signal or None,
+        "User": service_spec.user,
+        "WorkingDir": service_spec.workdir,
+        "Labels": {**dict(each.split("=", 1) for each in service_spec.container_labels), **labels},
+        "Tty": service_spec.tty,
+        "OpenStdin": service_spec.open_stdin,
+        "StopSignal": service_spec.stop_signal or None,
         "StopTimeout": math.ceil(spec.grace_s),
-        "Healthcheck": _health(asked.health),
+        "Healthcheck": _health(service_spec.health),
         "HostConfig": {
             "NetworkMode": f"container:{holder_name}",
-            "Mounts": [*chain.from_iterable(_mount(each, labels, hidden) for each in asked.mounts), *bound],
-            "NanoCpus": asked.limits.nano_cpus,
-            "Memory": asked.limits.memory_bytes,
-            **_swap(asked.limits),
-            "OomScoreAdj": asked.oom_score_adj,
-            "LogConfig": {"Type": asked.log_driver.name, "Config": dict(asked.log_driver.options)},
-            "PidsLimit": asked.limits.pids or None,
-            "CapAdd": list(asked.cap_add),
-            "CapDrop": list(asked.cap_drop),
-            "SecurityOpt": [] if MAY_GAIN in asked.cap_add else ["no-new-privileges"],
-            "ReadonlyRootfs": asked.read_only,
-            "GroupAdd": list(asked.groups),
-            "Ulimits": [{"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in asked.ulimits],
-            "Sysctls": dict(each.split("=", 1) for each in asked.sysctls),
-            "Init": asked.init or None,
+            "Mounts": [
+                *chain.from_iterable(_mount(each, labels, hidden) for each in service_spec.mounts),
+                *bound,
+            ],
+            "NanoCpus": service_spec.limits.nano_cpus,
+            "Memory": service_spec.limits.memory_bytes,
+            **_swap(service_spec.limits),
+            "OomScoreAdj": service_spec.oom_score_adj,
+            "LogConfig": {
+                "Type": service_spec.log_driver.name,
+                "Config": dict(service_spec.log_driver.options),
+            },
+            "PidsLimit": service_spec.limits.pids or None,
+            "CapAdd": list(service_spec.cap_add),
+            "CapDrop": list(service_spec.cap_drop),
+            "SecurityOpt": [] if MAY_GAIN in service_spec.cap_add else ["no-new-privileges"],
+            "ReadonlyRootfs": service_spec.read_only,
+            "GroupAdd": list(service_spec.groups),
+            "Ulimits": [
+                {"Name": each.name, "Soft": each.soft, "Hard": each.hard} for each in service_spec.ulimits
+            ],
+            "Sysctls": dict(each.split("=", 1) for each in service_spec.sysctls),
+            "Init": service_spec.init or None,
             "RestartPolicy": _NO_RESTART,
         },
     }
@@ -131,7 +139,7 @@ def _mount(mount: types.Mount, labels: Mapping[str, str], hidden: Sequence[Path]
         yield _tmpfs(mount.target, mount.tmpfs_size_bytes, mount.tmpfs_mode or 0o1777, mount.read_only)
     elif mount.type == types.MOUNT_TYPE_BIND:
         source = Path(mount.source).resolve()
-        covered = private.shown(source, mount.source, hidden)
+        covered = private.hidden_below(source, mount.source, hidden)
         if covered and mount.bind_propagation in _SHARED_PROPAGATIONS:
             raise FailedPrecondition(
                 f"cannot mount {mount.source} with bind-propagation={mount.bind_propagation}: it contains "
@@ -163,7 +171,7 @@ def _check_volume(mount: types.Mount, hidden: Sequence[Path]) -> None:
     volume = file_system(mount)
     if volume is None or volume.kind != "bind":
         return
-    if private.shown(Path(volume.device).resolve(), volume.device, hidden):
+    if private.hidden_below(Path(volume.device).resolve(), volume.device, hidden):
         raise FailedPrecondition(
             f"cannot use {volume.device} as a volume: it contains swarmnet's own directories",
             hint="Use a subdirectory, or --mount type=bind.",

@@ -12,7 +12,7 @@ from aiodocker.volumes import DockerVolume
 from aiohttp import ClientError
 
 from swarmnet.api.v1.volumes_pb2 import Volume
-from swarmnet.worker.orchestrator.docker.client import Engine, refusals, untyped
+from swarmnet.worker.orchestrator.docker.client import Engine, translate_errors, untyped
 
 _TIMEOUT_S: Final = 5.0
 
@@ -40,7 +40,7 @@ class EngineVolumes:
         """Remove a volume and report whether it existed. Raise FailedPrecondition if the engine refuses."""
         if not any(each["Name"] == name for each in await self._list()):
             return False
-        with refusals():
+        with translate_errors():
             await untyped(DockerVolume)(self._engine, name).delete(force="false")
         return True
 

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from swarmnet.api.v1.images_pb2 import Image, ImagesQuestion, NodeImages
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.worker.orchestrator.images.images import ImageStore, Stored
-from swarmnet.worker.orchestrator.images.loading import Loads, remove_left_over
+from swarmnet.worker.orchestrator.images.images import ImageStore, StoredImage
+from swarmnet.worker.orchestrator.images.loading import Uploads, remove_abandoned
 from swarmnet.worker.threads import Threads
 
 
@@ -22,7 +22,7 @@ class ImageService:
     def __init__(self, store: ImageStore, changed: Callable[[], Awaitable[None]]) -> None:
         self._store, self._changed = store, changed
         self._threads = Threads()
-        self._loads = Loads(store.folder, store.put, self._threads, changed)
+        self._loads = Uploads(store.folder, store.put, self._threads, changed)
 
     async def manage(self, question: ImagesQuestion) -> NodeImages:
         """Handle a request to list, remove or load images.
@@ -45,7 +45,7 @@ class ImageService:
 
     async def sweep(self) -> None:
         """Delete the files of abandoned loads and of removed images that no task uses."""
-        await self._threads.run(remove_left_over, self._store.folder)
+        await self._threads.run(remove_abandoned, self._store.folder)
         await self._store.sweep()
 
     async def close(self) -> None:
@@ -53,7 +53,7 @@ class ImageService:
         await self._loads.close()
 
 
-def _to_proto(image: Stored) -> Image:
+def _to_proto(image: StoredImage) -> Image:
     return Image(
         name=image.name, id=image.id, size_bytes=image.size_bytes, loaded_at=stamp(image.loaded_at_s)
     )

@@ -53,7 +53,7 @@ NOBODY: Final = User(65534, 65534)
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredImage:
     """An entry of the image store. `id` is the digest of its configuration, or empty for plain files."""
 
     name: str
@@ -126,7 +126,7 @@ class ImageStore:
                 f"image {name} cannot be used: {error}", hint="Load it again with `swarmnet image load`."
             ) from error
 
-    def stored(self) -> list[Stored]:
+    def stored(self) -> list[StoredImage]:
         """List the images in the store, without `host`. This blocks."""
         found = []
         for folder in sorted(set(self._folders().values())):
@@ -215,17 +215,17 @@ def _in_use(name: str) -> InUse:
     return InUse(f"image {name} is in use", hint="Remove its services first, or drain this node.")
 
 
-def _stored(folder: Path) -> Stored:
+def _stored(folder: Path) -> StoredImage:
     """Describe the image in a store directory. The id of a corrupt image is empty."""
     name, at = image_names.name_of(folder.name), folder.stat().st_mtime
     if _is_plain(folder):
         sizes = (each.lstat().st_size for each in (folder / "rootfs").rglob("*") if not each.is_dir())
-        return Stored(name, "", sum(sizes), at)
+        return StoredImage(name, "", sum(sizes), at)
     size = sum(each.stat().st_size for each in (folder / "blobs/sha256").glob("*"))
     digest = ""
     with suppress(OSError, ValueError, KeyError, TypeError):
         digest = oci.config_digest(folder)
-    return Stored(name, digest, size, at)
+    return StoredImage(name, digest, size, at)
 
 
 def arguments_of(
@@ -311,7 +311,7 @@ def _health(check: Mapping[str, Any]) -> types.HealthCheck:
 def groups_of(image: Image, names: Iterable[str]) -> list[int]:
     """Resolve group names or numbers in the image. Raise InvalidArgument if a name is unknown."""
     try:
-        path = oci.inside(image.root, "etc/group")
+        path = oci.resolve_in_root(image.root, "etc/group")
         return [_number(_find(path, each), each) for each in names]
     except ValueError as error:
         raise InvalidArgument(
@@ -325,7 +325,7 @@ def _user(root: Path, text: str) -> User:
     Without an explicit group, the user gets its primary and supplementary groups.
     """
     name, _, group = text.partition(":")
-    users, groups = oci.inside(root, "etc/passwd"), oci.inside(root, "etc/group")
+    users, groups = oci.resolve_in_root(root, "etc/passwd"), oci.resolve_in_root(root, "etc/group")
     user = _find(users, name or "0")
     uid, home = _number(user, name or "0"), (user[5:6] if user else [""])[0] or "/"
     if group:

@@ -27,8 +27,8 @@ from typing import IO, Any, BinaryIO, Final, NoReturn, cast
 from swarmnet.core.orchestrator import image_names
 from swarmnet.host.system.libc import syncfs
 from swarmnet.worker.orchestrator.images import compression, oci
-from swarmnet.worker.orchestrator.images.layers import Room
-from swarmnet.worker.orchestrator.images.unpacking import confine
+from swarmnet.worker.orchestrator.images.layers import DiskQuota
+from swarmnet.worker.orchestrator.images.unpacking import limit_process
 
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_FILES: Final = 10_000
@@ -49,7 +49,7 @@ class Archive:
         self.layout = layout
         self._blobs = layout / "blobs/sha256"
         self._blobs.mkdir(parents=True)
-        self._quota = Room(layout, what="the archive")
+        self._quota = DiskQuota(layout, what="the archive")
         self._digests: dict[str, str] = {}
         self._links: dict[str, str] = {}
 
@@ -198,7 +198,7 @@ def write_layout(archive: Archive, manifest: str, target: Path) -> None:
     (target / "index.json").write_text(json.dumps({"schemaVersion": 2, "manifests": [described]}))
 
 
-def take(stream: BinaryIO, attempt: Path, name: str, origin: str) -> dict[str, str]:
+def import_archive(stream: BinaryIO, attempt: Path, name: str, origin: str) -> dict[str, str]:
     """Import an archive into one layout per image under `attempt`. Return the subdirectories by image name.
 
     Raise ValueError or OSError if the archive is unusable.
@@ -239,10 +239,10 @@ def _choose_names(found: list[tuple[str, str]], name: str, origin: str) -> Itera
 
 
 def run() -> NoReturn:
-    confine()
+    limit_process()
     attempt, name, origin = sys.argv[1:]
     try:
-        folders = take(cast("BinaryIO", sys.stdin.buffer), Path(attempt), name, origin)
+        folders = import_archive(cast("BinaryIO", sys.stdin.buffer), Path(attempt), name, origin)
         descriptor = os.open(attempt, os.O_RDONLY | os.O_DIRECTORY)
         syncfs(descriptor)
     except MemoryError:

@@ -15,7 +15,7 @@ from typing import IO, BinaryIO, Final
 
 from swarmnet.host.system import disk
 from swarmnet.worker.orchestrator.images import compression
-from swarmnet.worker.orchestrator.images.oci import inside
+from swarmnet.worker.orchestrator.images.oci import resolve_in_root
 
 MAX_BYTES: Final = 64 << 30
 """The size limit of one unpacked image."""
@@ -38,7 +38,7 @@ def decompressed(blob: BinaryIO, media_type: str) -> IO[bytes]:
     raise ValueError(f"layers of type {media_type} are not supported")
 
 
-class Room:
+class DiskQuota:
     """The disk space that one image may use in `folder`. `what` names the image in error messages."""
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, what: str = "the unpacked image") -> None:
@@ -61,7 +61,7 @@ class Tree:
 
     def __init__(self, root: Path, max_bytes: int = MAX_BYTES) -> None:
         self._root = root
-        self._quota = Room(root, max_bytes)
+        self._quota = DiskQuota(root, max_bytes)
         self._made: set[str] = set()
         """The paths that the current layer has created, including their parent directories."""
         self._folder_times: dict[Path, float] = {}
@@ -79,12 +79,12 @@ class Tree:
         them.
         """
         for path, at in self._folder_times.items():
-            if inside(self._root, str(path.relative_to(self._root))) == path and path.is_dir():
+            if resolve_in_root(self._root, str(path.relative_to(self._root))) == path and path.is_dir():
                 os.utime(path, (at, at))
 
     def _apply(self, archive: tarfile.TarFile, entry: tarfile.TarInfo) -> None:
         name = PurePosixPath("/", entry.name).name
-        folder = inside(self._root, str(PurePosixPath(entry.name).parent))
+        folder = resolve_in_root(self._root, str(PurePosixPath(entry.name).parent))
         if name == _OPAQUE:
             self._whiteout_children(folder)
         elif name.startswith(_RESERVED):
@@ -131,7 +131,7 @@ class Tree:
             path.symlink_to(entry.linkname)
         elif entry.islnk():
             to = PurePosixPath("/", entry.linkname)
-            if (source_path := inside(self._root, str(to.parent)) / to.name) != path:
+            if (source_path := resolve_in_root(self._root, str(to.parent)) / to.name) != path:
                 _remove(path)
                 os.link(source_path, path, follow_symlinks=False)
             return

@@ -38,12 +38,12 @@ Put = Callable[[Path, str], None]
 """A callback that moves a complete OCI layout into the store under a name."""
 
 
-class Loads:
+class Uploads:
     """The image uploads of one worker. `done` is awaited after an upload has added images."""
 
     def __init__(self, store: Path, put: Put, threads: Threads, done: Callable[[], Awaitable[None]]) -> None:
         self._store, self._put, self._threads, self._done = store, put, threads, done
-        self._loads: dict[str, _Load] = {}
+        self._loads: dict[str, _Upload] = {}
 
     async def take(self, portion: ImagePortion) -> ImageLoad:
         """Accept one chunk of an upload and return the upload's progress, including any error."""
@@ -56,14 +56,14 @@ class Loads:
             await self._done()
         return progress
 
-    async def _begin(self, portion: ImagePortion) -> _Load:
+    async def _begin(self, portion: ImagePortion) -> _Upload:
         if portion.offset:
             raise FailedPrecondition("the load was interrupted: load it again")
         if sum(1 for each in self._loads.values() if not each.is_finished) >= _MAX_CONCURRENT:
             raise ResourceExhausted(
                 f"{_MAX_CONCURRENT} other images are being loaded", hint="Try again later."
             )
-        load = self._loads[portion.load_id] = _Load(self._store, self._put, self._threads)
+        load = self._loads[portion.load_id] = _Upload(self._store, self._put, self._threads)
         load.watcher = asyncio.create_task(self._watch(portion.load_id, load))
         try:
             await load.begin(portion.name, portion.origin)
@@ -72,7 +72,7 @@ class Loads:
             raise
         return load
 
-    async def _watch(self, load_id: str, load: _Load) -> None:
+    async def _watch(self, load_id: str, load: _Upload) -> None:
         left_s = _IDLE_S
         while left_s > 0:
             await asyncio.sleep(left_s)
@@ -91,7 +91,7 @@ class Loads:
             await self._forget(load_id)
 
 
-def remove_left_over(store: Path) -> None:
+def remove_abandoned(store: Path) -> None:
     """Delete the directories of uploads whose worker exited before finishing them. This blocks."""
     for folder in store.glob(f"{_PREFIX}*"):
         with suppress(FileNotFoundError):  # its worker has just removed it
@@ -99,7 +99,7 @@ def remove_left_over(store: Path) -> None:
                 shutil.rmtree(folder, ignore_errors=True)
 
 
-class _Load:
+class _Upload:
     def __init__(self, store: Path, put: Put, threads: Threads) -> None:
         self._store, self._put, self._threads = store, put, threads
         self._folder = store / f"{_PREFIX}{secrets.token_hex(8)}"

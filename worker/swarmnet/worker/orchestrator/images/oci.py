@@ -70,7 +70,7 @@ def open_blob(layout: Path, digest: str) -> BinaryIO:
     return file
 
 
-def inside(root: Path, name: str) -> Path:
+def resolve_in_root(root: Path, name: str) -> Path:
     """Resolve a path, following symbolic links as if `root` were /. Raise ValueError for a link loop."""
     here, links = root, 0
     todo = [*reversed(PurePosixPath("/", name).parts[1:])]

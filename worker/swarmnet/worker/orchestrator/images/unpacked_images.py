@@ -21,7 +21,7 @@ from swarmnet.host.system.files import sync_folder
 from swarmnet.worker.orchestrator.images.oci import Contents
 from swarmnet.worker.orchestrator.images.unpacking import ROOT
 from swarmnet.worker.orchestrator.process.programs import program
-from swarmnet.worker.orchestrator.sharing import Shared
+from swarmnet.worker.orchestrator.single_flight import SingleFlight
 from swarmnet.worker.threads import Threads
 
 _MAX_REASON_CHARS: Final = 1000
@@ -34,7 +34,7 @@ class UnpackedImages:
         self._held: dict[str, str] = {}
         """The key of the image that each task uses, by task id."""
         self._attempts: set[str] = set()
-        self._shared: Shared[str] = Shared()
+        self._shared: SingleFlight[str] = SingleFlight()
         self._sweep_lock = asyncio.Lock()
         """The lock that keeps `sweep` from removing an image while `provide` checks for it."""
 

@@ -56,7 +56,7 @@ def unpack(layout: Path, attempt: Path, target: Path, layers: Iterable[tuple[str
     sync_folder(target.parent)
 
 
-def confine() -> None:
+def limit_process() -> None:
     """Lower this process's priority, limit its memory, and make it die with the worker."""
     check(libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL), "prctl")
     os.nice(_NICE)
@@ -65,7 +65,7 @@ def confine() -> None:
 
 def run() -> NoReturn:
     os.umask(0o022)  # parent directories that a layer omits must be readable by all users
-    confine()
+    limit_process()
     layout, attempt, target, *words = sys.argv[1:]
     layers = list(zip(words[::2], words[1::2], strict=True))
     try:

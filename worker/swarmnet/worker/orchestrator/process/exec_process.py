@@ -19,7 +19,7 @@ from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, Termi
 from swarmnet.core.errors import DeadlineExceeded, FailedPrecondition
 from swarmnet.core.limits import EXECUTION_BYTES, EXECUTION_TIMEOUT_S
 from swarmnet.worker.orchestrator.images.images import user_in
-from swarmnet.worker.orchestrator.process.launch_fields import variables, words
+from swarmnet.worker.orchestrator.process.launch_fields import check_environment, check_strings
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.shims import readable
 from swarmnet.worker.orchestrator.process.taskdir import TaskDirectory
@@ -100,7 +100,7 @@ async def start(task: TaskDirectory, spec: ExecSpec) -> ExecProcess:
     Raise FailedPrecondition if the task is not running or the command cannot start, and InvalidArgument for
     an unknown user.
     """
-    init, request = first_process(task), shim.encode(_fields(task, spec))
+    init, request = init_pid_of(task), shim.encode(_fields(task, spec))
     with ExitStack() as ours:
         with ExitStack() as theirs:
             local, remote = socket.socketpair()
@@ -139,12 +139,12 @@ async def start(task: TaskDirectory, spec: ExecSpec) -> ExecProcess:
 
 def _fields(task: TaskDirectory, spec: ExecSpec) -> Iterator[tuple[str, str]]:
     """Yield the fields of the request that exec_shim.py reads."""
-    yield from (("argument", each) for each in words("command", spec.command))
-    yield from (("variable", each) for each in variables(spec.env))
+    yield from (("argument", each) for each in check_strings("command", spec.command))
+    yield from (("variable", each) for each in check_environment(spec.env))
     if spec.workdir:
-        yield "workdir", words("working directory", [spec.workdir])[0]
+        yield "workdir", check_strings("working directory", [spec.workdir])[0]
     if spec.user:
-        user = user_in(task.kept().root, spec.user)
+        user = user_in(task.saved_spec().root, spec.user)
         yield "user", f"{user.uid}:{user.gid}"
         yield from (("group", str(each)) for each in user.groups)
     if spec.detach:
@@ -260,7 +260,7 @@ async def run_to_completion(task: TaskDirectory, command: Sequence[str]) -> disp
         *(
             *program("swarmnet.worker.orchestrator.shim.exec_in_task"),
             str(task.path),
-            str(first_process(task)),
+            str(init_pid_of(task)),
             *command,
         ),
         stdin=asyncio.subprocess.DEVNULL,
@@ -276,7 +276,7 @@ async def run_to_completion(task: TaskDirectory, command: Sequence[str]) -> disp
             written = await asyncio.gather(_read(process.stdout), _read(process.stderr))
             execution.exit_code = await process.wait()
     except TimeoutError:
-        raise too_long() from None
+        raise timeout_error() from None
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)  # also kills its background processes
@@ -285,7 +285,7 @@ async def run_to_completion(task: TaskDirectory, command: Sequence[str]) -> disp
     return execution
 
 
-def first_process(task: TaskDirectory) -> int:
+def init_pid_of(task: TaskDirectory) -> int:
     """Return the host pid of the task's init. Raise FailedPrecondition if the task is not running."""
     status = task.status()
     if status.state != "running" or not status.init or not task.is_alive():
@@ -295,7 +295,7 @@ def first_process(task: TaskDirectory) -> int:
     return status.init
 
 
-def too_long() -> DeadlineExceeded:
+def timeout_error() -> DeadlineExceeded:
     return DeadlineExceeded(
         f"the command did not end within {EXECUTION_TIMEOUT_S:g} s",
         hint="Run it in the background with its output redirected to a file, then read the file.",

@@ -42,14 +42,20 @@ from swarmnet.worker.orchestrator.process import (
 from swarmnet.worker.orchestrator.process.launch_fields import (
     Fields,
     Volumes,
-    fields_of,
-    make_usual_filter,
+    check_environment,
+    check_strings,
+    compile_default_filters,
     pack_files,
-    variables,
-    words,
+    spec_fields,
 )
-from swarmnet.worker.orchestrator.process.shims import Starter
-from swarmnet.worker.orchestrator.process.taskdir import UNREADABLE, Launch, Status, TaskDirectory, outcome
+from swarmnet.worker.orchestrator.process.shims import ShimStarter
+from swarmnet.worker.orchestrator.process.taskdir import (
+    UNREADABLE,
+    Launch,
+    Status,
+    TaskDirectory,
+    final_status,
+)
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups, inotify_guard
 from swarmnet.worker.threads import Threads
@@ -82,7 +88,7 @@ class TaskSpec:
     variables: tuple[str, ...]
     grace_s: float
     namespace: Path
-    asked: types.ServiceSpec = field(default_factory=types.ServiceSpec)
+    service_spec: types.ServiceSpec = field(default_factory=types.ServiceSpec)
     blobs: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
@@ -115,7 +121,7 @@ def task_spec(
         variables=tuple(spec.env),
         grace_s=spec.stop_grace_period.ToTimedelta().total_seconds() if has_grace else STOP_GRACE_PERIOD_S,
         namespace=namespace,
-        asked=spec,
+        service_spec=spec,
         blobs=blobs or {},
     )
 
@@ -161,7 +167,7 @@ class Executor:
         self._runs: dict[str, Run] = {}
         self._jobs = Jobs()
         self._threads = Threads()
-        self._starter = Starter()
+        self._starter = ShimStarter()
 
     @property
     def ready(self) -> bool:
@@ -182,12 +188,14 @@ class Executor:
 
     async def execute(self, task_id: str, command: Sequence[str]) -> dispatcher.Execution:
         """Run a command in the task to completion, and return its exit status and output."""
-        return await exec_process.run_to_completion(self._runs[task_id].directory, words("command", command))
+        return await exec_process.run_to_completion(
+            self._runs[task_id].directory, check_strings("command", command)
+        )
 
     async def begin_exec(self, task_id: str, spec: ExecSpec) -> exec_process.ExecProcess:
         return await exec_process.start(self._runs[task_id].directory, spec)
 
-    async def first_process(self, task_id: str) -> int:
+    async def init_pid(self, task_id: str) -> int:
         """Return the host pid of the task's init, or 0 if there is none."""
         return self._runs[task_id].directory.status().init
 
@@ -201,21 +209,21 @@ class Executor:
         def is_used() -> bool:
             return any(name in run.volumes and not run.ended.is_set() for run in list(self._runs.values()))
 
-        existed = await self._threads.run(self._volumes.take_away, name, is_used)
+        existed = await self._threads.run(self._volumes.mark_removed, name, is_used)
         await self._threads.run(self._volumes.sweep)
         return existed
 
     async def adopt(self) -> None:
         """Take over the tasks that a previous worker process started, and start the background checks."""
         await self._threads.run(shutdown.clear, self._state_dir)
-        self._jobs.start(self._threads.run(make_usual_filter))
+        self._jobs.start(self._threads.run(compile_default_filters))
         self._jobs.start(inotify_guard.run(self._threads, self._state_dir))
         self._jobs.start(private_watch.run(self._threads, self._state_dir, self._hidden))
-        for directory, kept in await self._threads.run(taskdir.found, self._state_dir):
+        for directory, saved_spec in await self._threads.run(taskdir.recover, self._state_dir):
             status = TaskStatus(task_id=directory.task_id)
-            run = Run(directory, status, kept.grace_s, kept.volumes)
+            run = Run(directory, status, saved_spec.grace_s, saved_spec.volumes)
             self._runs[directory.task_id] = run
-            self._images.hold(directory.task_id, kept.root)
+            self._images.hold(directory.task_id, saved_spec.root)
             self._supervise(run, self._readopt)
 
     def start(self, spec: TaskSpec) -> None:
@@ -223,7 +231,9 @@ class Executor:
         assert spec.task_id not in self._runs, "a task is started once"
         directory = taskdir.directory(self._state_dir, spec.task_id)
         status = TaskStatus(task_id=spec.task_id, state=types.TASK_STATE_PREPARING)
-        named = frozenset(each.source for each in spec.asked.mounts if each.type == types.MOUNT_TYPE_VOLUME)
+        named = frozenset(
+            each.source for each in spec.service_spec.mounts if each.type == types.MOUNT_TYPE_VOLUME
+        )
         run = self._runs[spec.task_id] = Run(directory, status, spec.grace_s, named, spec)
         self._supervise(run, self._launch)
 
@@ -268,7 +278,7 @@ class Executor:
                 await lifecycle(run)
             except Exception as error:
                 log.exception("task supervision failed", task=run.directory.task_id)
-                shims.tell(run.pidfd, signal.SIGKILL)
+                shims.send_signal(run.pidfd, signal.SIGKILL)
                 _close(run)
                 self._finish(run, types.TASK_STATE_FAILED, f"internal error in swarmnet-worker: {error!r}")
 
@@ -310,7 +320,7 @@ class Executor:
         """Start the shim and return the result of `ShimStarter.start`. Raise FailedPrecondition if the task
         was stopped in the meantime.
         """
-        files, memory = pack_files(spec.asked, spec.blobs)
+        files, memory = pack_files(spec.service_spec, spec.blobs)
         try:
             launch = self._prepare(spec, image, files)
             if run.stopping:
@@ -321,31 +331,33 @@ class Executor:
                 os.close(memory)
 
     def _prepare(self, spec: TaskSpec, image: Image, files: Fields) -> Launch:
-        asked = spec.asked
+        service_spec = spec.service_spec
         volumes = Volumes(self._volumes, taskdir.directory(self._state_dir, spec.task_id).path)
         hidden = private.directories(self._hidden)
-        fields = fields_of(asked, hidden, volumes, image.stop_signal, image.health)
-        user = user_in(image.root, asked.user) if asked.user else image.user
-        groups = dict.fromkeys((*user.groups, *groups_of(image, asked.groups)))
+        fields = spec_fields(service_spec, hidden, volumes, image.stop_signal, image.health)
+        user = user_in(image.root, service_spec.user) if service_spec.user else image.user
+        groups = dict.fromkeys((*user.groups, *groups_of(image, service_spec.groups)))
         home = f"HOME={user.home}"
         return Launch(
             namespace=spec.namespace,
             hostname=spec.hostname,
             root=image.root,
-            workdir=words("working directory", [asked.workdir or image.workdir])[0],
+            workdir=check_strings("working directory", [service_spec.workdir or image.workdir])[0],
             user=(user.uid, user.gid),
             grace_s=spec.grace_s,
-            arguments=words("command", arguments_of(spec.image, image, asked.entrypoint, spec.command)),
-            variables=variables((home, *image.variables, *spec.own_variables, *spec.variables)),
-            hidden=(*hidden, *(private.views() if image.root == Path("/") else ())),
+            arguments=check_strings(
+                "command", arguments_of(spec.image, image, service_spec.entrypoint, spec.command)
+            ),
+            variables=check_environment((home, *image.variables, *spec.own_variables, *spec.variables)),
+            hidden=(*hidden, *(private.kernel_mounts() if image.root == Path("/") else ())),
             resolv_conf=task_resolv_conf(
-                read_resolv_conf(self._resolv_conf), asked.dns.search, asked.dns.options
+                read_resolv_conf(self._resolv_conf), service_spec.dns.search, service_spec.dns.options
             ),
             extra_fields=(
                 *fields,
                 *files,
                 *(("socket", str(each)) for each in (private.sockets() if image.root == Path("/") else ())),
-                *(("cgroup", str(each)) for each in cgroups.groups_for(spec.task_id, asked.limits)),
+                *(("cgroup", str(each)) for each in cgroups.groups_for(spec.task_id, service_spec.limits)),
                 *(("group", str(each)) for each in groups),
             ),
             folders=tuple(volumes.folders),
@@ -353,12 +365,12 @@ class Executor:
 
     async def _readopt(self, run: Run) -> None:
         directory = run.directory
-        while (polled := await self._threads.run(directory.look)) == (True, Status()):  # noqa: ASYNC110
+        while (polled := await self._threads.run(directory.poll)) == (True, Status()):  # noqa: ASYNC110
             await asyncio.sleep(_ADOPTION_POLL_S)
         if polled == (True, UNREADABLE):
             await self._threads.run(directory.kill)
         else:
-            run.pidfd = await self._threads.run(shims.find, directory)
+            run.pidfd = await self._threads.run(shims.open_pidfd, directory)
         if run.pidfd >= 0:
             await self._follow_shim(run)
         await self._report_end(run)
@@ -369,9 +381,9 @@ class Executor:
         `ready` becomes readable once the task is running or has failed to start.
         """
         if run.ended.is_set():  # the start took so long that the task was already reported as stopped
-            shims.tell(run.pidfd, signal.SIGKILL)
+            shims.send_signal(run.pidfd, signal.SIGKILL)
         elif run.stopping:
-            shims.tell(run.pidfd, signal.SIGTERM)
+            shims.send_signal(run.pidfd, signal.SIGTERM)
         with self._report_if_slow(run, "mounting its volumes, or not healthy yet"):
             if ready >= 0:
                 await shims.readable(ready)
@@ -382,7 +394,7 @@ class Executor:
     async def _watch_start(self, run: Run) -> None:
         """Wait until the task is running, which includes passing its health check, or has ended."""
         pause_s = _ADOPTION_POLL_S
-        while (polled := await self._threads.run(run.directory.look))[0] and polled[1].state == "starting":
+        while (polled := await self._threads.run(run.directory.poll))[0] and polled[1].state == "starting":
             if not run.status.state:
                 self._set_status(run, types.TASK_STATE_PREPARING)
             await asyncio.sleep(pause_s)
@@ -390,7 +402,7 @@ class Executor:
         if polled[1].state == "running" and not run.ended.is_set():
             self._set_status(run, types.TASK_STATE_RUNNING)
         elif polled[1] == UNREADABLE:
-            shims.tell(run.pidfd, signal.SIGKILL)
+            shims.send_signal(run.pidfd, signal.SIGKILL)
 
     async def _final_status(self, run: Run) -> Status:
         """Return the task's last status once all its processes are gone, or after KILL_MARGIN_S.
@@ -399,7 +411,7 @@ class Executor:
         """
         end = asyncio.get_running_loop().time() + shims.KILL_MARGIN_S
         while True:
-            alive, last = await self._threads.run(run.directory.look)
+            alive, last = await self._threads.run(run.directory.poll)
             if not alive or asyncio.get_running_loop().time() > end:
                 return last
             await asyncio.sleep(_ADOPTION_POLL_S)
@@ -408,7 +420,7 @@ class Executor:
         """Report how the task ended, once its shim is gone."""
         _close(run)
         await self._hold_during_shutdown(run)
-        end = outcome(run.directory.task_id, await self._final_status(run), stopping=run.stopping)
+        end = final_status(run.directory.task_id, await self._final_status(run), stopping=run.stopping)
         self._finish(run, end.state, end.message, end.exit_code)
         if run.gone.is_set():  # the task was discarded while its start was still in progress
             await self._threads.run(self._remove, run.directory)
@@ -423,13 +435,13 @@ class Executor:
         """Send SIGTERM to the shim, which enforces the grace period even if the worker dies. Kill the shim if
         it overruns.
         """
-        shims.tell(run.pidfd, signal.SIGTERM)
+        shims.send_signal(run.pidfd, signal.SIGTERM)
         try:
             async with asyncio.timeout(run.grace_s + shims.KILL_MARGIN_S):
                 await run.ended.wait()
         except TimeoutError:
             if run.pidfd >= 0:
-                shims.tell(run.pidfd, signal.SIGKILL)
+                shims.send_signal(run.pidfd, signal.SIGKILL)
             else:  # the start is stuck, for example on an unresponsive disk
                 self._finish(run, types.TASK_STATE_SHUTDOWN, _NEVER_STARTED)
 
@@ -461,7 +473,7 @@ class Executor:
             if run.status.state <= types.TASK_STATE_PREPARING:
                 self._set_status(run, types.TASK_STATE_PREPARING, text)
 
-        return long_waits.named(what, set_message)
+        return long_waits.report_if_slow(what, set_message)
 
     def _set_status(
         self, run: Run, state: types.TaskState.ValueType, message: str = "", code: int = 0
@@ -477,7 +489,7 @@ def has_ended(status: TaskStatus) -> bool:
 
 
 def _move_shim_out_of_worker_cgroup(directory: TaskDirectory) -> None:
-    alive, status = directory.look()
+    alive, status = directory.poll()
     if alive and status.pid:
         cgroups.move_shim(status.pid)
 

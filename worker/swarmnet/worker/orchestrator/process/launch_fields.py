@@ -16,17 +16,17 @@ from google.protobuf.duration_pb2 import Duration
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, Internal
 from swarmnet.core.orchestrator.log_options import rotation
-from swarmnet.core.orchestrator.mounts import FileSystem, file_system, typed_labels
-from swarmnet.core.orchestrator.privileges import ALL, LIMITS, MAY_GAIN, USUAL_SYSCTLS, capabilities_of
-from swarmnet.core.orchestrator.processes import obstacles
+from swarmnet.core.orchestrator.mounts import FileSystem, file_system, user_labels
+from swarmnet.core.orchestrator.privileges import ALL, DEFAULT_SYSCTLS, LIMITS, MAY_GAIN, capabilities_of
+from swarmnet.core.orchestrator.processes import unsupported_options
 from swarmnet.core.text.signals import signal_of
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process import private
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
 from swarmnet.worker.orchestrator.sandbox import cgroups
-from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, handed_over
-from swarmnet.worker.orchestrator.shim.taskfiles import encode_file, encode_mount
+from swarmnet.worker.orchestrator.sandbox.syscalls import filter_for, notify_filter
+from swarmnet.worker.orchestrator.shim.task_mounts import encode_file, encode_mount
 
 Fields: TypeAlias = list[tuple[str, str]]
 
@@ -43,7 +43,7 @@ _BIND_OPTIONS: Final = frozenset(("ro", "rw", "defaults", "nodev", "private", "r
 """The mount options accepted for a bind volume. All except `ro` describe the default."""
 
 
-def fields_of(
+def spec_fields(
     spec: types.ServiceSpec,
     hidden: Sequence[Path],
     volumes: Volumes,
@@ -68,7 +68,7 @@ def fields_of(
     ]
 
 
-def words(what: str, texts: Iterable[object]) -> tuple[str, ...]:
+def check_strings(what: str, texts: Iterable[object]) -> tuple[str, ...]:
     """Return `texts` as a tuple. Raise FailedPrecondition unless each is a string that can be passed to the
     kernel without truncation; an image's configuration may contain anything.
     """
@@ -90,12 +90,12 @@ def _is_encodable(text: str) -> bool:
     return True
 
 
-def variables(texts: Iterable[object]) -> tuple[str, ...]:
+def check_environment(texts: Iterable[object]) -> tuple[str, ...]:
     """Return the variables as KEY=value strings; one without `=` gets an empty value.
 
     Raise FailedPrecondition for an invalid string or a variable without a name.
     """
-    environment = words("environment", texts)
+    environment = check_strings("environment", texts)
     if any(not each.partition("=")[0] for each in environment):
         raise FailedPrecondition(
             "the task's environment has a variable without a name", hint="Use KEY=value in the image."
@@ -139,8 +139,8 @@ def _bind(mount: types.Mount, target: str, hidden: Sequence[Path]) -> Iterator[s
     """Yield a recursive bind mount, then empty mounts that cover swarmnet's private directories inside it."""
     source = Path(mount.source).resolve()
     if not source.exists():
-        raise private.no_source(mount.source)
-    covered = private.shown(source, mount.source, hidden)
+        raise private.missing_source_error(mount.source)
+    covered = private.hidden_below(source, mount.source, hidden)
     kind = _bind_kind(mount, source)
     yield encode_mount(kind, str(source), target, read_only=mount.read_only, exact=True)
     for each in covered:
@@ -152,7 +152,7 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     kept = capabilities_of(spec.cap_add, spec.cap_drop)
     yield "capabilities", ",".join(map(str, kept))
     yield "calls", _filter_for(kept).hex()
-    yield "handed_over", handed_over().hex()
+    yield "handed_over", notify_filter().hex()
     added = capabilities_of((name for name in spec.cap_add if name != MAY_GAIN), [ALL])
     _check_bounding_set(spec.cap_add)
     yield from (("added", str(number)) for number in added)
@@ -161,7 +161,7 @@ def _privileges(spec: types.ServiceSpec) -> Iterator[tuple[str, str]]:
     yield "ulimit", f"{LIMITS['sigpending']}:{(limit := _queued_signals())}:{limit}"
     for each in spec.ulimits:  # a later entry overrides an earlier one
         yield "ulimit", f"{LIMITS[each.name]}:{each.soft}:{each.hard}"
-    for sysctl in (*USUAL_SYSCTLS, *spec.sysctls):
+    for sysctl in (*DEFAULT_SYSCTLS, *spec.sysctls):
         name, _, value = sysctl.partition("=")
         yield "sysctl", f"{name.replace('.', '/')}={value}"
 
@@ -187,19 +187,19 @@ def _queued_signals() -> int:
     return limit // _SIGNAL_SHARES
 
 
-def make_usual_filter() -> None:
+def compile_default_filters() -> None:
     """Compile and cache the default seccomp filters so that the first task need not wait for them.
 
     Errors are ignored here, because each task reports them when it starts.
     """
     with suppress(FailedPrecondition):
         _filter_for(capabilities_of((), ()))
-        handed_over()
+        notify_filter()
 
 
 def _log_fields(spec: types.ServiceSpec) -> Fields:
     """Return the log rotation fields. Raise FailedPrecondition for any container-only option in `spec`."""
-    for why in obstacles(spec):
+    for why in unsupported_options(spec):
         raise FailedPrecondition(why)
     kept = rotation(spec.log_driver)
     found = (("log_bytes", kept.size_bytes), ("log_files", kept.files))
@@ -221,7 +221,7 @@ def _health_fields(requested: types.HealthCheck, own: types.HealthCheck) -> Fiel
     for field, _ in requested.ListFields():
         health.ClearField(field.name)  # type: ignore[arg-type]
     health.MergeFrom(requested)
-    kind, *rest = words("health check", health.test) or ["NONE"]
+    kind, *rest = check_strings("health check", health.test) or ["NONE"]
     command = {"CMD": rest, "CMD-SHELL": ["/bin/sh", "-c", *rest]}.get(kind)
     if not command:
         return []
@@ -269,7 +269,7 @@ def _volume_file_system(mount: types.Mount) -> FileSystem | None:
 
     Raise FailedPrecondition for options that only a Docker engine supports.
     """
-    for why in obstacles(types.ServiceSpec(mounts=[mount])):
+    for why in unsupported_options(types.ServiceSpec(mounts=[mount])):
         raise FailedPrecondition(why)
     volume = file_system(mount)
     if (
@@ -280,7 +280,7 @@ def _volume_file_system(mount: types.Mount) -> FileSystem | None:
         raise FailedPrecondition(
             f"no option {unknown[0].partition('=')[0]!r} for a bind volume of a process task: use only ro"
         )
-    if (labels := typed_labels(mount)) and (volume is not None or not mount.source):
+    if (labels := user_labels(mount)) and (volume is not None or not mount.source):
         raise FailedPrecondition(
             f"cannot set volume-label {labels[0]!r}: process tasks support labels only on a volume with a "
             "source and no volume-opt"
@@ -336,7 +336,7 @@ def _is_shared(source: Path) -> bool:
     best = (-1, False)
     for line in private.mount_table():
         _, _, _, _, at, *rest = line.split(" ")
-        if source.is_relative_to(path := private.mounted_at(at)):
+        if source.is_relative_to(path := private.unescape_path(at)):
             optional = rest[1 : rest.index("-")]
             best = max(
                 best, (len(path.parts), any(each.startswith(("shared:", "master:")) for each in optional))

@@ -65,14 +65,14 @@ def sockets() -> tuple[Path, ...]:
     )
 
 
-def views() -> tuple[Path, ...]:
+def kernel_mounts() -> tuple[Path, ...]:
     """Return additional mounts of proc and sysfs, such as those in a chroot.
 
     Through such a mount, a task could reach the host's files, writable, by way of a host process with the
     same user id.
     """
     rows = (line.split(" ") for line in mount_table())
-    found = {mounted_at(row[4]) for row in rows if row[row.index("-", 6) + 1] in _KERNEL_FILE_SYSTEMS}
+    found = {unescape_path(row[4]) for row in rows if row[row.index("-", 6) + 1] in _KERNEL_FILE_SYSTEMS}
     return tuple(sorted(each for each in found if {*each.parts[1:2]}.isdisjoint((*SCRATCH, *_PER_TASK))))
 
 
@@ -92,7 +92,7 @@ def _resolved(path: str | Path) -> Path:
         return Path(path)
 
 
-def shown(source: Path, given: str, hidden: Iterable[Path]) -> list[Path]:
+def hidden_below(source: Path, given: str, hidden: Iterable[Path]) -> list[Path]:
     """Return the private directories inside a bind mount's source, which the mount must cover.
 
     If the source itself is private, raise FailedPrecondition as if it did not exist. `given` is the source as
@@ -101,11 +101,11 @@ def shown(source: Path, given: str, hidden: Iterable[Path]) -> list[Path]:
     if source.match(_DOCKER_API_SOCKETS) and source.is_socket():
         return []
     if any(source.is_relative_to(each) for each in hidden):
-        raise no_source(given)
+        raise missing_source_error(given)
     return [each for each in hidden if each.is_relative_to(source)]
 
 
-def no_source(given: str) -> FailedPrecondition:
+def missing_source_error(given: str) -> FailedPrecondition:
     served = (
         "; run `swarmnet docker-api` to serve the swarm's Docker API"
         if given.endswith(_DOCKER_SOCKET)
@@ -130,7 +130,7 @@ def mount_table() -> list[str]:
         return file.readlines()
 
 
-def mounted_at(text: str) -> Path:
+def unescape_path(text: str) -> Path:
     """Decode the octal escapes in a path from /proc/self/mountinfo."""
     return Path(_ESCAPED.sub(lambda found: chr(int(found[1], 8)), text))
 
@@ -165,7 +165,7 @@ class _Mount(NamedTuple):
     @classmethod
     def read(cls, line: str) -> Self:
         _, _, device, root, at, *_ = line.split(" ")
-        return cls(device, mounted_at(root), mounted_at(at))
+        return cls(device, unescape_path(root), unescape_path(at))
 
 
 _seen: Final[set[Path]] = set()
@@ -206,13 +206,15 @@ def _lock_holder_directories() -> Iterator[Path]:
                 word.rpartition("/")[2]
                 for word in command.split("\0", _MAX_LEADING_ARGUMENTS)[:_MAX_LEADING_ARGUMENTS]
             )
-            if not _DAEMONS.isdisjoint(names) and is_hosts_root(pid):  # a task can forge its command line
+            if not _DAEMONS.isdisjoint(names) and is_host_root_process(
+                pid
+            ):  # a task can forge its command line
                 yield from (
                     Path("/proc", pid, "cwd") / each for each in _directory_options(command.split("\0"))
                 )
 
 
-def is_hosts_root(pid: str) -> bool:
+def is_host_root_process(pid: str) -> bool:
     """Report whether a process runs as root in the worker's pid namespace, and therefore is not a task.
 
     The status file is matched as bytes and by whole lines, because a process chooses its own name.

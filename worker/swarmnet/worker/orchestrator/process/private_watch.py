@@ -34,12 +34,12 @@ async def run(threads: Threads, state_dir: Path, own: Collection[Path]) -> None:
     while True:
         await asyncio.sleep(_INTERVAL_S)
         try:
-            hidden = await threads.run(look, state_dir, own, hidden)
+            hidden = await threads.run(hide_new_directories, state_dir, own, hidden)
         except OSError as error:
             log.warning("failed to check for new private directories", error=str(error))
 
 
-def look(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
+def hide_new_directories(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
     """Hide the private directories that tasks can still see, and return the updated table.
 
     A task that is still starting is left for the next call.
@@ -55,8 +55,8 @@ def look(state_dir: Path, own: Collection[Path], before: Hidden) -> Hidden:
         elif task.status().state in ("", "starting"):
             continue
         else:
-            kept = task.kept()
-            hidden = kept.hidden if kept.root == Path("/") else None
+            saved_spec = task.saved_spec()
+            hidden = saved_spec.hidden if saved_spec.root == Path("/") else None
         if hidden is not None and not wanted <= hidden and _hide(task, wanted - hidden):
             hidden |= wanted
         after[task.task_id] = hidden

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from swarmnet.worker.orchestrator.process.private import is_hosts_root
+from swarmnet.worker.orchestrator.process.private import is_host_root_process
 
 _SHIM: Final = "shim.run()"
 
@@ -20,7 +20,7 @@ def directory_of(pid: int) -> Path | None:
     with suppress(OSError, ValueError):  # the process has exited
         command = Path("/proc", str(pid), "cmdline").read_text(errors="surrogateescape").split("\0")
         program = next((place for place, word in enumerate(command) if word.endswith(_SHIM)), None)
-        if program is not None and is_hosts_root(str(pid)) and _is_on_this_host(pid):
+        if program is not None and is_host_root_process(str(pid)) and _is_on_this_host(pid):
             return Path(command[program + 1])
     return None
 

@@ -22,7 +22,7 @@ from swarmnet.host.system import libc
 from swarmnet.worker.orchestrator.process.programs import program
 from swarmnet.worker.orchestrator.process.taskdir import Launch, TaskDirectory
 from swarmnet.worker.orchestrator.shim.fork_server import LOCK_FD, READY_FD, SOCKET_FD
-from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
+from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
 
 log = structlog.get_logger()
 _TIMEOUT_S: Final = 10.0
@@ -32,7 +32,7 @@ KILL_MARGIN_S: Final = 5.0
 """Time past the grace period after which a shim is killed together with its task."""
 
 
-def find(directory: TaskDirectory) -> int:
+def open_pidfd(directory: TaskDirectory) -> int:
     """Return a pidfd for the task's shim, or -1 if the shim has exited."""
     if not directory.is_alive():
         return -1
@@ -44,7 +44,7 @@ def find(directory: TaskDirectory) -> int:
     return -1
 
 
-def tell(pidfd: int, number: signal.Signals) -> None:
+def send_signal(pidfd: int, number: signal.Signals) -> None:
     """Send a signal through a pidfd. Do nothing if the pidfd is -1 or its process has exited."""
     with suppress(ProcessLookupError):
         if pidfd >= 0:
@@ -62,7 +62,7 @@ async def readable(descriptor: int) -> None:
         loop.remove_reader(descriptor)
 
 
-class Starter:
+class ShimStarter:
     """A thread-safe starter of shims. The first start launches the fork server, and later ones reuse it."""
 
     def __init__(self) -> None:

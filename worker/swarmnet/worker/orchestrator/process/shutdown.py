@@ -51,7 +51,7 @@ async def _stop(task: TaskDirectory) -> None:
     with suppress(OSError):
         task.mark_interrupted()
     try:
-        async with asyncio.timeout(task.kept().grace_s + shims.KILL_MARGIN_S):
+        async with asyncio.timeout(task.saved_spec().grace_s + shims.KILL_MARGIN_S):
             await _terminate(task)
     except TimeoutError:
         log.warning("task did not stop within its grace period; killing it", task=task.task_id)
@@ -59,11 +59,11 @@ async def _stop(task: TaskDirectory) -> None:
 
 
 async def _terminate(task: TaskDirectory) -> None:
-    while task.look() == (True, Status()):  # noqa: ASYNC110 - a new shim has not written its pid yet
+    while task.poll() == (True, Status()):  # noqa: ASYNC110 - a new shim has not written its pid yet
         await asyncio.sleep(_POLL_S)
-    if (pidfd := shims.find(task)) >= 0:
+    if (pidfd := shims.open_pidfd(task)) >= 0:
         try:
-            shims.tell(pidfd, signal.SIGTERM)
+            shims.send_signal(pidfd, signal.SIGTERM)
             await shims.readable(pidfd)
         finally:
             os.close(pidfd)

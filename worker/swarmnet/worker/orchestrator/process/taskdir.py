@@ -97,7 +97,7 @@ UNREADABLE: Final = Status(state="unreadable")
 """The status of a task whose status file is corrupt, as after a power failure."""
 
 
-def outcome(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
+def final_status(task_id: str, last: Status, *, stopping: bool) -> TaskStatus:
     """Convert a task's last shim status to the final status for the managers.
 
     `stopping` is true if the worker asked the task to stop.
@@ -125,7 +125,7 @@ def _state(task_id: str, last: Status, *, stopping: bool) -> tuple[types.TaskSta
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class SavedSpec:
     """The parts of a task's spec file that a worker needs to adopt the task."""
 
     grace_s: float = STOP_GRACE_PERIOD_S
@@ -162,18 +162,18 @@ class TaskDirectory:
             if folder.stat().st_uid == 0 and not any(folder.iterdir()):
                 os.chown(folder, *launch.user)
 
-    def kept(self) -> Kept:
+    def saved_spec(self) -> SavedSpec:
         """Read the task's spec file. Return the defaults if it is unreadable."""
         try:
             fields = shim.decode((self.path / "spec").read_bytes())  # older releases wrote fewer fields
-            return Kept(
+            return SavedSpec(
                 grace_s=float(fields.get("grace_s", [str(STOP_GRACE_PERIOD_S)])[0]),
                 volumes=frozenset(fields.get("volume", ())),
                 root=Path(fields.get("root", ["/"])[0]),
                 hidden=frozenset(map(Path, fields.get("hidden", ()))),
             )
         except (OSError, ValueError):
-            return Kept()
+            return SavedSpec()
 
     def lock(self) -> int:
         """Take the lock and return it for the shim. Raise BlockingIOError if the task is alive."""
@@ -228,7 +228,7 @@ class TaskDirectory:
         except (OSError, KeyError, ValueError):
             return UNREADABLE
 
-    def give_up(self, why: str) -> None:
+    def record_kill_reason(self, why: str) -> None:
         """Record why the worker kills the task, so that any later worker process reports the same reason."""
         (self.path / "given_up").write_text(why)
 
@@ -240,7 +240,7 @@ class TaskDirectory:
         path = self.path / "given_up"
         return path.read_text() if path.exists() else ""
 
-    def look(self) -> tuple[bool, Status]:
+    def poll(self) -> tuple[bool, Status]:
         """Return whether the task is alive, and its status. If the task is not alive, the status is final."""
         return self.is_alive(), self.status()
 
@@ -263,7 +263,7 @@ class TaskDirectory:
             shutil.rmtree(self.path)
 
 
-def found(state_dir: Path) -> list[tuple[TaskDirectory, Kept]]:
+def recover(state_dir: Path) -> list[tuple[TaskDirectory, SavedSpec]]:
     """Return the directory and saved spec of every task on this host.
 
     A running shim whose files were lost gets a directory with an unreadable status, so that it is killed.
@@ -273,7 +273,7 @@ def found(state_dir: Path) -> list[tuple[TaskDirectory, Kept]]:
         if home == task.path and task.status() == Status() and not task.is_alive():
             task.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             (task.path / "status").touch()
-    return [(each, each.kept()) for each in directories(state_dir)]
+    return [(each, each.saved_spec()) for each in directories(state_dir)]
 
 
 def directories(state_dir: Path) -> list[TaskDirectory]:

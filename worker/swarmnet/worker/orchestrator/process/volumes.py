@@ -62,7 +62,7 @@ class NamedVolumes:
         """Return the path of the volume's labels file. Volume names cannot contain a colon."""
         return self.folder / f".{name}:labels"
 
-    def take_away(self, name: str, is_used: Callable[[], bool]) -> bool:
+    def mark_removed(self, name: str, is_used: Callable[[], bool]) -> bool:
         """Rename a volume for `sweep` to delete, and report whether it existed. Raise InUse if it is in use.
 
         A task that starts afterwards gets a new, empty volume.

@@ -42,8 +42,8 @@ _RULES: Final = frozenset(
 def groups_for(task_id: str, limits: types.Resources) -> list[Path]:
     """Create and return all cgroups for a task. Raise NotSupportedHere if a limit cannot be enforced."""
     groups = limit(task_id, limits)
-    groups += [each for each in leave_room(task_id, limits) if each not in groups]
-    return groups + keep_from_devices(groups)
+    groups += [each for each in limit_pids_by_default(task_id, limits) if each not in groups]
+    return groups + restrict_devices(groups)
 
 
 def limit(task_id: str, limits: types.Resources, root: Path = ROOT) -> list[Path]:
@@ -67,14 +67,16 @@ def _set(setting: Path, value: str) -> None:
         ) from None
 
 
-def leave_room(task_id: str, limits: types.Resources, root: Path = ROOT, kernel: Path = KERNEL) -> list[Path]:
+def limit_pids_by_default(
+    task_id: str, limits: types.Resources, root: Path = ROOT, kernel: Path = KERNEL
+) -> list[Path]:
     """Cap a task without a pids limit at a quarter of the host's processes, and return its cgroup.
 
     Return an empty list if the task has its own limit or the host has no pids controller.
     """
     if limits.pids:
         return []
-    maximum = most_processes(kernel) // _SHARES
+    maximum = host_pid_limit(kernel) // _SHARES
     try:
         _, group = _make(root, "pids", task_id)
         (group / "pids.max").write_text(str(maximum))
@@ -84,7 +86,7 @@ def leave_room(task_id: str, limits: types.Resources, root: Path = ROOT, kernel:
     return [group]
 
 
-def most_processes(kernel: Path = KERNEL) -> int:
+def host_pid_limit(kernel: Path = KERNEL) -> int:
     """Return the maximum number of processes on the whole host."""
     return min(int((kernel / name).read_text()) for name in ("pid_max", "threads-max"))
 
@@ -95,7 +97,7 @@ def _warn(reason: str) -> None:
     log.warning("cannot limit the number of processes per task", reason=reason)
 
 
-def keep_from_devices(joined: Sequence[Path], root: Path = ROOT) -> list[Path]:
+def restrict_devices(joined: Sequence[Path], root: Path = ROOT) -> list[Path]:
     """Restrict tasks to the allowed devices, and return the cgroups to join in addition to `joined`.
 
     This is a best-effort second line of defence: a task's mounts already block other devices.

@@ -56,11 +56,11 @@ async def run(threads: Threads, state_dir: Path) -> None:
 
 
 def _check(state_dir: Path) -> None:
-    if kind := used_up():
-        relieve(state_dir, kind, int((_LIMITS / f"max_user_{kind}").read_text()))
+    if kind := exhausted_resource():
+        kill_offender(state_dir, kind, int((_LIMITS / f"max_user_{kind}").read_text()))
 
 
-def used_up() -> str:
+def exhausted_resource() -> str:
     """Return INSTANCES or WATCHES if the current user has run out of them, and otherwise an empty string."""
     try:
         instance = libc.check(libc.libc.inotify_init1(os.O_CLOEXEC), "inotify_init1")
@@ -80,16 +80,16 @@ def used_up() -> str:
     return ""
 
 
-def relieve(state_dir: Path, kind: str, limit: int) -> None:
+def kill_offender(state_dir: Path, kind: str, limit: int) -> None:
     """Kill the task, if any, that holds more than half of root's `limit` of inotify instances or watches."""
     tasks = {each.task_id: each for each in taskdir.directories(state_dir)}
     held = {task_id: _count_held(cgroups.processes(task_id), kind) for task_id in tasks}
-    if (task_id := greediest(held, limit)) is not None:
+    if (task_id := find_offender(held, limit)) is not None:
         reason = f"it had {held[task_id]} of the {limit} inotify {kind} that root may have on this host"
         _kill(tasks[task_id], reason)
 
 
-def greediest(held: Mapping[str, int], limit: int) -> str | None:
+def find_offender(held: Mapping[str, int], limit: int) -> str | None:
     """Return the id of the task that holds more than half of `limit`, or None."""
     return next((task_id for task_id, number in held.items() if 2 * number > limit), None)
 
@@ -161,7 +161,7 @@ def _kill(task: TaskDirectory, reason: str) -> None:
         pidfd = libc.pidfd_open(init)
         try:
             if init in cgroups.processes(task.task_id):  # otherwise the pid has been reused
-                task.give_up(reason)
+                task.record_kill_reason(reason)
                 libc.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
             os.close(pidfd)

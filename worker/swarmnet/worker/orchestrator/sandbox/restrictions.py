@@ -33,7 +33,7 @@ _NO_KEYRINGS = (errno.ENOSYS, errno.EPERM)
 """The errors from a kernel without keyrings, or from an outer container that forbids them."""
 
 
-def restrain(capabilities: Collection[int], calls: bytes, *, may_gain: bool) -> None:
+def restrict(capabilities: Collection[int], calls: bytes, *, may_gain: bool) -> None:
     """Limit this root process's bounding set to `capabilities`, and install the seccomp filter `calls`.
 
     Unless `may_gain` is true, also set no_new_privs, which disables setuid programs and file capabilities.
@@ -45,7 +45,7 @@ def restrain(capabilities: Collection[int], calls: bytes, *, may_gain: bool) -> 
         call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
 
 
-def become(user: int, capabilities: Collection[int]) -> None:
+def switch_user(user: int, capabilities: Collection[int]) -> None:
     """Switch to a non-root user, keeping exactly `capabilities`, as ambient capabilities."""
     call("prctl", _PR_SET_KEEPCAPS, 1, 0, 0, 0)
     os.setuid(user)

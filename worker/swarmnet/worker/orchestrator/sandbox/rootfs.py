@@ -39,7 +39,7 @@ _MASKED = (
 )
 """Paths that reveal details of the host to root. Docker masks the same ones, plus the thermal counters."""
 _PROCESSORS = "sys/devices/system/cpu"
-TERMINALS = 768
+MAX_TERMINALS = 768
 """A task's limit on pseudoterminals: a quarter of the kernel's default for all namespaces together."""
 _RESOLV_CONF = "/etc/resolv.conf"
 _OWN_RESOLV_CONF = "/dev/.resolv.conf"
@@ -52,12 +52,12 @@ those that the C library queries before it reads resolv.conf.
 """
 
 
-def part() -> None:
+def make_mounts_private() -> None:
     """Make all mounts private, so that later mounts do not propagate out of this mount namespace."""
     _mount("none", "/", "", _MS_REC | _MS_PRIVATE)
 
 
-def stay_on_host(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str) -> None:
+def set_up_host_root(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str) -> None:
     """Set up the host's root file system for a task: read-only, with `hidden` and `sockets` masked, and with
     `resolv_conf` mounted as /etc/resolv.conf.
     """
@@ -76,7 +76,7 @@ def stay_on_host(hidden: Iterable[str], sockets: Iterable[str], resolv_conf: str
     _mask_sockets(sockets)
 
 
-def move_to(root: str, resolv_conf: str) -> None:
+def set_up_image_root(root: str, resolv_conf: str) -> None:
     """Pivot to an image's root file system, read-only, with a private /tmp, /run and /dev."""
     with open(resolv_conf, "rb") as file:
         content = file.read()
@@ -99,7 +99,7 @@ def move_to(root: str, resolv_conf: str) -> None:
     os.unlink(_OWN_RESOLV_CONF)
 
 
-def has_own_names() -> bool:
+def is_resolv_conf_mounted() -> bool:
     """Report whether /etc/resolv.conf is the task's copy in /dev, which can be remounted if needed."""
     try:
         return os.path.samefile(_RESOLV_CONF, _OWN_RESOLV_CONF)
@@ -107,14 +107,14 @@ def has_own_names() -> bool:
         return False
 
 
-def put_names_back() -> bool:
+def remount_resolv_conf() -> bool:
     """Mount the task's copy on /etc/resolv.conf if it is not there, and report success.
 
     Replacing the file on the host detaches mounts on it in all namespaces. This fails while the file is
     missing.
     """
     try:
-        if not has_own_names():
+        if not is_resolv_conf_mounted():
             _mount(_OWN_RESOLV_CONF, _ensure_file(_RESOLV_CONF), "", _MS_BIND)
     except OSError:
         return False
@@ -205,11 +205,11 @@ def _make_devices(folder: str) -> None:
         f"{folder}/pts",
         "devpts",
         _MS_NOSUID | _MS_NOEXEC,
-        f"newinstance,ptmxmode=0666,mode=0620,max={TERMINALS}",
+        f"newinstance,ptmxmode=0666,mode=0620,max={MAX_TERMINALS}",
     )
 
 
-def close_devices() -> None:
+def block_devices() -> None:
     """Set `nodev` on all mounts except the devices in /dev, so that no other device node can be opened."""
     _set_attributes("/", _AT_RECURSIVE, _MOUNT_ATTR_NODEV)
     for name in (*_DEVICES, "pts"):

@@ -24,7 +24,7 @@ from swarmnet.host.system.seccomp import (
     compile_filter,
     compile_notify_filter,
 )
-from swarmnet.worker.orchestrator.sandbox.counted_calls import NUMBERS
+from swarmnet.worker.orchestrator.sandbox.seccomp_notify import NUMBERS
 
 _NEWEST: Final = 456
 """The number of the newest allowed call: futex_requeue, from Linux 6.7."""
@@ -70,7 +70,7 @@ def filter_for(capabilities: tuple[int, ...]) -> bytes:
 
 
 @cache
-def handed_over() -> bytes:
+def notify_filter() -> bytes:
     """Return the seccomp filter that sends calls to a task's init, or b"" if it cannot be built."""
     with suppress(OSError):
         return compile_notify_filter(NUMBERS)

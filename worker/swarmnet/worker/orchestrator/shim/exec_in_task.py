@@ -12,7 +12,7 @@ import errno
 import os
 import sys
 
-from swarmnet.worker.orchestrator.sandbox import counted_calls
+from swarmnet.worker.orchestrator.sandbox import seccomp_notify
 from swarmnet.worker.orchestrator.shim import shim
 
 TYPE_CHECKING = False
@@ -31,7 +31,7 @@ def run() -> NoReturn:
     try:
         enter(spec, init)
     except OSError as error:
-        os.write(_STDERR, f"{shim.reason(error)}\n".encode(errors="replace"))
+        os.write(_STDERR, f"{shim.describe_error(error)}\n".encode(errors="replace"))
         os._exit(1)
     child = os.fork()
     if child == 0:
@@ -41,12 +41,12 @@ def run() -> NoReturn:
 
 def enter(spec: shim.Spec, init: str) -> None:
     """Join the cgroups and namespaces of the task's init. The pid namespace applies only to children."""
-    shim.take_limits(spec)
-    if spec.handed_over:
-        spec.door = counted_calls.door(spec.directory)
+    shim.join_cgroups(spec)
+    if spec.notify_filter:
+        spec.init_socket = seccomp_notify.connect_to_init(spec.directory)
     with open(f"{spec.directory}/status", "rb") as file:
         shim_pid = shim.decode(file.read())["pid"][0]
-    opened = counted_calls.namespaces(spec.directory, init, _NAMESPACES)
+    opened = seccomp_notify.namespaces(spec.directory, init, _NAMESPACES)
     with open(f"/proc/{init}/stat", "rb") as file:
         parent = file.read().rpartition(b")")[2].split()[1]
     if parent != shim_pid.encode():

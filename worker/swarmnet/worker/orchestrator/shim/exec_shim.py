@@ -50,7 +50,7 @@ def run() -> NoReturn:
         exec_in_task.enter(spec, init)
         terminal = _open_terminal(worker, spec, request["terminal"][0]) if "terminal" in request else -1
     except (OSError, ValueError, LookupError) as error:
-        worker.send(b"-" + shim.reason(error).encode(errors="replace"))
+        worker.send(b"-" + shim.describe_error(error).encode(errors="replace"))
         os._exit(_CANNOT_START)
     detached = "alone" in request
     if terminal < 0 and not detached:

@@ -23,7 +23,7 @@ from swarmnet.worker.orchestrator.shim import (
     health,  # noqa: F401 - preloaded, as an upgrade may replace its file
     shim,
 )
-from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
+from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ _ARGUMENTS_BEGIN, _ARGUMENTS_END = 45, 46
 
 def run() -> NoReturn:
     """Fork a shim for each request, and exit when the worker closes the socket."""
-    shim.close_others(SOCKET_FD)
+    shim.close_above(SOCKET_FD)
     os.chdir("/")
     begin, end = _command_line()
     for name in _CALLS.split():

@@ -20,7 +20,7 @@ def run() -> None:
         exec_in_task.enter(shim.Spec(directory), init)
         rootfs.hide(path for path in paths if _identity(path) == of_host[path])
     except OSError as error:
-        sys.exit(shim.reason(error))
+        sys.exit(shim.describe_error(error))
 
 
 def _identity(path: str) -> tuple[int, int] | None:

@@ -23,8 +23,8 @@ import sys
 import time
 
 from swarmnet.host.system.libc import libc, numbers
-from swarmnet.worker.orchestrator.sandbox import counted_calls, rootfs
-from swarmnet.worker.orchestrator.sandbox.restrictions import become, restrain
+from swarmnet.worker.orchestrator.sandbox import rootfs, seccomp_notify
+from swarmnet.worker.orchestrator.sandbox.restrictions import restrict, switch_user
 from swarmnet.worker.orchestrator.sandbox.rootfs import call
 from swarmnet.worker.orchestrator.shim import bencode, supervision, tasklog
 
@@ -35,9 +35,9 @@ if TYPE_CHECKING:  # importing typing, collections and enum would add a third to
     from collections.abc import Iterable
     from typing import NoReturn
 
-    from swarmnet.worker.orchestrator.sandbox.counted_calls import Answers
+    from swarmnet.worker.orchestrator.sandbox.seccomp_notify import SyscallServer
     from swarmnet.worker.orchestrator.shim.health import Checks
-    from swarmnet.worker.orchestrator.shim.taskfiles import Belongings
+    from swarmnet.worker.orchestrator.shim.task_mounts import TaskMounts
 else:
     import _signal as signal  # `signal` without the enum around it
 
@@ -103,9 +103,9 @@ class Spec:
         self.may_gain = "may_gain" in fields
         calls = fields.get("calls")
         self.calls = bytes.fromhex(calls[0]) if calls else _default_filter(self.capabilities)
-        self.handed_over = bytes.fromhex(fields.get("handed_over", [""])[0])
+        self.notify_filter = bytes.fromhex(fields.get("handed_over", [""])[0])
         self.directory = directory
-        self.door: _socket.socket | None = None  # see counted_calls.py
+        self.init_socket: _socket.socket | None = None  # see counted_calls.py
         self.ulimits = [[int(part) for part in each.split(":")] for each in fields.get("ulimit", ())]
         self.sysctls = [each.split("=", 1) for each in fields.get("sysctl", ())]
         self.oom_score_adj = fields.get("oom_score_adj", [""])[0]
@@ -141,7 +141,7 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
             os.close(ready)
 
         pipes = {out[0]: "o", err[0]: "e", reports[0]: supervision.REPORTS}
-        supervisor = supervision.Supervision(
+        supervisor = supervision.Supervisor(
             init, spec.grace_s, tasklog.Writer(directory, *spec.log), pipes, mark_running
         )
         if not failure and not spec.check:
@@ -152,12 +152,12 @@ def main(directory: str, ready: int, lock: int) -> NoReturn:
             "unhealthy": supervisor.unhealthy,
         }
     except (OSError, ValueError, LookupError) as error:
-        failure = reason(error)
+        failure = describe_error(error)
     write_status(directory, synced=True, state="ended", trouble=failure, **ended)
     os._exit(0)
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return a readable message for an error, including the file name if there is one."""
     if not isinstance(error, OSError) or not error.strerror:
         return repr(error)
@@ -218,13 +218,13 @@ def run_init(spec: Spec, shim: int, errors: int, reports: int) -> NoReturn:
         if task == 0:
             execute(spec, spec.arguments, errors)
     except Exception as error:
-        os.write(errors, reason(error).encode(errors="replace"))
+        os.write(errors, describe_error(error).encode(errors="replace"))
         os._exit(NOT_STARTED)
     os.close(errors)
     _init_loop(spec, task, _checks(spec, reports), server)
 
 
-def _init_loop(spec: Spec, task: int, checks: Checks | None, server: Answers | None) -> NoReturn:
+def _init_loop(spec: Spec, task: int, checks: Checks | None, server: SyscallServer | None) -> NoReturn:
     """Run init's main loop: reap children, forward signals and run health checks until the command exits."""
     while True:
         caught = _next_signal(checks.deadline() if checks is not None else None, server)
@@ -243,15 +243,15 @@ def _init_loop(spec: Spec, task: int, checks: Checks | None, server: Answers | N
             os.kill(task, spec.stop_signal if caught == signal.SIGTERM else caught)
 
 
-def _syscall_server(spec: Spec, shim: int) -> Answers | None:
+def _syscall_server(spec: Spec, shim: int) -> SyscallServer | None:
     """Return init's seccomp notification handler, or None if the task runs without per-task accounting."""
-    if not spec.handed_over:
+    if not spec.notify_filter:
         return None
     try:
-        server = counted_calls.Answers(spec.directory, shim, supervision.signals())
+        server = seccomp_notify.SyscallServer(spec.directory, shim, supervision.open_signalfd())
     except OSError:  # some file systems do not support sockets
         return None
-    spec.door = counted_calls.door(spec.directory)
+    spec.init_socket = seccomp_notify.connect_to_init(spec.directory)
     return server
 
 
@@ -276,7 +276,7 @@ def _report(descriptor: int, text: bytes) -> None:
     os.write(descriptor, text)
 
 
-def _next_signal(deadline: float | None, server: Answers | None) -> int | None:
+def _next_signal(deadline: float | None, server: SyscallServer | None) -> int | None:
     """Wait for a signal and return it. Return None once the monotonic `deadline` has passed, even if signals
     keep arriving.
     """
@@ -297,9 +297,9 @@ def _reap() -> tuple[int, int] | None:
     return (pid, status) if pid else None
 
 
-def _enter(spec: Spec, server: Answers | None) -> None:
+def _enter(spec: Spec, server: SyscallServer | None) -> None:
     """Move this process into the task's cgroups and namespaces, and then set up its file system."""
-    take_limits(spec)
+    join_cgroups(spec)
     mounts = _task_mounts(spec)
     enter_namespace(os.open(spec.namespace, os.O_RDONLY | os.O_CLOEXEC))
     call("unshare", _CLONE_NEWNS | _CLONE_NEWUTS | _CLONE_NEWIPC)
@@ -307,21 +307,21 @@ def _enter(spec: Spec, server: Answers | None) -> None:
         _set_sysctl(setting, value)
     name = spec.hostname.encode()
     call("sethostname", name, len(name))
-    rootfs.part()
+    rootfs.make_mounts_private()
     if mounts is not None:
         mounts.open()
     if spec.root == "/":
-        rootfs.stay_on_host(spec.hidden, spec.sockets, spec.resolv_conf)
+        rootfs.set_up_host_root(spec.hidden, spec.sockets, spec.resolv_conf)
     else:
-        rootfs.move_to(spec.root, spec.resolv_conf)
-    rootfs.close_devices()
+        rootfs.set_up_image_root(spec.root, spec.resolv_conf)
+    rootfs.block_devices()
     if mounts is not None:
         mounts.place(on_host=spec.root == "/")
     if server is not None:
-        server.keep_names()
+        server.watch_resolv_conf()
 
 
-def take_limits(spec: Spec) -> None:
+def join_cgroups(spec: Spec) -> None:
     """Join the task's cgroups and set this process's OOM score adjustment."""
     for group in spec.cgroups:
         with open(f"{group}/cgroup.procs", "wb") as file:
@@ -346,13 +346,13 @@ def _set_sysctl(setting: str, value: str) -> None:
         raise OSError(error.errno, f"cannot set {setting.replace('/', '.')}: {error.strerror}") from None
 
 
-def _task_mounts(spec: Spec) -> Belongings | None:
+def _task_mounts(spec: Spec) -> TaskMounts | None:
     """Prepare the task's mounts, secrets and configs while still in the host's namespaces, if it has any."""
     if not spec.mounts and not spec.files:
         return None
-    from swarmnet.worker.orchestrator.shim.taskfiles import Belongings  # most tasks have none
+    from swarmnet.worker.orchestrator.shim.task_mounts import TaskMounts  # most tasks have none
 
-    return Belongings(spec.mounts, spec.files)
+    return TaskMounts(spec.mounts, spec.files)
 
 
 def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
@@ -361,17 +361,17 @@ def execute(spec: Spec, arguments: list[str], errors: int) -> NoReturn:
     """
     program = arguments[0]
     try:
-        if spec.door is not None:
-            counted_calls.hand_over(spec.handed_over, spec.door)
+        if spec.init_socket is not None:
+            seccomp_notify.install_filter(spec.notify_filter, spec.init_socket)
         for number, soft, hard in spec.ulimits:
             _set_rlimit(number, soft, hard)
-        restrain(spec.capabilities, spec.calls, may_gain=spec.may_gain)
+        restrict(spec.capabilities, spec.calls, may_gain=spec.may_gain)
         os.setgroups(spec.groups)
         if spec.user != (0, 0):
             _chown_output(spec.user[0])
             os.setgid(spec.user[1])
             if spec.user[0]:
-                become(spec.user[0], spec.added)
+                switch_user(spec.user[0], spec.added)
         os.umask(0o022)
         _change_directory(spec.workdir)
         for number in _RESET_SIGNALS:
@@ -438,13 +438,13 @@ def exit_code(status: int) -> int:
     return code if code >= 0 else 128 - code
 
 
-def close_others(last: int) -> None:
+def close_above(last: int) -> None:
     """Close all descriptors above `last`, so that tasks do not inherit those leaked to the worker."""
     os.closerange(last + 1, os.sysconf("SC_OPEN_MAX"))
 
 
 def run() -> NoReturn:
-    from swarmnet.worker.orchestrator.shim.taskfiles import FILES_FD
+    from swarmnet.worker.orchestrator.shim.task_mounts import FILES_FD
 
-    close_others(FILES_FD)
+    close_above(FILES_FD)
     main(sys.argv[1], *(int(each) for each in sys.argv[2:]))

@@ -28,7 +28,7 @@ _MAX_POLL_MS = 3_600_000
 """The cap on one poll(2) timeout. The call accepts at most 24 days, and a grace period may be longer."""
 
 
-class Supervision:
+class Supervisor:
     """The supervisor of a task's `init` process. The caller must have blocked the WAITED_FOR signals.
 
     `pipes` maps descriptors to log stream names, or to REPORTS for the health reports. `healthy` is called
@@ -41,7 +41,7 @@ class Supervision:
         self._init, self._grace_s, self._log = init, grace_s, log
         self._pipes, self._healthy = dict(pipes), healthy
         self._kill_at: float | None = None
-        self._signals = signals()
+        self._signals = open_signalfd()
         self._poll = select.poll()
         for each in (*pipes, self._signals):
             self._poll.register(each, select.POLLIN)
@@ -67,7 +67,7 @@ class Supervision:
                 self._kill_at = None
 
     def _timeout_ms(self) -> float | None:
-        if self._log.waits:
+        if self._log.has_partial_line:
             return self._left_ms(_IDLE_MS)
         return None if self._kill_at is None else self._left_ms(_MAX_POLL_MS)
 
@@ -122,7 +122,7 @@ class Supervision:
         self._log.flush(time.time_ns())
 
 
-def signals() -> int:
+def open_signalfd() -> int:
     """Return a signalfd that is readable while one of the WAITED_FOR signals is pending."""
     mask = sum(1 << (number - 1) for number in WAITED_FOR).to_bytes(128, "little")
     return check(libc.signalfd(-1, mask, _SFD_CLOEXEC), "signalfd")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 SEGMENT_BYTES = 8 * 1024 * 1024
 KEPT_SEGMENTS = 2
-LONGEST_LINE = 16 * 1024
+MAX_LINE_BYTES = 16 * 1024
 """The length at which a line is split into several records, as in docker."""
 _PREFIX = "log."
 _CHUNK = 1024 * 1024
@@ -56,16 +56,16 @@ class Writer:
         """Log data from stdout ("o") or stderr ("e"). Empty data means EOF and flushes incomplete lines."""
         *lines, rest = (self._rest[stream] + data).split(b"\n")
         out = [record for line in lines for record in _records(line, stream, now_ns)]
-        while len(rest) >= LONGEST_LINE:
-            out.append(_record(rest[:LONGEST_LINE], stream, "+", now_ns))
-            rest = rest[LONGEST_LINE:]
+        while len(rest) >= MAX_LINE_BYTES:
+            out.append(_record(rest[:MAX_LINE_BYTES], stream, "+", now_ns))
+            rest = rest[MAX_LINE_BYTES:]
         self._rest[stream] = rest
         self._write_all(out)
         if not data:
             self.flush(now_ns)
 
     @property
-    def waits(self) -> bool:
+    def has_partial_line(self) -> bool:
         """True if an incomplete line is buffered."""
         return any(self._rest.values())
 
@@ -110,9 +110,9 @@ class Writer:
 
 
 def _records(line: bytes, stream: str, now_ns: int) -> Iterator[bytes]:
-    while len(line) > LONGEST_LINE:
-        yield _record(line[:LONGEST_LINE], stream, "+", now_ns)
-        line = line[LONGEST_LINE:]
+    while len(line) > MAX_LINE_BYTES:
+        yield _record(line[:MAX_LINE_BYTES], stream, "+", now_ns)
+        line = line[MAX_LINE_BYTES:]
     yield _record(line, stream, ".", now_ns)
 
 
@@ -175,7 +175,7 @@ def read(directory: str, position: int, max_bytes: int = _CHUNK) -> tuple[list[L
         return [], position
     position = max(position, starts[0])
     start = max(each for each in starts if each <= position)
-    raw = _read_segment(directory, start, position - start, max_bytes + 2 * LONGEST_LINE)
+    raw = _read_segment(directory, start, position - start, max_bytes + 2 * MAX_LINE_BYTES)
     end = raw.rfind(b"\n") + 1
     if not end:
         later = [each for each in starts if each > start]

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec, TerminalSize
@@ -53,7 +53,7 @@ async def test_exec_refuses_a_reused_init_pid(bench: Bench, monkeypatch: pytest.
     """After a task ends, a host process may get its init's pid."""
     bench.start("sleep", "infinity", grace_s=0)
     await bench.reached(types.TASK_STATE_RUNNING)
-    monkeypatch.setattr(exec_process, "first_process", lambda _: os.getpid())
+    monkeypatch.setattr(exec_process, "init_pid_of", lambda _: os.getpid())
     done = await bench.executor.execute(TASK, ["echo", "on the host"])
     assert (done.out, done.err, done.exit_code) == (b"", b"the task has ended\n", 1)
 

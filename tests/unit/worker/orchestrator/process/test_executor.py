@@ -76,7 +76,7 @@ class Bench:
         spec = TaskSpec(TASK, "web.1", "web.1", "web", image, command, env, grace_s, self.namespace)
         hostname = options.get("hostname", spec.hostname)
         service = types.ServiceSpec(**options)
-        self.executor.start(replace(spec, hostname=hostname, asked=service, blobs=blobs or {}))
+        self.executor.start(replace(spec, hostname=hostname, service_spec=service, blobs=blobs or {}))
 
     async def until(self, condition: Callable[[], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_S):
@@ -529,7 +529,7 @@ async def test_usage_is_read_for_a_real_task(bench: Bench) -> None:
     bench.start("python3", "-c", "x = bytearray(50 << 20); import signal; print(flush=True); signal.pause()")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "\n")
-    (usage,) = read_usage({TASK: await bench.executor.first_process(TASK)})
+    (usage,) = read_usage({TASK: await bench.executor.init_pid(TASK)})
     assert 50 << 20 <= usage.memory_bytes < 80 << 20
     assert usage.threads == 2  # its own, and the init's
     assert usage.cpu.ToMicroseconds() > 0

@@ -10,7 +10,7 @@ import pytest
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.worker.orchestrator.log_queries import read_logs
 from swarmnet.worker.orchestrator.shim import tasklog
-from swarmnet.worker.orchestrator.shim.tasklog import LONGEST_LINE, Writer, read, segments, tail
+from swarmnet.worker.orchestrator.shim.tasklog import MAX_LINE_BYTES, Writer, read, segments, tail
 
 
 def logged(folder: Path, position: int = 0) -> list[bytes]:
@@ -42,7 +42,7 @@ def test_incomplete_line_is_written_at_eof(tmp_path: Path) -> None:
 @pytest.mark.parametrize("end", [b"", b"\n"])
 def test_long_line_is_split_without_loss(tmp_path: Path, end: bytes) -> None:
     writer = Writer(str(tmp_path))
-    long = b"x" * (2 * LONGEST_LINE + 5)
+    long = b"x" * (2 * MAX_LINE_BYTES + 5)
     writer.feed("o", long + end, 1)
     writer.feed("o", b"", 2)
     lines, _ = read(str(tmp_path), 0)

@@ -6,11 +6,17 @@ import subprocess
 import sys
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import launch_fields, taskdir
-from swarmnet.worker.orchestrator.sandbox.inotify_guard import INSTANCES, WATCHES, greediest, relieve, used_up
+from swarmnet.worker.orchestrator.sandbox.inotify_guard import (
+    INSTANCES,
+    WATCHES,
+    exhausted_resource,
+    find_offender,
+    kill_offender,
+)
 
 __all__ = ["bench", "namespace"]
 
@@ -37,7 +43,7 @@ signal.pause()
     ],
 )
 def test_only_a_task_with_more_than_half_is_ended(held: dict[str, int], ended: str | None) -> None:
-    assert greediest(held, 128) == ended
+    assert find_offender(held, 128) == ended
 
 
 @pytest.fixture
@@ -60,30 +66,30 @@ def _was_killed(bench: Bench) -> bool:
 @pytest.mark.parametrize(("kind", "number"), [(INSTANCES, 6), (WATCHES, 12)])
 async def test_offending_task_is_killed_with_a_reason(bench: Bench, kind: str, number: int) -> None:
     await _hold(bench, "root")
-    relieve(bench.state_dir, kind, 2 * number)
+    kill_offender(bench.state_dir, kind, 2 * number)
     assert not _was_killed(bench)
-    relieve(bench.state_dir, kind, 2 * number - 1)
+    kill_offender(bench.state_dir, kind, 2 * number - 1)
     why = f"it had {number} of the {2 * number - 1} inotify {kind} that root may have on this host"
     assert (await bench.reached(types.TASK_STATE_FAILED)).message == why
 
 
 async def test_instances_with_per_task_accounting_are_ignored(bench: Bench) -> None:
     await _hold(bench, "root")
-    relieve(bench.state_dir, INSTANCES, 1)
+    kill_offender(bench.state_dir, INSTANCES, 1)
     assert not _was_killed(bench)
 
 
 @pytest.mark.usefixtures("no_accounting")
 async def test_instances_of_other_users_are_ignored(bench: Bench) -> None:
     await _hold(bench, "nobody")
-    relieve(bench.state_dir, INSTANCES, 1)
+    kill_offender(bench.state_dir, INSTANCES, 1)
     assert not _was_killed(bench)
 
 
 @pytest.mark.parametrize("kind", [INSTANCES, WATCHES])
 def test_exhaustion_is_detected(kind: str) -> None:
     """The limits are lowered in a private user namespace."""
-    assert used_up() == ""
+    assert exhausted_resource() == ""
     script = f'echo 0 >/proc/sys/user/max_inotify_{kind}; exec "$0" -c "$1"'
     look = "from swarmnet.worker.orchestrator.sandbox.inotify_guard import used_up; print(used_up())"
     command = ["unshare", "--user", "--map-root-user", "sh", "-c", script, sys.executable, look]

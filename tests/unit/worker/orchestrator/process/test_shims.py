@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import BLOBS, FILES, TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import BLOBS, FILES, TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import shims, taskdir

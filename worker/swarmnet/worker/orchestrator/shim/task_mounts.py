@@ -80,7 +80,7 @@ def _decode(text: str) -> list[Any]:
     return fields
 
 
-class Belongings:
+class TaskMounts:
     """A task's mounts, secrets and configs: opened on the host, then attached in the task's root.
 
     Create this object in the host's namespaces. Network file systems need the host's network, and propagating

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from tests.e2e.manager_process import Manager
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import private, private_watch
@@ -57,11 +57,11 @@ async def test_directories_of_a_later_daemon_are_hidden(bench: Bench) -> None:
 
     bench.start("sleep", "100", user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
-    hidden = private_watch.look(bench.state_dir, (), {})
+    hidden = private_watch.hide_new_directories(bench.state_dir, (), {})
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         os.mkdir(f"{folder}/kek")
         assert await seen(folder) == b"kek\n", "visible before the check"
-        hidden = private_watch.look(bench.state_dir, [Path(folder)], hidden)
+        hidden = private_watch.hide_new_directories(bench.state_dir, [Path(folder)], hidden)
         assert await seen(folder) == b""
         assert os.listdir(folder) == ["kek"]
         assert Path(folder) in hidden[TASK]
@@ -186,7 +186,7 @@ def test_process_name_cannot_fake_root(name: bytes) -> None:
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, user=65534) as process:
         assert process.stdout is not None
         process.stdout.readline()
-        assert not private.is_hosts_root(str(process.pid))
+        assert not private.is_host_root_process(str(process.pid))
         seen = _user_and_filters(process.pid)
         assert seen is not None
         assert seen[0] == 65534

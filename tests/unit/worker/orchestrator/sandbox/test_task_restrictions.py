@@ -8,11 +8,11 @@ import shutil
 from collections.abc import Iterator
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.orchestrator.privileges import MORE_CAPABILITIES, capabilities_of
+from swarmnet.core.orchestrator.privileges import OPTIONAL_CAPABILITIES, capabilities_of
 from swarmnet.host.system import seccomp
 from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.sandbox import syscalls
@@ -169,5 +169,5 @@ def test_capability_allows_only_its_own_system_calls() -> None:
     assert allowed("SYS_CHROOT") - usual == {"chroot"}
     assert allowed("SYS_PACCT") - usual == {"acct"}
     assert "mbind" in allowed("SYS_NICE") - usual
-    assert allowed(*MORE_CAPABILITIES - {"SYS_PACCT", "SYS_NICE"}) == usual
+    assert allowed(*OPTIONAL_CAPABILITIES - {"SYS_PACCT", "SYS_NICE"}) == usual
     assert not usual & {"mount", "setns", "bpf", "keyctl", "io_uring_setup", "kexec_load"}

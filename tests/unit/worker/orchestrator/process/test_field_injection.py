@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
 from swarmnet.manager.control.specs.service_spec import checked
 from swarmnet.worker.orchestrator.process import taskdir
 from swarmnet.worker.orchestrator.shim import bencode, shim
-from swarmnet.worker.orchestrator.shim.taskfiles import encode_mount
+from swarmnet.worker.orchestrator.shim.task_mounts import encode_mount
 
 __all__ = ["bench", "mini", "namespace"]
 

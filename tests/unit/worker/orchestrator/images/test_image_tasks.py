@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit.image_layouts import Layer, Layout, file, folder
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.orchestrator.image_names import HOST
@@ -17,7 +17,7 @@ from swarmnet.worker.orchestrator import executors
 from swarmnet.worker.orchestrator.executors import Executors
 from swarmnet.worker.orchestrator.images.images import ImageStore
 from swarmnet.worker.orchestrator.process.executor import TaskSpec
-from swarmnet.worker.orchestrator.process.launch_fields import Volumes, fields_of
+from swarmnet.worker.orchestrator.process.launch_fields import Volumes, spec_fields
 
 __all__ = ["bench", "mini", "namespace"]
 
@@ -66,13 +66,13 @@ async def test_service_overrides_parts_of_the_images_health_check(bench: Bench, 
     image = await own.prepare("web", "another")
     override = types.HealthCheck(retries=7)
     override.timeout.FromMilliseconds(2500)
-    fields = fields_of(types.ServiceSpec(health=override), (), Volumes(mini, mini), health=image.health)
+    fields = spec_fields(types.ServiceSpec(health=override), (), Volumes(mini, mini), health=image.health)
     assert [value for name, value in fields if name == "check"] == ["sh", "-c", "echo ill; exit 1"]
     assert [value for name, value in fields if name == "check_times_s"] == ["0.1", "2.5", "0.0", "5.0"]
     assert ("check_retries", "7") in fields
     off = types.ServiceSpec(health=types.HealthCheck(test=["NONE"]))
     assert not [
-        name for name, _ in fields_of(off, (), Volumes(mini, mini), health=image.health) if "check" in name
+        name for name, _ in spec_fields(off, (), Volumes(mini, mini), health=image.health) if "check" in name
     ]
 
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import pytest
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.sandbox import rootfs
@@ -170,7 +170,7 @@ def test_thermal_counters_are_masked(tmp_path: Path) -> None:
 def test_kernel_without_mount_setattr_gets_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rootfs, "_SYS_MOUNT_SETATTR", 9999)
     with pytest.raises(OSError, match=r"mounts read-only.* Linux 5\.12"):
-        rootfs.close_devices()
+        rootfs.block_devices()
 
 
 async def test_mount_target_follows_symbolic_links(bench: Bench) -> None:

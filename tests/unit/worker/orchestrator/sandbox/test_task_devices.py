@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
-from tests.unit.worker.orchestrator.test_executor import Bench, bench, mini, namespace
+from tests.unit.worker.orchestrator.process.test_executor import Bench, bench, mini, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotSupportedHere
@@ -66,8 +66,8 @@ async def test_terminals_per_task_are_limited(bench: Bench) -> None:
     script = "grep -o 'max=[0-9]*' /proc/self/mounts"
     bench.start("sh", "-c", script)
     await bench.reached(types.TASK_STATE_COMPLETE)
-    assert bench.log() == f"max={rootfs.TERMINALS}\n"
-    assert _shared_terminals() // 4 >= rootfs.TERMINALS
+    assert bench.log() == f"max={rootfs.MAX_TERMINALS}\n"
+    assert _shared_terminals() // 4 >= rootfs.MAX_TERMINALS
 
 
 def _shared_terminals() -> int:
@@ -76,16 +76,16 @@ def _shared_terminals() -> int:
 
 
 def test_v1_device_rules_are_written_only_when_wrong(tmp_path: Path) -> None:
-    assert cgroups.keep_from_devices([], tmp_path) == []
+    assert cgroups.restrict_devices([], tmp_path) == []
     group = tmp_path / "devices/swarmnet"
     group.mkdir(parents=True)
     (group / "devices.list").write_text("a *:* rwm\n")
-    assert cgroups.keep_from_devices([], tmp_path) == [group]
+    assert cgroups.restrict_devices([], tmp_path) == [group]
     assert (group / "devices.deny").read_text() == "a"
     assert (group / "devices.allow").read_text() == "c 5:2 rwm"
     (group / "devices.deny").unlink()
     (group / "devices.list").write_text("".join(f"{each}\n" for each in cgroups._RULES))
-    assert cgroups.keep_from_devices([], tmp_path) == [group]
+    assert cgroups.restrict_devices([], tmp_path) == [group]
     assert not (group / "devices.deny").exists()
 
 
@@ -115,10 +115,10 @@ def test_v2_device_filter_blocks_other_devices(cgroup_v2: Path, tmp_path: Path) 
 
     assert output() == ["1", " No such device or address"]
     for _ in range(2):  # every task start attaches the filter again
-        groups = cgroups.keep_from_devices([], cgroup_v2)
+        groups = cgroups.restrict_devices([], cgroup_v2)
     assert [each.name for each in groups] == ["unlimited"]
     assert output(*groups) == ["1", " Operation not permitted"]
-    assert cgroups.keep_from_devices([cgroup_v2 / "swarmnet/task"], cgroup_v2) == []
+    assert cgroups.restrict_devices([cgroup_v2 / "swarmnet/task"], cgroup_v2) == []
 
 
 _LIMITS = types.Resources(nano_cpus=10**9, memory_bytes=64 << 20, pids=7)
@@ -171,9 +171,9 @@ def test_default_pids_limit_is_a_quarter_of_the_hosts(tmp_path: Path) -> None:
     cgroups._warn.cache_clear()
     with capture_logs() as logs:
         for _ in range(2):
-            assert cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path) == []
+            assert cgroups.limit_pids_by_default("t", types.Resources(), tmp_path, tmp_path) == []
     assert [each["event"] for each in logs] == ["cannot limit the number of processes per task"]
     (tmp_path / "pids").mkdir()
-    (group,) = cgroups.leave_room("t", types.Resources(), tmp_path, tmp_path)
+    (group,) = cgroups.limit_pids_by_default("t", types.Resources(), tmp_path, tmp_path)
     assert (group / "pids.max").read_text() == "5000"
-    assert cgroups.leave_room("t", types.Resources(pids=7), tmp_path, tmp_path) == []
+    assert cgroups.limit_pids_by_default("t", types.Resources(pids=7), tmp_path, tmp_path) == []

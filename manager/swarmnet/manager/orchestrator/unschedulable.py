@@ -21,7 +21,7 @@ _PAUSE_S: Final = 10.0
 """The minimum interval between recomputations otherwise. It grows with the number of tasks in the group."""
 
 
-class Kind(NamedTuple):
+class TaskGroup(NamedTuple):
     """The key of a group of tasks that fit on exactly the same nodes.
 
     A task without a service is a group of its own, and a global service has one group per node.
@@ -33,8 +33,10 @@ class Kind(NamedTuple):
     node_id: str
 
 
-def kind_of(task: types.Task) -> Kind:
-    return Kind(task.service_id, "" if task.service_id else task.meta.id, task.spec_version, task.node_id)
+def group_of(task: types.Task) -> TaskGroup:
+    return TaskGroup(
+        task.service_id, "" if task.service_id else task.meta.id, task.spec_version, task.node_id
+    )
 
 
 class Nodes(Protocol):
@@ -42,13 +44,13 @@ class Nodes(Protocol):
 
     def fits(self, task: types.Task, node_id: str) -> bool: ...
 
-    def why_nowhere(self, task: types.Task) -> str: ...
+    def explain(self, task: types.Task) -> str: ...
 
     @property
     def count(self) -> int: ...
 
     @property
-    def looked_enough(self) -> bool:
+    def out_of_budget(self) -> bool:
         """True once the pass has used up its budget of node evaluations."""
 
 
@@ -62,32 +64,32 @@ class _Unplaced:
     at: float
 
 
-class Stuck:
+class Unschedulable:
     """The task groups that fit on no node. Groups are rechecked in the order in which they were queued."""
 
     def __init__(self) -> None:
-        self._unplaced: dict[str, dict[Kind, _Unplaced]] = {}
-        self._unchecked: dict[Kind, set[str]] = {}
+        self._unplaced: dict[str, dict[TaskGroup, _Unplaced]] = {}
+        self._unchecked: dict[TaskGroup, set[str]] = {}
         """The ids of the nodes that changed since each group was last checked."""
-        self._outdated: dict[Kind, None] = {}
+        self._outdated: dict[TaskGroup, None] = {}
 
     def clear(self) -> None:
         for each in (self._unplaced, self._unchecked, self._outdated):
             each.clear()
 
-    def reason(self, group: Kind) -> str:
+    def reason(self, group: TaskGroup) -> str:
         """Return why the group is unschedulable, or "" if it is not known to be."""
         found = self._unplaced.get(group.service_id, {}).get(group)
         return found.reason if found is not None else ""
 
-    def is_sure(self, group: Kind) -> bool:
+    def is_up_to_date(self, group: TaskGroup) -> bool:
         """Report whether the group has been checked against all node changes so far."""
         return group not in self._unchecked
 
-    def note(self, group: Kind, task: types.Task, reason: str, now: float) -> None:
+    def note(self, group: TaskGroup, task: types.Task, reason: str, now: float) -> None:
         self._unplaced.setdefault(group.service_id, {})[group] = _Unplaced(task, 1, reason, steady(now))
 
-    def count(self, service_id: str, groups: dict[Kind, int]) -> None:
+    def count(self, service_id: str, groups: dict[TaskGroup, int]) -> None:
         """Set the number of waiting tasks in each of a service's groups, and drop its other groups."""
         reasons = self._unplaced.pop(service_id, {})
         if left := {group: each for group, each in reasons.items() if group in groups}:
@@ -103,9 +105,9 @@ class Stuck:
             if not group.node_id or group.node_id in node_ids:
                 self._unchecked.setdefault(group, set()).update(node_ids)
 
-    def released(self, nodes: Nodes) -> Iterator[str]:
+    def recheck(self, nodes: Nodes) -> Iterator[str]:
         """Recheck groups against changed nodes. Drop those that now fit, and yield their service ids."""
-        while self._unchecked and not nodes.looked_enough:
+        while self._unchecked and not nodes.out_of_budget:
             group = next(iter(self._unchecked))
             node_ids = self._unchecked.pop(group)
             task = self._unplaced[group.service_id][group].task
@@ -116,20 +118,20 @@ class Stuck:
             else:
                 self._outdated[group] = None
 
-    def explained(self, nodes: Nodes, now: float) -> Iterator[str]:
+    def refresh_reasons(self, nodes: Nodes, now: float) -> Iterator[str]:
         """Recompute the outdated reasons that are due, and yield the ids of services whose reason changed."""
         if not self._outdated:
             return
         cheap = len(self._outdated) * nodes.count <= _CHEAP_EVALUATIONS
         for group in list(self._outdated):
-            if nodes.looked_enough:
+            if nodes.out_of_budget:
                 return
             entry = self._unplaced[group.service_id][group]
             if steady(now) < entry.at + _pause_s(entry, cheap=cheap):
                 continue
             del self._outdated[group]
             entry.at, before = steady(now), entry.reason
-            entry.reason = nodes.why_nowhere(entry.task)
+            entry.reason = nodes.explain(entry.task)
             if entry.reason != before:
                 yield group.service_id
 
@@ -139,7 +141,7 @@ class Stuck:
             return AGAIN
         return now + _PAUSE_S if self._outdated else None
 
-    def _drop(self, group: Kind) -> None:
+    def _drop(self, group: TaskGroup) -> None:
         self._unchecked.pop(group, None)
         self._outdated.pop(group, None)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.process import launch_fields
-from swarmnet.worker.orchestrator.sandbox.inotify_guard import used_up
+from swarmnet.worker.orchestrator.sandbox.inotify_guard import exhausted_resource
 
 __all__ = ["bench", "namespace"]
 
@@ -49,15 +49,15 @@ print(take(0))
 
 
 async def test_exhausting_inotify_affects_only_the_task(bench: Bench) -> None:
-    await takes_its_own(bench)
+    await check_inotify_is_per_task(bench)
 
 
-async def takes_its_own(bench: Bench) -> None:
+async def check_inotify_is_per_task(bench: Bench) -> None:
     """Check that a task can exhaust its own inotify instances without affecting the same user on the host."""
     bench.start(_PYTHON, "-c", _TAKE_ALL, user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, f"{_LIMIT} EMFILE\n")
-    assert used_up() == ""
+    assert exhausted_resource() == ""
     assert (await bench.executor.execute(TASK, [_PYTHON, "-c", _TAKE_ONE])).out == b"False\n"
 
 

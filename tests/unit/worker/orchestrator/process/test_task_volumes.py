@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.worker.orchestrator.process import launch_fields
 from swarmnet.worker.orchestrator.process.executor import has_ended
 from swarmnet.worker.orchestrator.process.volumes import NamedVolumes
-from swarmnet.worker.orchestrator.shim import taskfiles
+from swarmnet.worker.orchestrator.shim import task_mounts
 
 __all__ = ["bench", "namespace"]
 
@@ -92,7 +92,7 @@ async def test_mount_errors_name_the_cause(bench: Bench, mount: types.Mount, why
 
 def test_unknown_file_system_is_named_in_the_error() -> None:
     with pytest.raises(OSError, match="mount nosuch :/data: the node's kernel has no file system nosuch"):
-        taskfiles._file_system("nosuch", ":/data", "")
+        task_mounts._file_system("nosuch", ":/data", "")
 
 
 async def labels(bench: Bench) -> dict[str, dict[str, str]]:
@@ -116,7 +116,7 @@ async def test_volume_keeps_its_original_labels(bench: Bench) -> None:
 async def test_recreated_volume_does_not_inherit_labels(tmp_path: Path) -> None:
     volumes = NamedVolumes(tmp_path / "volumes")
     volumes.make("data", {"a": "b"})
-    assert volumes.take_away("data", lambda: False)
+    assert volumes.mark_removed("data", lambda: False)
     volumes.sweep()
     assert list((tmp_path / "volumes").iterdir()) == []
     volumes.make("data", {"a": "b"}).rmdir()  # as if the worker was killed before it made the folder

@@ -25,7 +25,7 @@ def frame(at_ns: int, text: bytes, *, error: bool = False) -> bytes:
     return struct.pack(">BxxxL", 2 if error else 1, len(written)) + written
 
 
-class StandIn:
+class FakeEngine:
     """A fake Docker engine with one container.
 
     `lines` is the container's log as (time, frame) pairs, and `versions` the oldest and newest supported API

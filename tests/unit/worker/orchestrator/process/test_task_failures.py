@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.power import Power
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import PASSWORD, TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import PASSWORD, TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.images_pb2 import ImagesQuestion

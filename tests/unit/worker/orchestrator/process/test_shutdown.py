@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _written, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, _written, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator import long_waits

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import TASK, Bench, bench, namespace
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.orchestrator.executors import owner_of

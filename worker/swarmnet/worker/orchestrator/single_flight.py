@@ -16,7 +16,7 @@ class _Work:
     waiting: int = 0
 
 
-class Shared(Generic[K]):
+class SingleFlight(Generic[K]):
     """A set of jobs in progress, with at most one per key."""
 
     def __init__(self) -> None:

@@ -26,7 +26,7 @@ import time
 from swarmnet.host.system.libc import check, libc, numbers
 from swarmnet.worker.orchestrator.sandbox.aio_share import Share
 from swarmnet.worker.orchestrator.sandbox.restrictions import listen
-from swarmnet.worker.orchestrator.sandbox.rootfs import has_own_names, put_names_back
+from swarmnet.worker.orchestrator.sandbox.rootfs import is_resolv_conf_mounted, remount_resolv_conf
 
 _SOCKET_NAME = "inotify"
 """The socket's name. Tasks that 0.2.0 started use it, so it must not change."""
@@ -58,7 +58,7 @@ _WITH_FLAGS = ("inotify_init1", "epoll_create1")
 _NAMES = {(machine, number): name for name, each in NUMBERS.items() for machine, number in each.items()}
 
 
-class Answers:
+class SyscallServer:
     """The seccomp notification handler that runs in a task's init, with init's signals blocked."""
 
     def __init__(self, directory: str, shim: int, signals: int) -> None:
@@ -80,9 +80,9 @@ class Answers:
         for each in (signals, self._server.fileno()):
             self._poll.register(each, select.POLLIN)
 
-    def keep_names(self) -> None:
+    def watch_resolv_conf(self) -> None:
         """Make `serve` remount the task's resolv.conf whenever the host replaces its own."""
-        if has_own_names():
+        if is_resolv_conf_mounted():
             self._mounts = os.open("/proc/self/mountinfo", os.O_RDONLY | os.O_CLOEXEC)
             self._poll.register(self._mounts, select.POLLPRI)
 
@@ -95,7 +95,7 @@ class Answers:
             if not ready and until == deadline:
                 return
             if not ready or ready.pop(self._mounts, 0):
-                self._remount_at = None if put_names_back() else time.monotonic() + _RETRY_S
+                self._remount_at = None if remount_resolv_conf() else time.monotonic() + _RETRY_S
             signalled = ready.pop(self._signals, 0)
             for descriptor, events in ready.items():
                 if descriptor == self._server.fileno():
@@ -209,7 +209,7 @@ class Request:
             return
 
 
-def door(directory: str) -> _socket.socket | None:
+def connect_to_init(directory: str) -> _socket.socket | None:
     """Connect to the socket of the task's init. Return None if init does not handle notifications."""
     connection = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM)
     folder = os.open(directory, os.O_PATH | os.O_CLOEXEC)
@@ -236,7 +236,7 @@ def namespaces(directory: str, init: str, names: tuple[str, ...]) -> list[int]:
         os.close(folder)
 
 
-def hand_over(calls: bytes, init: _socket.socket) -> None:
+def install_filter(calls: bytes, init: _socket.socket) -> None:
     """Install the seccomp filter `calls` in this process and send its listener to the task's init.
 
     If the kernel lacks seccomp notifications or refuses a second listener, the calls are not intercepted.

@@ -12,7 +12,14 @@ from pathlib import Path
 import pytest
 from tests.attack.escapes import IO_SETUP
 from tests.timeouts import TIMEOUT_S
-from tests.unit.worker.orchestrator.test_executor import TASK, Bench, _until_dead, _written, bench, namespace
+from tests.unit.worker.orchestrator.process.test_executor import (
+    TASK,
+    Bench,
+    _until_dead,
+    _written,
+    bench,
+    namespace,
+)
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.host.system import libc
