@@ -1,4 +1,4 @@
-"""The disasters, as an operator lives through them. What is typed is what docs/operating-managers.md says."""
+"""The disasters, as an operator lives through them. What is typed is what docs/recovery.md says."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def lost_majority(logs: Path, *, encrypted: bool) -> Outcome:
     """Two of three managers' hosts burn down. The third goes on alone, and a new one joins it."""
     with stage(logs, 3, 2, encrypted=encrypted, more="--host m4") as swarm:
         swarm.cut("m1", "m2")
-        swarm.until("m3", "status", '"A lost majority"')
+        swarm.until("m3", "status", '"Lost quorum"')
         swarm.helped()
         swarm.on("m3", "swarm init --force-new-cluster")
         assert swarm.new_keys("m3")
@@ -50,7 +50,7 @@ def most_managers_dark(logs: Path, *, encrypted: bool) -> Outcome:
     with stage(logs, len(dark + left), 3 if encrypted else 6, encrypted=encrypted) as swarm:
         swarm.cut(*dark)
         *others, alone = left
-        swarm.until(alone, "status", '"A lost majority"')
+        swarm.until(alone, "status", '"Lost quorum"')
         swarm.kill(*others)
         swarm.helped()
         swarm.on(alone, "swarm init --force-new-cluster")
@@ -63,7 +63,7 @@ def two_swarms(logs: Path, *, encrypted: bool) -> Outcome:
     """A manager went on alone, and the others come back together: a majority of the former swarm."""
     with stage(logs, 3, 2, encrypted=encrypted) as swarm:
         swarm.cut("m1", "m2")
-        swarm.until("m3", "status", '"A lost majority"')
+        swarm.until("m3", "status", '"Lost quorum"')
         swarm.on("m3", "swarm init --force-new-cluster")
         assert swarm.change("m3", "alone")
         swarm.mend("m1", "m2")

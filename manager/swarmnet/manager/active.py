@@ -364,7 +364,7 @@ class ActiveManager:
             "this state directory is a copy, or this machine was set back to a snapshot. It may lack what "
             "was agreed on since. Start the managers at "
             f"{' and '.join(each.address for each in missing)}, which know. If they are lost for good: "
-            f'{page("operating-managers.md")}, "A lost majority"'
+            f'{page("recovery.md")}, "Lost quorum"'
         )
 
     def move(self, settings: Settings) -> None:

@@ -1,4 +1,4 @@
-"""Findings for host firewalls that drop traffic the swarm needs ("Ports to open" in docs/sizing.md).
+"""Findings for host firewalls that drop traffic the swarm needs ("Ports" in docs/install.md).
 
 A packet of an encrypted network passes the firewall twice: as ESP, and as UDP to the network's port before
 encryption or after decryption. Egress traffic of tasks is forwarded. In iptables the worker itself accepts

@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.doctor.findings import Finding, make_finding
 from swarmnet.host.daemon.manual import page
 
-PAGE: Final = "operating-managers.md"
+PAGE: Final = "recovery.md"
 _CAUSES: Final = {
     control.RAFT_ABSENCE_SILENT: "no response",
     control.RAFT_ABSENCE_STOPPED: "stopped",
@@ -64,7 +64,7 @@ def _removed(raft: control.RaftStatus, by: str) -> Finding:
             f"there are two swarms: {by} forced a new cluster, and a majority of its former managers also "
             "has a leader"
         )
-        return Finding("managers", message, "problem", f'Keep only one; see {page(PAGE)}, "Two swarms".')
+        return Finding("managers", message, "problem", f'Keep only one; see {page(PAGE)}, "Split brain".')
     message = f"this manager was removed from the swarm: {by} continues without it"
     fix = "If that swarm lacks no changes, run `swarmnet swarm leave --force` here and join again."
     return Finding("managers", message, "problem", fix)
@@ -82,7 +82,7 @@ def _recovery_hint(raft: control.RaftStatus, unreachable: Sequence[control.RaftM
     silent = sum(each.absence == control.RAFT_ABSENCE_SILENT for each in unreachable)
     if raft.leader_id or 2 * (len(raft.members) - silent) > len(raft.members):
         return ""
-    return f' If they are permanently lost, see {page(PAGE)}, "A lost majority".'
+    return f' If they are permanently lost, see {page(PAGE)}, "Lost quorum".'
 
 
 def _names(members: Sequence[control.RaftMemberStatus]) -> str:

@@ -2,7 +2,7 @@
 
     docker      an engine's bridge, rules and sysctls, with a container that publishes a port
     kubernetes  the rules and sysctls of kubelet and kube-proxy
-    ufw         a default-deny firewall that allows the ports in docs/sizing.md
+    ufw         a default-deny firewall that allows the ports in docs/install.md
     firewalld   the same, in its own nftables table, which other programs cannot override
     strongswan  charon, which handles XFRM acquire messages and owns ports 500 and 4500
     tailscale   tailscaled's interface, routing rules and firewall, without the daemon

@@ -50,7 +50,7 @@ def claim(state_dir: Path, daemon: str) -> None:
             f"{state_dir} was used by {daemon} {release}, whose format {written} this release "
             f"({version('swarmnet')}, format {STATE_FORMAT}) cannot read",
             hint=f"Install {release} or later to keep using this state. To downgrade, see "
-            f'{page("installing.md")}, "Downgrading".',
+            f'{page("upgrade.md")}, "Downgrading".',
         )
     if release != version("swarmnet"):
         _write_stamp(state_dir, written)

@@ -71,7 +71,7 @@ def test_fix_never_suggests_forcing_a_new_cluster(away: list[Absence]) -> None:
         finding = quorum.managers(raft(*away, leads=leads))
         assert "init" not in finding.fix
         assert "force-new-cluster" not in finding.fix
-        assert ("A lost majority" in finding.fix) == (not leads and away in ([SILENT, SILENT], [SILENT]))
+        assert ("Lost quorum" in finding.fix) == (not leads and away in ([SILENT, SILENT], [SILENT]))
 
 
 def test_removed_manager_is_reported_with_a_cautious_fix() -> None:

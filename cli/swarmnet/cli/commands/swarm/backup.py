@@ -123,7 +123,7 @@ def print_removed_managers(managers: Sequence[str], last_entry: int = 0) -> None
     if managers:
         echo(
             f"- Managers removed: {', '.join(managers)}. They are refused if they return, but together they "
-            f'may keep running the old swarm. See {page("operating-managers.md")}, "Two swarms".'
+            f'may keep running the old swarm. See {page("recovery.md")}, "Split brain".'
         )
         if last_entry:
             echo(
