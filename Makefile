@@ -31,7 +31,7 @@ Develop:
   check                   Run linters, mypy and the model checker; check generated files, links and alert rules
   docs                    Regenerate the reference pages, and build the site in out/site
   proto                   Regenerate the gRPC stubs
-  golden                  Regenerate the expected CLI output in tests/golden; review the diff
+  golden                  Regenerate the tests' expected CLI output and firewall rules; review the diff
   dashboard               Rebuild the dashboard page from cli/dashboard
   clean                   Remove .venv, out/ and caches
 
