@@ -209,9 +209,9 @@ def use(session: Session, name: str) -> None:
     """
     session.contexts.use(name)
     echo(name)
-    if overriding_variable := session.overriding_variable():
+    if variable := session.overriding_variable():
         echo(
-            f"Warning: {overriding_variable} overrides the active context. To use {name!r}, give --context {name}, "
-            f"or unset {overriding_variable}.",
+            f"Warning: {variable} overrides the active context. To use {name!r}, give --context {name}, "
+            f"or unset {variable}.",
             err=True,
         )

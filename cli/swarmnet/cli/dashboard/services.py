@@ -69,7 +69,7 @@ _MAX_PROBLEMS: Final = 3
 """Maximum number of problem tasks shown per service."""
 _RECENT_S: Final = 600.0
 _WAIT_GRACE_S: Final = 10.0
-"""How long a task may wait before it counts as a problem. Every task waits briefly."""
+"""Grace period before a waiting task counts as a problem. Every task waits briefly."""
 _RANKS: Final = {"broken": 0, "warning": 0, "changing": 1, "ok": 1}
 """Sort order. A crash-looping service alternates between broken and warning, so both rank the same."""
 _IN_PROGRESS: Final = (types.UPDATE_STATE_UPDATING, types.UPDATE_STATE_ROLLBACK_STARTED)

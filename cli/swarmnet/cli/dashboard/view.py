@@ -139,7 +139,7 @@ class View(TypedDict):
 
 
 _WAIT_GRACE_S: Final = 10.0
-"""How long a rotation phase may wait before it is reported. Every phase waits briefly."""
+"""Grace period before a waiting rotation phase is reported. Every phase waits briefly."""
 
 
 def view(snapshot: Snapshot, gauges: Gauges, restarts: Restarts, now_s: float) -> View:

@@ -30,9 +30,9 @@ from swarmnet.core.limits import CLOCK_SKEW_S, MAX_CLIENTS
 from swarmnet.host.aio.cancellation import Cancellable
 
 CACHE_TTL_S: Final = 5.0
-"""How long a verdict is cached. A polling client costs the managers one call per interval."""
+"""Lifetime of a cached verdict. A polling client costs the managers one call per interval."""
 MAX_STALE_S: Final = 60.0
-"""How long the last acceptance remains valid while no manager is reachable."""
+"""Maximum age of a cached acceptance while no manager is reachable."""
 _TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 1.0
 """Delay before the event stream is reopened."""

@@ -28,7 +28,7 @@ from swarmnet.core.errors import SwarmnetError, Unavailable
 ROUTES: Final = web.RouteTableDef()
 _NO_CACHE: Final = {"Cache-Control": "no-cache, no-store, must-revalidate", "Pragma": "no-cache"}
 _TIMEOUT_S: Final = 3.0
-"""How long /info waits for the managers, which may be electing a leader."""
+"""Timeout of /info for the managers, which may be electing a leader."""
 
 
 @ROUTES.get("/_ping")

@@ -36,7 +36,7 @@ _LAB_OPTIONS: Final = (
     click.option("--like", "likes", multiple=True, metavar="[HOST=]SYSTEM",
                  help=f"Emulate other software on all hosts, or on HOST: {', '.join(PROFILES)}."),
     click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
-                 help="Keep the daemons' logs here (default: a new folder, kept if the command fails)."),
+                 help="Keep the daemons' logs here (default: a new directory, kept if the command fails)."),
 )  # fmt: skip
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 

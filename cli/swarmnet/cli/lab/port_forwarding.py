@@ -32,7 +32,7 @@ CONSOLE: Final = 3
 _LOOPBACK: Final = "127.0.0.1"
 _PIECE_BYTES: Final = 3000
 _TIMEOUT_S: Final = 5.0
-"""How long a write to a client may block before its connection is closed. It delays all others."""
+"""Write timeout after which a client's connection is closed, because a blocked write delays all others."""
 
 
 class _Connections:

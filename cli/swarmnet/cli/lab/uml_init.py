@@ -27,7 +27,7 @@ MODULES: Final = (
 )  # fmt: skip
 _CHUNK_BYTES: Final = 65536
 _LAST_OUTPUT_S: Final = 2.0
-"""How long to wait for output from processes that the job left running."""
+"""Time to wait for output from processes that the job left running."""
 _MODULES_ROOT: Final = Path("/lib/modules")
 _BACKLOG: Final = (Path("/proc/sys/net/core/netdev_max_backlog"), "100000")
 """A larger receive backlog, because all hosts of a lab share the queue of a single CPU."""

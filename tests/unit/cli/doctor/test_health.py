@@ -182,7 +182,7 @@ def test_old_kernel_without_mount_setattr_is_reported(monkeypatch: pytest.Monkey
     (finding,) = host_checks._old_kernel([])
     assert (finding.state, "Linux 5.12" in finding.fix) == ("problem", True)
     monkeypatch.setattr(host_checks, "_ENGINES", ("/run/docker.sock",))
-    monkeypatch.setattr(host_checks, "refusal", lambda _: "")
+    monkeypatch.setattr(host_checks, "connect_error", lambda _: "")
     (finding,) = host_checks._old_kernel(["worker"])
     assert finding.state == "warning", "a Docker engine can run the tasks"
     assert list(host_checks._old_kernel(["manager"])) == []

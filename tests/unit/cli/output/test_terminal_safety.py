@@ -130,8 +130,8 @@ def test_progress_lines_escape_control_characters() -> None:
 
 
 def test_only_known_modules_print_directly() -> None:
-    """`say` and `Listing` escape text. Modules that bypass them must do so themselves."""
-    aware = {"output", "formatting", "completion", "findings", "logs"}
+    """`echo` and `Listing` escape text. Modules that bypass them must do so themselves."""
+    aware = {"printing", "formatting", "completion", "findings", "logs"}
     folder = Path(printing.__file__).parents[1]
     modules = set()
     for file in folder.rglob("*.py"):

@@ -12,7 +12,7 @@ from swarmnet.api.v1.images_pb2 import ImagePortion
 from swarmnet.cli.connection.manager import Manager
 
 TIMEOUT_S: Final = 30.0
-"""How long a node may be unresponsive. It may be reconnecting to another manager."""
+"""Timeout for an unresponsive node, which may be reconnecting to another manager."""
 PAUSE_S: Final = 1.0
 _CALL_S: Final = 120.0
 

@@ -48,7 +48,7 @@ _detach = click.option(
 
 
 STABLE_S = 1.0
-"""How long all tasks must stay up. Without it, a task that crashes at start would count as converged."""
+"""Time for which all tasks must stay up, so that one that crashes at start does not count as converged."""
 
 
 @click.group(cls=CommandGroup)

@@ -15,14 +15,14 @@ from swarmnet.cli.lab import runner, uml
 from swarmnet.cli.lab.demo.attacks import ATTACKER, OUTSIDER
 from swarmnet.core.errors import NotSupportedHere
 
-_STORY = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
+_RUN_STEPS = (sys.executable, "-m", "swarmnet.cli.lab.demo.main")
 
 
 @click.command()
 @click.option("--kernel", type=click.Choice(["auto", "host", "uml"]), default="auto", show_default=True,
               help="auto: the running kernel if it supports ESP, else user-mode-linux.")  # fmt: skip
 @click.option("--logs", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
-              help="Keep the daemons' logs here (default: a new folder, kept on failure).")  # fmt: skip
+              help="Keep the daemons' logs here (default: a new directory, kept on failure).")  # fmt: skip
 def demo(kernel: str, logs: Path | None) -> None:
     """Run a step-by-step demo of an encrypted network with three managers, three workers and an attacker.
 
@@ -56,6 +56,6 @@ def demo(kernel: str, logs: Path | None) -> None:
             ]
             return uml.run(command)
         wanted = runner.LabConfig(3, 3, (ATTACKER, OUTSIDER), join=False, logs=folder)
-        return runner.run(wanted, _STORY, lambda text: click.echo(f"lab: {text}"))
+        return runner.run(wanted, _RUN_STEPS, lambda text: click.echo(f"lab: {text}"))
 
     sys.exit(runner.with_logs(logs, start))
