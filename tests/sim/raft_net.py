@@ -43,7 +43,7 @@ class Conditions:
     duplicated: float = 0.0
     stale: float = 0.0
     timeout: tuple[float, float] = (0.2, 3.0)
-    """How long a blocked stream lasts before it breaks."""
+    """The time after which a blocked stream breaks."""
 
 
 @dataclass(slots=True)

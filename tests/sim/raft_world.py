@@ -35,7 +35,7 @@ class World:
         self.random = Random(seed)
         self.now = 1.0
         self.asleep_s = 0.0
-        """How long the currently running machine was suspended, during which its clock stood still."""
+        """The total time for which the currently running machine, and its clock, was suspended."""
         self.violation: str | None = None
         self.digest = 0
         self._scheduled: list[tuple[float, int, Callable[[], None]]] = []

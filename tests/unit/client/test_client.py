@@ -43,8 +43,8 @@ REMOVE = control.GetRequest(ref="c")
 @pytest.fixture(autouse=True)
 def long_probe_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the probe timeouts, so that the first manager is chosen even on a slow machine."""
-    monkeypatch.setattr(reachability, "ALONE_S", TIMEOUT_S)
-    monkeypatch.setattr(reachability, "SILENT_S", TIMEOUT_S)
+    monkeypatch.setattr(reachability, "STAGGER_S", TIMEOUT_S)
+    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(managers, "_CONNECT_S", TIMEOUT_S)
 
 

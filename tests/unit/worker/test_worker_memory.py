@@ -102,7 +102,7 @@ def test_nothing_is_left_of_a_key_that_was_dropped() -> None:
         into.write(b".")
 
 
-@pytest.mark.parametrize("first", ["", "from swarmnet.host.runtime.memory import *; dump_no_core(); "])
+@pytest.mark.parametrize("first", ["", "from swarmnet.host.runtime.memory import *; disable_core_dumps(); "])
 def test_a_crash_leaves_no_core(first: str, tmp_path: Path) -> None:
     unlimited = "resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))"
     crash = f"import os, resource; {unlimited}; os.chdir({str(tmp_path)!r}); {first}os.abort()"

@@ -1,4 +1,4 @@
-"""A worker overwrites what it frees, and frees soon what it dropped: host/runtime/memory.py says how and why."""
+"""A worker overwrites what it frees, and frees soon what it dropped: see host/runtime/memory.py."""
 
 from __future__ import annotations
 

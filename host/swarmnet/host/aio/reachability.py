@@ -16,7 +16,7 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text import hostport
 
 STAGGER_S: Final = 0.25
-"""How long one probe may run before the remaining addresses are probed too."""
+"""The delay after which, if a probe is still unanswered, the remaining addresses are probed too."""
 PROBE_TIMEOUT_S: Final = 3.0
 """The probe timeout. It allows for a lost SYN, which is retransmitted after a second (RFC 6298)."""
 _UNREACHABLE: Final = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT, errno.EHOSTDOWN)

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 CallT = TypeVar("CallT")
 STATUS_WAIT_S: Final = 2.0
-"""How long a failed writer waits for the server's status, which arrives only after all responses are read."""
+"""A failed writer's timeout for the server's status, which arrives only after all responses are read."""
 
 
 def preserve_status(call: CallT) -> CallT:

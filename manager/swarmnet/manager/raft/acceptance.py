@@ -23,7 +23,7 @@ from swarmnet.manager.raft.storage.journal import Journal
 log = structlog.get_logger()
 
 _REPORT_VALID_S: Final = 1.0
-"""How long a follower's disk report stays valid: a few heartbeats."""
+"""The lifetime of a follower's disk report: a few heartbeats."""
 _TRANSFER_INTERVAL_S: Final = 5.0
 """The minimum interval between leadership transfers caused by a full disk."""
 _SMALL_BYTES: Final = 64 * 1024

@@ -22,9 +22,9 @@ HANDOVER_S: Final = 1.0
 _RETRY_S: Final = 0.2
 """The TimeoutNow retry interval. A follower that received the message has been elected by then."""
 _TRANSFER_S: Final = 1.5
-"""How long a caller waits: HANDOVER_S plus time for an election."""
+"""The timeout of a requested transfer: HANDOVER_S plus time for an election."""
 _STOP_S: Final = 0.5
-"""How long a shutdown waits for a new leader. It is short because the others may be stopping too."""
+"""The timeout of a transfer at shutdown. It is short because the others may be stopping too."""
 
 
 class Handover:

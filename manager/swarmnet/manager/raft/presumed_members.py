@@ -16,7 +16,7 @@ from typing import Final
 from swarmnet.manager.raft.member import Member
 
 _EXPIRY_S: Final = 10.0
-"""How long a presumed member is accepted after its last introduction, since it may have been removed."""
+"""A presumed member expires this long after its last introduction, since it may have been removed."""
 _ACCEPTED_TYPES: Final = frozenset(("append_entries", "request_vote", "pre_vote_request", "probe"))
 
 

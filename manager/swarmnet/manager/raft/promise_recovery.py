@@ -28,7 +28,7 @@ from swarmnet.manager.raft.transport import codec
 
 log = structlog.get_logger()
 _SOLE_WAIT_S = 5.0
-"""How long a sole manager waits for unknown peers, which try to connect every second."""
+"""The time that a sole manager waits for unknown peers, which try to connect every second."""
 _EMPTY_LOG: dict[str, int] = {"last_log_index": 0, "last_log_term": 0}
 """A log position that wins no pre-vote, for requests that only ask for an introduction."""
 

@@ -35,7 +35,7 @@ async def found(*addresses: str) -> list[tuple[str, Port]]:
 async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 0.5)
+    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 0.5)
     refusing = f"127.0.0.1:{free_port()}"
     assert await found(silent, refusing, open_, silent) == [
         (refusing, Port.CLOSED),
@@ -48,7 +48,7 @@ async def test_each_address_is_yielded_once_with_unresponsive_ones_last(
 async def test_unresponsive_host_does_not_delay_the_others(
     silent: str, open_: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
     async with asyncio.timeout(TIMEOUT_S), aclosing(reachability.probe_addresses([silent, open_])) as round_:
         assert await anext(round_) == (open_, Port.WORTH_TRYING)
 

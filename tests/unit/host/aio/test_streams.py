@@ -91,4 +91,4 @@ def test_every_asyncio_client_stream_preserves_its_status() -> None:
         if "grpc.aio" in (text := path.read_text()) and opens.search(text)
     }
     assert "stream.py" in texts
-    assert [name for name, text in texts.items() if "keeping_status(" not in text] == []
+    assert [name for name, text in texts.items() if "preserve_status(" not in text] == []

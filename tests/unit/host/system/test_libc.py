@@ -63,7 +63,7 @@ def test_pidfd_signals_and_watches_a_process() -> None:
 
 def test_fork_sibling_creates_a_child_of_the_parent(tmp_path: Path) -> None:
     output = tmp_path / "output"
-    program = "from swarmnet.host import libc; print(libc.fork_sibling())"
+    program = "from swarmnet.host.system import libc; print(libc.fork_sibling())"
     actions = [(os.POSIX_SPAWN_OPEN, 1, str(output), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)]
     assert _wait(libc.spawn([sys.executable, "-c", program], actions)) == 0
     sibling = max(map(int, output.read_text().split()))

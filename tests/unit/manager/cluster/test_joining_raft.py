@@ -25,7 +25,7 @@ class Leader(raft_pb2_grpc.RaftServicer):
 
 
 async def test_it_waits_for_no_manager_whose_host_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
     asked, connect = [], init_and_join.node_channel
 
     def noted(mine: Any, address: str) -> grpc.aio.Channel:

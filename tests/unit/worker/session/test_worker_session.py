@@ -362,7 +362,7 @@ async def _first_stream(*managers: StandIn) -> Stream:
 async def test_managers_whose_hosts_are_silent_hold_up_nobody(
     manager: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reachability, "SILENT_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
     worker = Worker(tmp_path, manager)
     with silent_address() as one, silent_address() as other:
         dark = [dispatcher.ManagerAddress(node_id=each, address=each) for each in (one, other)]

@@ -44,8 +44,8 @@ _BROKEN = NetworkLinks(0, 0, "", 0)
 
 def release_gil() -> None:
     """Let go of Python's lock for a moment: the event loop, if it waits for it, would else get it only after
-    a thread's turn (host/runtime/switch_interval.py), and later still where a kernel counts threads' time in coarse
-    steps."""
+    a thread's turn (host/runtime/switch_interval.py), and later still where a kernel counts threads'
+    time in coarse steps."""
     time.sleep(0)
 
 
