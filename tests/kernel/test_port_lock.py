@@ -15,7 +15,7 @@ from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.desired import network_name, sandbox_name
 from swarmnet.core.network.datapath.layout import VXLAN, NetworkLinks
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.host import bpf
+from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.unit.core.network.datapath.test_datapath_frames import ethernet, passes
 
 from swarmnet.core.network.datapath import ebpf, frames
-from swarmnet.host import bpf
+from swarmnet.host.system import bpf
 
 _TEST_RUN = 10
 _ATTRIBUTES = struct.Struct("=IIIIQQII")

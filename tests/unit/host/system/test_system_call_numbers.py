@@ -7,8 +7,7 @@ from typing import Final
 
 import pytest
 
-from swarmnet.host import bpf
-from swarmnet.host.system import libc, seccomp
+from swarmnet.host.system import bpf, libc, seccomp
 from swarmnet.worker.orchestrator.sandbox import restrictions, rootfs, seccomp_notify
 
 _ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}

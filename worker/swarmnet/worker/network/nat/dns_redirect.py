@@ -30,7 +30,7 @@ from swarmnet.core.network.datapath.ebpf import (
     assembled,
     reach,
 )
-from swarmnet.host import bpf
+from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, string, text, u32
 from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters
 

@@ -16,7 +16,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from swarmnet.core.network.datapath import ebpf, frames
-from swarmnet.host import bpf
+from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink.netlink import (
     CREATE,
     EXCL,

@@ -22,7 +22,7 @@ from swarmnet.core.network.datapath.ebpf import (
     Step,
     assembled,
 )
-from swarmnet.host import bpf
+from swarmnet.host.system import bpf
 
 _ATTACH: Final = 8
 _TO_DEVICES: Final = 6
