@@ -15,7 +15,8 @@ from swarmnet.api.v1 import ca_pb2, ca_pb2_grpc, dispatcher_pb2_grpc
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import BadToken, SwarmnetError
-from swarmnet.core.identity.tokens import JoinToken, make_token
+from swarmnet.core.identity.tokens import JoinToken
+from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, encode
 from swarmnet.host.node.identity import Identity, make_request
 from swarmnet.manager.ca.authority import Authority, Subject
@@ -96,7 +97,7 @@ class StandIn(
         self.mine = self.node(CallerRole.MANAGER, "m" * 25)
 
     def made_token(self, secret: bytes) -> JoinToken:
-        return JoinToken(self.root.digest, make_token(b"", secret).secret)
+        return JoinToken(self.root.digest, SecretBytes(secret))
 
     def worker(self) -> Identity:
         """A worker's identity, as joining gives one."""

@@ -29,12 +29,11 @@ from swarmnet.host.system import disk
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.addresses import follow_addresses, reconnect
-from swarmnet.manager.cluster.cluster_version import VersionMonitor
+from swarmnet.manager.cluster.cluster_version import VersionMonitor, follow_version
 from swarmnet.manager.cluster.encryption_at_rest import Locking, keep_forgetting, report_lock
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
-from swarmnet.manager.cluster.version_follower import follow_version
 from swarmnet.manager.control.noun import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.dispatcher.service import DispatcherService

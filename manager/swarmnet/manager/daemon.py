@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 from collections.abc import Coroutine, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import grpc.aio
@@ -25,9 +27,11 @@ from swarmnet.core.errors import (
     Unauthenticated,
 )
 from swarmnet.core.identity.tokens import parse_token
+from swarmnet.core.network.kvstore.exclusion import store_in_use
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Transaction
 from swarmnet.host.daemon.metrics import MetricsServer
+from swarmnet.host.daemon.other_daemon import query_daemon
 from swarmnet.host.node.enrol import identity_from_take_over
 from swarmnet.host.node.identity import MANAGER, Identity, SigningRequest, make_request
 from swarmnet.manager.active import ActiveManager
@@ -38,7 +42,6 @@ from swarmnet.manager.ca.tokens import token_of
 from swarmnet.manager.cluster.cluster_creation import checked
 from swarmnet.manager.cluster.demotion import demoted, hand_over
 from swarmnet.manager.cluster.departure import check_may_leave, depart
-from swarmnet.manager.cluster.exclusion import check_no_cluster_store, lock_state_dir
 from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, found_swarm, join_swarm
 from swarmnet.manager.cluster.own_identity import own_identity
 from swarmnet.manager.cluster.promotion import become_manager
@@ -447,3 +450,24 @@ async def _part(active: ActiveManager, *, force: bool) -> None:
         if not force:
             raise
         log.warning("left without the others' consent", node=active.node_id, error=str(error))
+
+
+async def check_no_cluster_store(worker: Path) -> None:
+    """FailedPrecondition, in docker's words, if this host's worker has one. `worker` is its socket."""
+    info = await query_daemon(worker)
+    if info is not None and info.cluster_store:
+        raise store_in_use()
+
+
+def lock_state_dir(state_dir: Path) -> int:
+    """Takes a lock that is held as long as the process lives: one manager per state directory."""
+    descriptor = os.open(state_dir / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(descriptor)
+        raise FailedPrecondition(
+            f"another swarmnet-manager uses the state directory {state_dir}",
+            hint="Stop it first, or give this one a --state-dir of its own.",
+        ) from error
+    return descriptor

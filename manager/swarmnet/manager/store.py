@@ -20,7 +20,6 @@ from swarmnet.core.errors import Conflict, Internal, ResourceExhausted, Swarmnet
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.store.calls import NO_CALL, Call, check_same_call
 from swarmnet.core.store.state import (
-    WATCHABLE,
     Applied,
     Event,
     Object,
@@ -32,8 +31,6 @@ from swarmnet.core.store.state import (
 from swarmnet.host.runtime.switch_interval import join_yielding_gil
 from swarmnet.manager.barrier import SharedBarrier
 from swarmnet.manager.loops.slices import CALLER_TURNS, Turns
-
-__all__ = ["WATCHABLE", "Proposer", "Store", "Subscription"]
 
 T = TypeVar("T")
 _ATTEMPTS: Final = 20

@@ -34,11 +34,6 @@ class JoinToken:
         return f"{_PREFIX}-{self.digest}-{to_base36(self.secret.reveal(), _SECRET_DIGITS)}"
 
 
-def make_token(root_der: bytes, random16: bytes) -> JoinToken:
-    """A token for the root from 16 random bytes."""
-    return JoinToken(root_digest(root_der), SecretBytes(random16))
-
-
 def parse_token(text: str) -> JoinToken:
     """The token that the text is. MalformedToken, which never repeats the text, if it has another form."""
     parts = text.strip().rsplit("-", 2)

@@ -55,11 +55,6 @@ def trusted_roots(cluster: types.Cluster) -> bytes:
     return (new + cluster.root_certificate_pem).encode()
 
 
-def wanted_root(cluster: types.Cluster) -> str:
-    """Digest of the root that every node's certificate is to be of."""
-    return cluster.root_rotation.root_digest or cluster.root_digest
-
-
 def checked_root(root_pem: bytes, key_pem: SecretBytes, now: datetime) -> Authority:
     """A root that an operator brought along. InvalidArgument unless everything here can work with it."""
     root, key = _loaded(root_pem, key_pem)

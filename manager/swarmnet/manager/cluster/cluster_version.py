@@ -1,22 +1,30 @@
-"""The version monitor: records managers' versions, raises the cluster version and migrates the state."""
+"""The cluster version on managers: the leader raises it and migrates the state; every manager applies it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
+import structlog
+
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.compat.features import Feature
+from swarmnet.core.compat.features import Feature, state_format
 from swarmnet.core.compat.legacy_clients import migrate_clients
-from swarmnet.core.compat.version import CURRENT, common_version, format_version
+from swarmnet.core.compat.version import CURRENT, cluster_version, common_version, format_version
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import stamp
+from swarmnet.host.daemon.directories import set_format
 from swarmnet.manager.loops.loop import AGAIN
+from swarmnet.manager.raft.transport.wire import Wire
+from swarmnet.manager.store import Store
 
 KINDS = (types.Cluster,)
 # Nodes change too often to scan them after each change, and Raft's connections cause no change at all.
 _POLL_UPGRADING_S: Final = 1.0
 _POLL_S: Final = 10.0
+log = structlog.get_logger()
+_RETRY_S: Final = 10.0
 
 
 class VersionMonitor:
@@ -68,3 +76,19 @@ def guard_admission(transaction: Transaction, supported: int) -> None:
     """Make the admission of an older node fail if the cluster version rises before the commit."""
     if supported < CURRENT:
         transaction.get(types.Cluster, transaction.cluster().meta.id)
+
+
+async def follow_version(store: Store, wire: Wire, state_dir: Path) -> None:
+    """Keep older managers out of Raft, and older releases out of the state directory. Never returns."""
+    with store.subscribe(types.Cluster) as changes:
+        while True:
+            wire.min_version = version = cluster_version(store.state)
+            try:
+                if state_format(version) > 1:
+                    # Not on a thread: the write must not outlive this task and follow `swarm leave`.
+                    set_format(state_dir, state_format(version))
+            except OSError as error:  # a manager with a full disk keeps running
+                log.warning("failed to record the state format", error=str(error))
+                await changes.within(_RETRY_S)
+            else:
+                await changes.next()

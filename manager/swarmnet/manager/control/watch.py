@@ -10,10 +10,10 @@ import grpc.aio
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.core.errors import InvalidArgument, MissedChanges, Unavailable
+from swarmnet.core.store.objects import WATCHABLE
 from swarmnet.core.store.state import TABLES, Event, Object
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.specs.sent_specs import tell_network, tell_service
-from swarmnet.manager.store import WATCHABLE
 
 _KINDS: Final[dict[int, type[Object]]] = {
     control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind for kind in WATCHABLE

@@ -5,14 +5,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarmnet.core.errors import MalformedToken
-from swarmnet.core.identity.tokens import make_token, parse_token, root_digest
+from swarmnet.core.identity.tokens import JoinToken, parse_token, root_digest
+from swarmnet.core.secret import SecretBytes
 
-TOKEN = make_token(b"a root certificate", bytes(range(16)))
+TOKEN = JoinToken(root_digest(b"a root certificate"), SecretBytes(bytes(range(16))))
 
 
 @given(st.binary(max_size=200), st.binary(min_size=16, max_size=16))
 def test_a_token_reads_back(root: bytes, secret: bytes) -> None:
-    token = make_token(root, secret)
+    token = JoinToken(root_digest(root), SecretBytes(secret))
     again = parse_token(f"  {token.text()}\n")
     assert again.digest == token.digest == root_digest(root)
     assert again.secret == token.secret

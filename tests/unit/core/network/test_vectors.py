@@ -70,7 +70,8 @@ def test_ids(v: dict[str, Any]) -> None:
 
 @each("join token")
 def test_join_tokens(v: dict[str, Any]) -> None:
-    made = tokens.make_token(bytes.fromhex(v["root_der"]), bytes.fromhex(v["secret"]))
+    digest = tokens.root_digest(bytes.fromhex(v["root_der"]))
+    made = tokens.JoinToken(digest, SecretBytes(bytes.fromhex(v["secret"])))
     assert (made.digest, made.text()) == (v["digest"], v["token"])
     assert tokens.parse_token(v["token"]) == made
 

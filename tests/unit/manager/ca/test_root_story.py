@@ -13,10 +13,10 @@ from tests.unit.manager.cluster.test_root_rotation import A, B, C, begin, cluste
 
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.identity.certificates import is_anchored
+from swarmnet.core.identity.certificates import digest_of, is_anchored
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.ca.roots import issuing, trusted_roots, wanted_root
+from swarmnet.manager.ca.roots import issuing, trusted_roots
 from swarmnet.manager.server.bootstrap import note_certificate
 from swarmnet.manager.server.identity import CallerRole
 
@@ -53,7 +53,9 @@ class Story:
             self.names += 1
             name = f"n{self.names}"
             self.have[name] = self.issue(name)
-            node = local.node(name, self.names, certificate_root=wanted_root(cluster(self.made.state)))
+            node = local.node(
+                name, self.names, certificate_root=digest_of(trusted_roots(cluster(self.made.state)))
+            )
             local.put(self.made.state, node)
 
     def leave(self) -> None:

@@ -28,8 +28,7 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.daemon.directories import RELEASE_FILE, claim
-from swarmnet.manager.cluster.cluster_version import VersionMonitor, guard_admission
-from swarmnet.manager.cluster.version_follower import follow_version
+from swarmnet.manager.cluster.cluster_version import VersionMonitor, follow_version, guard_admission
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.store import Store

@@ -17,14 +17,14 @@ from swarmnet.api.v1 import ca_pb2, control_pb2
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.identity.certificates import is_anchored
+from swarmnet.core.identity.certificates import digest_of, is_anchored
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import duration
 from swarmnet.host.node.identity import new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority
-from swarmnet.manager.ca.roots import checked_root, issuing, trusted_roots, wanted_root
+from swarmnet.manager.ca.roots import checked_root, issuing, trusted_roots
 from swarmnet.manager.ca.tokens import token_of
 from swarmnet.manager.cluster import root_rotation
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
@@ -87,7 +87,7 @@ def test_it_ends_when_every_node_has_moved_and_leaves_nothing_of_the_old_root() 
     made = swarm("w1", "w2")
     tokens = [token_of(role, cluster(made.state), held(made.state)).text() for role in (MANAGER, WORKER)]
     begin(made, B)
-    assert wanted_root(cluster(made.state)) == B.digest
+    assert digest_of(trusted_roots(cluster(made.state))) == B.digest
     assert trusted_roots(cluster(made.state)) == B.root_pem + A.root_pem
     tell(made, "w1", B)
     run(made)
@@ -95,7 +95,7 @@ def test_it_ends_when_every_node_has_moved_and_leaves_nothing_of_the_old_root() 
     tell(made, "w2", B)
     run(made)
     assert trusted_roots(cluster(made.state)) == B.root_pem
-    assert wanted_root(cluster(made.state)) == cluster(made.state).root_digest == B.digest
+    assert digest_of(trusted_roots(cluster(made.state))) == cluster(made.state).root_digest == B.digest
     assert held(made.state).root_key_pem == B.key_pem.reveal()
     assert not held(made.state).next_root_key_pem
     fresh = [token_of(role, cluster(made.state), held(made.state)).text() for role in (MANAGER, WORKER)]
