@@ -1,4 +1,4 @@
-"""bpf(2), as far as we need it: programs that look at packets, loaded into the kernel (linux/bpf.h)."""
+"""A minimal wrapper of bpf(2) that loads eBPF programs into the kernel (linux/bpf.h)."""
 
 from __future__ import annotations
 
@@ -18,29 +18,32 @@ _SYSCALL: Final = {"x86_64": 321, "aarch64": 280}
 _LOAD: Final = 5
 _CLASSIFIER: Final = 3
 FOR_DEVICES: Final = 15
-"""What a program is for."""
+"""The program types BPF_PROG_TYPE_SCHED_CLS and BPF_PROG_TYPE_CGROUP_DEVICE."""
 _LOAD_ATTRIBUTES: Final = struct.Struct("=IIQQIIQII")
 
 
 def call(command: int, attributes: bytes) -> tuple[int, bytes]:
-    """What it returns, and the attributes as the kernel leaves them. OSError."""
+    """Call bpf(2). Return its result and the attributes as updated by the kernel. May raise OSError."""
     if (number := _SYSCALL.get(platform.machine())) is None:
         raise OSError(errno.ENOSYS, f"no bpf(2) known for {platform.machine()}")
-    asked = ctypes.create_string_buffer(attributes, len(attributes))
-    return check(libc.syscall(number, command, asked, len(attributes)), "bpf(2)"), asked.raw
+    buffer = ctypes.create_string_buffer(attributes, len(attributes))
+    return check(libc.syscall(number, command, buffer, len(attributes)), "bpf(2)"), buffer.raw
 
 
 def load(program: bytes, kind: int = _CLASSIFIER) -> int:
-    """A descriptor; what the program is attached to keeps it as well. OSError if the kernel refuses it."""
+    """Load a program and return its descriptor. Raise OSError if the kernel rejects it.
+
+    Once attached, the program stays loaded after the descriptor is closed.
+    """
     code, license_ = (ctypes.create_string_buffer(each) for each in (program, b""))
-    places = ctypes.addressof(code), ctypes.addressof(license_)
+    addresses = ctypes.addressof(code), ctypes.addressof(license_)
     count = len(program) // INSTRUCTION.size
-    return call(_LOAD, _LOAD_ATTRIBUTES.pack(kind, count, *places, 0, 0, 0, 0, 0))[0]
+    return call(_LOAD, _LOAD_ATTRIBUTES.pack(kind, count, *addresses, 0, 0, 0, 0, 0))[0]
 
 
 @lru_cache(maxsize=256)
 def tag(program: bytes) -> bytes:
-    """The tag by which the kernel lists the program; empty if it refuses the program."""
+    """Return the tag under which the kernel lists the program, or b"" if the kernel rejects it."""
     try:
         descriptor = load(program)
     except OSError:
