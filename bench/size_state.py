@@ -32,7 +32,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, Object, State, Transaction
 from swarmnet.core.text.timestamps import duration, seconds, stamp
 from swarmnet.manager.ca.authority import Authority
-from swarmnet.manager.cluster.cluster_creation import checked, create_cluster
+from swarmnet.manager.cluster.cluster_creation import create_cluster, parse_cluster_options
 from swarmnet.manager.control.cluster import secrets_of
 from swarmnet.manager.network.keymanager import create_scope
 
@@ -102,7 +102,7 @@ def make(shape: Shape) -> Made:
     cluster_id = _new_id()
     made = Made(new_state(), Authority.create(cluster_id, datetime.now(UTC)), cluster_id)
     manager = types.Node(meta=types.Meta(id=_new_id()), role=types.ROLE_MANAGER, hostname="gone")
-    wishes = checked(local.InitRequest())
+    wishes = parse_cluster_options(local.InitRequest())
     made.commit(
         lambda transaction: create_cluster(
             transaction,

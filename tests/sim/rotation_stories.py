@@ -21,7 +21,7 @@ from typing import Final
 import structlog
 from tests.sim.rotation_world import World
 
-from swarmnet.core.limits import HURRIED_GRACE_S, RETIRE_GRACE_S
+from swarmnet.core.limits import RETIRE_GRACE_S, SHORT_RETIRE_GRACE_S
 
 Event = tuple[str, ...]
 """The name of what happens, and to whom or how."""
@@ -77,7 +77,7 @@ def interruptions(names: Sequence[str]) -> Iterator[list[Event]]:
     yield [("rotate",), ("rotate",), ("plan",)]
     yield [("time", "301"), ("plan",)]
     yield [("time", "301"), ("plan",), ("time", "60"), ("plan",)]  # whoever has not answered is fenced
-    yield [("time", str(HURRIED_GRACE_S))]
+    yield [("time", str(SHORT_RETIRE_GRACE_S))]
     for name in names:
         yield [("breaks", name)]
         yield [("breaks", name), ("silent", name), ("plan",)]

@@ -23,7 +23,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.status import TRAILER, decode
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
 from swarmnet.manager.ca.authority import Authority, Subject
-from swarmnet.manager.server.admission import Rpc, claimed
+from swarmnet.manager.server.admission import Rpc, claimed_caller
 from swarmnet.manager.server.bootstrap import BootstrapService, Issuer
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.local import LocalService
@@ -180,7 +180,7 @@ class MadeUpSwarm:
         return self._pipe[1]
 
     def note(self, error: SwarmnetError, context: Any) -> None:
-        self.noted.append((error.reason, claimed(context)))
+        self.noted.append((error.reason, claimed_caller(context)))
 
     async def admit_leading(self, rpc: Rpc) -> None:
         if self.unrecognized is not None:
@@ -246,7 +246,7 @@ async def open_listeners(
             refused=swarm.refused,
             pipelines=swarm.pipelines,
             note=swarm.note,
-            meet=swarm.met.append,
+            mark_authenticated=swarm.met.append,
         ),
         await make_bootstrap_server(bootstrap, mine, lambda: swarm, swarm.refused, note=swarm.note),
         await make_socket_server(path, lambda: swarm, swarm.pipelines),

@@ -23,7 +23,7 @@ from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.raft.member import Joined, Member, end_of, from_proto, to_proto
 from swarmnet.manager.raft.node import RaftNode, RaftService, Tuning, Wire
-from swarmnet.manager.server.admission import nodes_door
+from swarmnet.manager.server.admission import nodes_admission
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.server.interceptor import Interceptor
 from swarmnet.manager.server.peer_tls import PeerSecurity
@@ -100,7 +100,9 @@ class Manager:
 
     async def serve(self) -> None:
         """Open the API and Raft ports without starting the Raft node."""
-        self.server = grpc.aio.server(interceptors=[Interceptor(nodes_door(CLUSTER))], options=SERVER_OPTIONS)
+        self.server = grpc.aio.server(
+            interceptors=[Interceptor(nodes_admission(CLUSTER))], options=SERVER_OPTIONS
+        )
         raft_pb2_grpc.add_RaftServicer_to_server(self.service, self.server)
         self.server.add_secure_port(self.member.address, nodes_server(lambda: self.credentials))
         await self.server.start()

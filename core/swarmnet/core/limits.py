@@ -55,14 +55,14 @@ MAX_KEY_ROTATION_PERIOD_S: Final = 30 * 24 * 3600
 EPOCHS_SKIPPED: Final = 1 << 20
 """How many numbers a swarm skips when it goes on from an older state: two years of rotations at the shortest
 period."""
-EPOCHS_A_MILLISECOND: Final = 16
+EPOCHS_PER_MILLISECOND: Final = 16
 """No swarm makes more epochs. A swarm that goes on from an older state numbers its first epoch by the time in
 these units: two swarms that go on from the same state never give one number to two keys."""
 RETIRE_GRACE_S: Final = 10
 """How long an epoch is still received after the last node stopped sending with it."""
 MIN_RETIRE_GRACE_S: Final = 1
 MAX_RETIRE_GRACE_S: Final = 3600
-HURRIED_GRACE_S: Final = 2
+SHORT_RETIRE_GRACE_S: Final = 2
 """The grace time if another rotation waits already, as after a node's removal: no packet is under way for
 longer."""
 ROTATION_DEADLINE_S: Final = 300
@@ -114,9 +114,9 @@ MIN_TASK_MTU: Final = 576
 MIN_TASK_MTU_V6: Final = 1280
 """The smallest MTU of IPv6 links (RFC 8200, section 5)."""
 MAX_TASK_MTU: Final = 65_000
-MAX_QUESTIONS: Final = 8
+MAX_NODE_QUERIES: Final = 8
 """How many questions a worker looks up at a time, and so how many operators may ask it at once."""
-QUESTION_TIMEOUT_S: Final = 8.0
+NODE_QUERY_TIMEOUT_S: Final = 8.0
 EXECUTION_TIMEOUT_S: Final = 6.0
 """The time for a command inside of a task, so that its node answers in time."""
 EXECUTION_BYTES: Final = 1024 * 1024

@@ -30,7 +30,7 @@ from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.addresses import follow_addresses, reconnect
 from swarmnet.manager.cluster.cluster_version import VersionMonitor, follow_version
-from swarmnet.manager.cluster.encryption_at_rest import Locking, keep_forgetting, report_lock
+from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler, erase_removed_secrets, report_lock
 from swarmnet.manager.cluster.host_worker import HostWorker, report_worker
 from swarmnet.manager.cluster.notices import ManagerNotices
 from swarmnet.manager.cluster.role_manager import RoleManager
@@ -48,7 +48,7 @@ from swarmnet.manager.raft.transport.service import RaftService
 from swarmnet.manager.raft.transport.wire import Wire
 from swarmnet.manager.server.admission import Rpc
 from swarmnet.manager.server.bootstrap import BootstrapService, CertificateService, Issuer
-from swarmnet.manager.server.connection_limits import Crowds
+from swarmnet.manager.server.connection_limits import ConnectionLimiter
 from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller
 from swarmnet.manager.server.key_check import LocalKeyCheck, check_key, list_older_client, list_own_key
 from swarmnet.manager.server.peer_tls import PeerSecurity
@@ -66,7 +66,7 @@ from swarmnet.manager.server.server import (
     close,
     make_bootstrap_server,
     make_nodes_server,
-    most_of_an_address,
+    max_connections_per_address,
 )
 from swarmnet.manager.settings import Settings
 from swarmnet.manager.store import Store
@@ -102,10 +102,10 @@ class ActiveManager:
         self._refusals = Refusals(self._tell_refusals)
         self._notices = ManagerNotices(self.store.state, self.store.tell, self.leads)
         self._dispatcher = DispatcherService(
-            self.store, self._manager_addresses, self._lag.hearing, self._refusals.note_attachment
+            self.store, self._manager_addresses, self._lag.responsive_time, self._refusals.note_attachment
         )
         self._streams = OpenStreams(self._check_member)
-        self._crowds = Crowds(settings.open_ports, most_of_an_address())
+        self._crowds = ConnectionLimiter(settings.open_ports, max_connections_per_address())
         self._leadership = Leadership(self.store, self._make_leader)
         self._servicers = self._make_servicers()
         self._pipelines = Pipelines()
@@ -257,7 +257,7 @@ class ActiveManager:
                 refused=self.refused,
                 pipelines=self._pipelines,
                 note=self._refusals.note_call,
-                meet=self._crowds.meet,
+                mark_authenticated=self._crowds.mark_authenticated,
             )
             self._servers.append(nodes)
             joiners = await make_bootstrap_server(
@@ -283,10 +283,10 @@ class ActiveManager:
         self._run(self._streams.run(self.store))
         self._run(self._crowds.run())
         assert self._raft is not None, "it was started above"
-        self._run(keep_forgetting(self.store, self._raft))
+        self._run(erase_removed_secrets(self.store, self._raft))
         self._run(follow_addresses(self.store, self._raft.addresses))
         raft, identity = self._raft, self._renewal
-        lock = Locking(
+        lock = AutolockReconciler(
             self.node_id, self.store, self._files, raft, identity=identity, report=self._report_lock
         )
         self._run(lock.run())
@@ -317,7 +317,7 @@ class ActiveManager:
         self._leadership.tell(leads)
         self._local_keys.refresh()
         if leads:
-            self.peers.took_the_lead()
+            self.peers.on_became_leader()
 
     def _run(self, work: object) -> None:
         task: asyncio.Task[None] = asyncio.create_task(work)  # type: ignore[arg-type]
@@ -345,11 +345,11 @@ class ActiveManager:
         else:
             await self._wire.close()
 
-    def is_doubled(self) -> bool:
+    def is_duplicate(self) -> bool:
         """Whether another host is this manager, and the others listen to that one."""
         return self._raft is not None and self._raft.duplicate_address() != ""
 
-    def trouble(self) -> str:
+    def blocked_reason(self) -> str:
         """Why this manager does not take part yet, and what to do; empty when it does."""
         if self._raft is None or not (missing := self._raft.missing()):
             return ""

@@ -16,7 +16,7 @@ class SharedBarrier:
         self._running: asyncio.Task[None] | None = None
         self._next: asyncio.Task[None] | None = None
 
-    async def passed(self) -> None:
+    async def wait(self) -> None:
         """Waits for a barrier that began after the call; raises what that barrier raises."""
         if self._next is None:
             self._next = asyncio.create_task(self._begin(self._running))

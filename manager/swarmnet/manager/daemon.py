@@ -39,13 +39,18 @@ from swarmnet.manager.ca.authority import Subject
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.tokens import token_of
-from swarmnet.manager.cluster.cluster_creation import checked
-from swarmnet.manager.cluster.demotion import demoted, hand_over
+from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
+from swarmnet.manager.cluster.demotion import hand_over, wait_for_demotion
 from swarmnet.manager.cluster.departure import check_may_leave, depart
-from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, found_swarm, join_swarm
+from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, init_swarm, join_swarm
 from swarmnet.manager.cluster.own_identity import own_identity
 from swarmnet.manager.cluster.promotion import become_manager
-from swarmnet.manager.cluster.recovery import check_majority_lost, refound, restore_swarm, unconfirmed_workers
+from swarmnet.manager.cluster.recovery import (
+    check_majority_lost,
+    force_new_cluster,
+    restore_swarm,
+    unconfirmed_workers,
+)
 from swarmnet.manager.cluster.role_change import RoleChange, RoleChangeFile
 from swarmnet.manager.metrics import Reading
 from swarmnet.manager.raft.storage import directory
@@ -89,7 +94,7 @@ class Daemon:
         """Goes on in the swarm that the state directory knows, if any; then answers on the unix socket."""
         if self._settings.metrics:
             self._metrics.start(self._settings.metrics)
-        await asyncio.to_thread(self._files.tidy_up)
+        await asyncio.to_thread(self._files.clean_up_after_crash)
         if self._files.lock.needs_unlock_key:
             self._state = "locked"
             await self._locked_door.open()
@@ -184,7 +189,7 @@ class Daemon:
         if self._active is not None:
             info.node_id, info.cluster_id = self._active.node_id, self._active.cluster_id
             info.manager_id = self._active.peers.leader_id()
-            info.error = self._active.trouble()
+            info.error = self._active.blocked_reason()
             info.managers.extend(each.address for each in self._active.peers.members().values())
             info.refused.update(self._active.refused)
             state = self._active.store.state
@@ -229,8 +234,8 @@ class Daemon:
             if request.force_new_cluster:
                 return await self._refound(request)
             await self._check_free()
-            wishes = checked(request)
-            active = await found_swarm(self._settings, self._files, wishes)
+            options = parse_cluster_options(request)
+            active = await init_swarm(self._settings, self._files, options)
             self._enter(active)
             return self._initialized(active)
 
@@ -263,7 +268,7 @@ class Daemon:
         await active.stop()
         try:
             kek = directory.find_kek(self._settings.raft_dir, self._files.lock.keks())
-            done = await asyncio.to_thread(refound, self._settings, active.node_id, kek)
+            done = await asyncio.to_thread(force_new_cluster, self._settings, active.node_id, kek)
         finally:
             active = await self._started_again()
         await active.wait_until_leading(FIRST_LEAD_S)
@@ -401,7 +406,7 @@ class Daemon:
     async def _step_down(self, active: ActiveManager) -> None:
         """Runs while this node is a manager: waits for its demotion, which leaves nothing here but the
         identity."""
-        managers = await demoted(active, self._settings.worker_socket)
+        managers = await wait_for_demotion(active, self._settings.worker_socket)
         async with self._changing:
             if self._active is not active:
                 return
@@ -442,7 +447,7 @@ class Daemon:
 async def _part(active: ActiveManager, *, force: bool) -> None:
     """Takes this manager out of the swarm; with `force` it leaves even when no other manager agrees. A copy
     of a manager takes nobody out."""
-    if len(active.peers.members()) <= 1 or active.is_doubled():
+    if len(active.peers.members()) <= 1 or active.is_duplicate():
         return
     try:
         await depart(active)

@@ -39,7 +39,7 @@ class LoopLag:
         self._slept_at = math.inf
         """When the next tick was asked for; infinite before the first one."""
 
-    def hearing(self) -> float:
+    def responsive_time(self) -> float:
         """A monotonic clock that stops while the event loop is blocked, so that nobody is taken for silent
         because this process could not hear."""
         now = self._clock()

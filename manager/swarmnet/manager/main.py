@@ -28,7 +28,7 @@ from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
 from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.host.system import own_address
-from swarmnet.manager.garbage import collect_in_portions, pass_over_program
+from swarmnet.manager.garbage_collection import collect_incrementally, freeze_startup_objects
 from swarmnet.manager.settings import ADVERTISE, Settings
 
 _NAME: Final = "swarmnet-manager"
@@ -122,12 +122,12 @@ async def _serve(settings: Settings) -> None:
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopped.set)
-    pass_over_program()
+    freeze_startup_objects()
     daemon = Daemon(settings)
     stopping = asyncio.create_task(stopped.wait())
     try:
         await daemon.start()
-        collecting = asyncio.create_task(collect_in_portions())
+        collecting = asyncio.create_task(collect_incrementally())
         following = asyncio.create_task(follow_host(settings, daemon.move))
         forgetting = asyncio.create_task(prune_caches_forever())
         notify("READY=1")

@@ -26,7 +26,7 @@ from swarmnet.core.store.state import (
     Rejected,
     State,
     Transaction,
-    told_change,
+    event_as_change,
 )
 from swarmnet.host.runtime.switch_interval import join_yielding_gil
 from swarmnet.manager.barrier import SharedBarrier
@@ -72,7 +72,7 @@ class Subscription:
         self._lost = True
         self._wake.set()
 
-    def nudge(self) -> None:
+    def wake(self) -> None:
         """Wake the reader, though nothing has changed."""
         self._wake.set()
 
@@ -136,7 +136,7 @@ class Store:
                         subscription.add(event, share)
             for subscription in self._subscriptions[types.Event]:
                 for logged in outcome.logged:
-                    subscription.add(told_change(logged), logged.size)
+                    subscription.add(event_as_change(logged), logged.size)
         return outcome
 
     def since(self, index: int, kinds: Collection[type[Object]]) -> list[Event] | None:
@@ -179,12 +179,14 @@ class Store:
         """
         return (await self.transact_at(decide, call))[0]
 
-    async def tell(self, events: Sequence[types.Event], request_id: str, digest: bytes = b"") -> None:
+    async def record_events(
+        self, events: Sequence[types.Event], request_id: str, digest: bytes = b""
+    ) -> None:
         """Commit events that no change of an object makes; once for the id. Raises as `transact`."""
 
         def decide(transaction: Transaction) -> None:
             for event in events:
-                transaction.tell(event)
+                transaction.record_events(event)
 
         await self.transact(decide, Call(request_id, digest))
 
@@ -248,7 +250,7 @@ class Store:
         """After this, what the state says is no older than the call. NotLeader or NoLeader otherwise."""
         if self._barrier is None:
             raise Internal("this manager is not part of a swarm")
-        await self._barrier.passed()
+        await self._barrier.wait()
 
 
 def _only_gives_index(event: Event) -> bool:

@@ -242,7 +242,7 @@ def test_events_have_ascending_ids_and_the_time_of_their_change() -> None:
 def refused(state: State, count: int) -> None:
     transaction = Transaction(state)
     for number in range(count):
-        transaction.tell(
+        transaction.add_event(
             types.Event(type=types.EVENT_TYPE_KEY, action="refuse", reason=f"number {number}", count=1)
         )
     command = transaction.command(stamp(local.NOW))
@@ -290,16 +290,16 @@ def test_one_worker_or_reader_pushes_out_only_its_own_events(
     monkeypatch.setitem(events._CAPACITIES, category, 8)
     state, restored = new_state(), new_state()
 
-    def tell(replica: State, event: types.Event, count: int) -> None:
+    def add_event(replica: State, event: types.Event, count: int) -> None:
         for _ in range(count):
-            local.commit(replica, lambda transaction: transaction.tell(event))
+            local.commit(replica, lambda transaction: transaction.add_event(event))
 
-    tell(state, valuable, 2)
+    add_event(state, valuable, 2)
     first = list(state.all(types.Event))
-    tell(state, noise, 20)
+    add_event(state, noise, 20)
     restored.restore(state.freeze()())
     for replica in (state, restored):
-        tell(replica, noise, 20)
+        add_event(replica, noise, 20)
     kept = list(state.all(types.Event))
     assert (kept[:2], len(kept), kept[-1].meta.version) == (first, 8, state.index)
     assert list(restored.all(types.Event)) == kept

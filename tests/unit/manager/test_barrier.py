@@ -29,9 +29,9 @@ async def raft() -> Raft:
 
 async def test_calls_at_once_share_one_and_late_ones_the_next(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
-    early = asyncio.gather(*(shared.passed() for _ in range(3)))
+    early = asyncio.gather(*(shared.wait() for _ in range(3)))
     first = await raft.begun.get()
-    late = asyncio.gather(*(shared.passed() for _ in range(3)))
+    late = asyncio.gather(*(shared.wait() for _ in range(3)))
     first.set_result(None)
     await early
     assert not late.done()
@@ -42,9 +42,9 @@ async def test_calls_at_once_share_one_and_late_ones_the_next(raft: Raft) -> Non
 
 async def test_a_refusal_is_told_to_those_who_share_it_and_to_nobody_else(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
-    early = [asyncio.create_task(shared.passed()) for _ in range(2)]
+    early = [asyncio.create_task(shared.wait()) for _ in range(2)]
     first = await raft.begun.get()
-    late = asyncio.create_task(shared.passed())
+    late = asyncio.create_task(shared.wait())
     await asyncio.sleep(0)  # it has asked
     first.set_exception(NotLeader("deposed"))
     for task in early:
@@ -56,7 +56,7 @@ async def test_a_refusal_is_told_to_those_who_share_it_and_to_nobody_else(raft: 
 
 async def test_a_caller_who_goes_away_takes_nothing_from_the_others(raft: Raft) -> None:
     shared = SharedBarrier(raft.read_barrier)
-    gone, stays = (asyncio.create_task(shared.passed()) for _ in range(2))
+    gone, stays = (asyncio.create_task(shared.wait()) for _ in range(2))
     first = await raft.begun.get()
     gone.cancel()
     first.set_result(None)

@@ -72,7 +72,7 @@ def test_who_could_not_be_heard_is_not_down() -> None:
     fill(state, *(node(f"w{n}", n) for n in (1, 2)))
 
     def down() -> set[str]:
-        commit(state, lambda transaction: liveness.plan(transaction, lag.hearing()))
+        commit(state, lambda transaction: liveness.plan(transaction, lag.responsive_time()))
         return {each.hostname for each in state.all(types.Node) if each.state == types.NODE_STATE_DOWN}
 
     def hear(*names: str, seconds: int) -> None:
@@ -80,7 +80,7 @@ def test_who_could_not_be_heard_is_not_down() -> None:
             clock.now += 0.01
             lag.note(clock.now, 0.005, 0)
             for name in names:
-                liveness.heard(f"node-{name}", lag.hearing())
+                liveness.heard(f"node-{name}", lag.responsive_time())
 
     hear("w1", "w2", seconds=1)
     clock.now += 3600

@@ -17,7 +17,7 @@ from swarmnet.core.identity.tokens import root_digest
 from swarmnet.core.limits import CLOCK_SKEW_S, RENEW_BETWEEN
 
 
-def parsed(pem: bytes) -> list[x509.Certificate]:
+def parse_certificates(pem: bytes) -> list[x509.Certificate]:
     """The certificates, at least one. ValueError for anything else, also where the library raises another
     error."""
     try:
@@ -31,7 +31,7 @@ def is_anchored(chain_pem: bytes, roots_pem: bytes) -> bool:
 
     ValueError for what is no PEM certificate.
     """
-    certificate, *between = parsed(chain_pem)
+    certificate, *between = parse_certificates(chain_pem)
     for issuer in between:
         if not is_anchored_directly(certificate, roots_pem) and _issued(issuer, certificate):
             certificate = issuer
@@ -39,18 +39,18 @@ def is_anchored(chain_pem: bytes, roots_pem: bytes) -> bool:
 
 
 def is_anchored_directly(certificate: x509.Certificate, roots_pem: bytes) -> bool:
-    return any(_issued(root, certificate) for root in parsed(roots_pem))
+    return any(_issued(root, certificate) for root in parse_certificates(roots_pem))
 
 
-def is_of_first(chain_pem: bytes, roots_pem: bytes) -> bool:
+def is_issued_by_first_root(chain_pem: bytes, roots_pem: bytes) -> bool:
     """Whether the first of the roots issued the certificate."""
-    return _issued(parsed(roots_pem)[0], parsed(chain_pem)[0])
+    return _issued(parse_certificates(roots_pem)[0], parse_certificates(chain_pem)[0])
 
 
-def issuer_among(chain_pem: bytes, roots_pem: bytes) -> str:
+def issuing_root_digest(chain_pem: bytes, roots_pem: bytes) -> str:
     """Digest of the root that issued the certificate itself; empty if none of them did."""
-    certificate = parsed(chain_pem)[0]
-    found = (root for root in parsed(roots_pem) if _issued(root, certificate))
+    certificate = parse_certificates(chain_pem)[0]
+    found = (root for root in parse_certificates(roots_pem) if _issued(root, certificate))
     return next((root_digest(root.public_bytes(Encoding.DER)) for root in found), "")
 
 
@@ -66,7 +66,7 @@ def pinned_root(answer_pem: bytes, digest: str) -> bytes:
     ValueError, which says what was there instead, for any answer but that root alone.
     """
     try:
-        roots = parsed(answer_pem)
+        roots = parse_certificates(answer_pem)
     except ValueError:
         raise ValueError("no certificate") from None
     if len(roots) != 1:
@@ -79,12 +79,12 @@ def pinned_root(answer_pem: bytes, digest: str) -> bytes:
 
 def digests_of(roots_pem: bytes) -> list[str]:
     """The digests of all roots, in their order."""
-    return [root_digest(root.public_bytes(Encoding.DER)) for root in parsed(roots_pem)]
+    return [root_digest(root.public_bytes(Encoding.DER)) for root in parse_certificates(roots_pem)]
 
 
 def expires_at(chain_pem: bytes) -> datetime:
     """The end of the chain's first certificate."""
-    return parsed(chain_pem)[0].not_valid_after_utc
+    return parse_certificates(chain_pem)[0].not_valid_after_utc
 
 
 def renew_at(chain_pem: bytes, point: float) -> datetime:
@@ -92,7 +92,7 @@ def renew_at(chain_pem: bytes, point: float) -> datetime:
 
     Its life begins when it was issued; that it is valid earlier is for hosts whose clocks are behind.
     """
-    certificate = parsed(chain_pem)[0]
+    certificate = parse_certificates(chain_pem)[0]
     issued_at = certificate.not_valid_before_utc + timedelta(seconds=CLOCK_SKEW_S)
     earliest, latest = RENEW_BETWEEN
     return issued_at + (certificate.not_valid_after_utc - issued_at) * (

@@ -51,7 +51,7 @@ def known_client(reader: Reader, id_: str) -> types.Client | None:
     return found.client if found is not None else None
 
 
-def counts(reader: Reader, id_: str) -> bool:
+def is_client_accepted(reader: Reader, id_: str) -> bool:
     """Whether to accept a certificate of the swarm that names this client."""
     found = known_client(reader, id_) or known_client(reader, _UNKNOWN)
     return found is None or not found.removed
@@ -109,7 +109,7 @@ def add_client(transaction: Transaction, client: types.Client, now: float, *, li
     put_client(transaction, client)
 
 
-def met_client(id_: str, now: float, *, read_only: bool = False) -> types.Client:
+def legacy_client(id_: str, now: float, *, read_only: bool = False) -> types.Client:
     """The entry for a client that 0.1.0 created. Its certificate was issued before now."""
     return types.Client(
         id=id_, read_only=read_only, created_at=stamp(now), expires_at=stamp(now + CERTIFICATE_LIFETIME_S)

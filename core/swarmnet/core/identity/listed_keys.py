@@ -21,7 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.identity.certificates import parsed
+from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, CLOCK_SKEW_S
 from swarmnet.core.store.state import Transaction
 
@@ -60,7 +60,7 @@ def credential_of(certificate: x509.Certificate) -> Credential:
 @lru_cache(maxsize=4096)
 def credential_in(chain_pem: bytes) -> Credential:
     """Return the credential of the chain's first certificate. ValueError if there is none."""
-    return credential_of(parsed(chain_pem)[0])
+    return credential_of(parse_certificates(chain_pem)[0])
 
 
 def is_listed(

@@ -111,7 +111,7 @@ def copy_of(obj: M) -> M:
     return copy
 
 
-def told_change(event: LoggedEvent) -> Event:
+def event_as_change(event: LoggedEvent) -> Event:
     """The event as a change of the state: for clients that watch changes it is a new object, like any
     other."""
     return Event(types.Event, None, event.message(), event.index)

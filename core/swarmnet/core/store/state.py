@@ -37,7 +37,7 @@ from swarmnet.core.store.objects import (
     Rejected,
     Written,
     copy_of,
-    told_change,
+    event_as_change,
 )
 from swarmnet.core.store.requests import AppliedRequests
 from swarmnet.core.store.secrecy import secrets_in
@@ -136,7 +136,7 @@ class State:
         """The events after this index, as changes; None if some of them are forgotten."""
         if index < self._event_log.begins:
             return None
-        return [told_change(each) for each in self._event_log.all() if each.index > index]
+        return [event_as_change(each) for each in self._event_log.all() if each.index > index]
 
     def named(self, kind: type[M], name: str) -> Iterable[M]:
         """Every object of the kind with that name. Only for kinds that have names."""
@@ -341,7 +341,7 @@ class Transaction:
         self.require_unchanged(TABLES[kind], name)
         return self.named(kind, name)
 
-    def rest_on_keys(self, node_id: str) -> None:
+    def require_no_new_endpoint(self, node_id: str) -> None:
         """Rejects the commit if the node gets a task on a network before it."""
         self.require_unchanged("keys", node_id)
 
@@ -399,7 +399,7 @@ class Transaction:
         self._changes[table, obj.meta.id] = change = store.Change(remove=remove)
         getattr(change, table).CopyFrom(obj)
 
-    def tell(self, event: types.Event) -> None:
+    def add_event(self, event: types.Event) -> None:
         """Adds an event about something that no object shows. Changes of objects make their events
         themselves: core/audit.py."""
         self._events.append(event)

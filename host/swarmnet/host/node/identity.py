@@ -20,7 +20,7 @@ from cryptography.x509.oid import NameOID
 
 from swarmnet.core.errors import Internal
 from swarmnet.core.identity import certificates
-from swarmnet.core.identity.certificates import is_anchored, is_of_first
+from swarmnet.core.identity.certificates import is_anchored, is_issued_by_first_root
 from swarmnet.core.secret import SecretBytes
 
 MANAGER: Final = "swarmnet-manager"
@@ -62,7 +62,7 @@ class Identity:
 
     def is_current(self) -> bool:
         """Report whether the certificate was issued by the currently active root CA."""
-        return is_of_first(self.certificate_pem, self.root_pem)
+        return is_issued_by_first_root(self.certificate_pem, self.root_pem)
 
     def is_valid(self, now: datetime) -> bool:
         certificate = self._certificate()
@@ -76,7 +76,7 @@ class Identity:
         return certificates.renew_at(self.certificate_pem, point)
 
     def _certificate(self) -> x509.Certificate:
-        return certificates.parsed(self.certificate_pem)[0]
+        return certificates.parse_certificates(self.certificate_pem)[0]
 
     def _subject(self, oid: x509.ObjectIdentifier) -> str:
         """Return one attribute of the certificate's subject. Raise Internal if it is missing."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography.exceptions import InvalidTag
 
-from swarmnet.core.identity.certificates import parsed
+from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.secret import SecretBytes
 from swarmnet.host.daemon.directories import set_format
 from swarmnet.host.node.identity import Identity
@@ -64,7 +64,7 @@ class ManagerFiles:
         """The subject of this manager's certificate, which is no secret; None when there is no certificate
         yet."""
         path = self._identity.certificate
-        return subject_of(parsed(path.read_bytes())[0]) if path.exists() else None
+        return subject_of(parse_certificates(path.read_bytes())[0]) if path.exists() else None
 
     def node_id(self) -> str:
         """Who this manager is, also when its certificate is lost; empty if nothing here tells."""
@@ -151,7 +151,7 @@ class ManagerFiles:
         self.erase()
         replace_file(self._state_dir / _ENTERING, b"")
 
-    def tidy_up(self) -> None:
+    def clean_up_after_crash(self) -> None:
         """Take away what a crash left of `erase`, and of an attempt to enter a swarm.
 
         An attempt that has an identity was successful, whatever is lost later.

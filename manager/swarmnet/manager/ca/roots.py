@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument
-from swarmnet.core.identity.certificates import parsed
+from swarmnet.core.identity.certificates import parse_certificates
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, MIN_ROOT_LIFETIME_S
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.text.timestamps import seconds
@@ -88,7 +88,7 @@ def _loaded(root_pem: bytes, key_pem: SecretBytes) -> tuple[x509.Certificate, ec
     if len(root_pem) > _LONGEST_PEM or len(key_pem) > _LONGEST_PEM:
         raise InvalidArgument("the root certificate or its key is too long", hint=_HINT)
     try:
-        (root,) = parsed(root_pem)
+        (root,) = parse_certificates(root_pem)
         root.verify_directly_issued_by(root)
         key = load_pem_private_key(key_pem.reveal(), None)
     except (ValueError, TypeError, InvalidSignature) as error:

@@ -43,7 +43,7 @@ FIRST_LOCK: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class ClusterOptions:
     """What an operator chose for a new cluster."""
 
     rotation_period: Duration
@@ -56,7 +56,7 @@ class Wishes:
     """The key of a swarm with autolock from the start; None without."""
 
 
-def checked(request: local_pb2.InitRequest) -> Wishes:
+def parse_cluster_options(request: local_pb2.InitRequest) -> ClusterOptions:
     """The operator's wishes, with defaults filled in. InvalidArgument names what is wrong."""
     period = duration(KEY_ROTATION_PERIOD_S)
     if request.HasField("key_rotation_period"):
@@ -74,7 +74,7 @@ def checked(request: local_pb2.InitRequest) -> Wishes:
     pools = tuple(request.address_pools) or (ADDRESS_POOL,)
     _check_pools(pools, length)
     unlock_key = SecretBytes(secrets.token_bytes(UNLOCK_KEY_BYTES)) if request.autolock else None
-    return Wishes(period, deadline, lifetime, request.encrypt_by_default, pools, length, unlock_key)
+    return ClusterOptions(period, deadline, lifetime, request.encrypt_by_default, pools, length, unlock_key)
 
 
 def _check_pools(pools: Sequence[str], length: int) -> None:
@@ -98,11 +98,11 @@ def create_cluster(
     *,
     cluster_id: str,
     authority: Authority,
-    wishes: Wishes,
+    options: ClusterOptions,
     node: types.Node,
 ) -> None:
     """Put the cluster, its secrets, its first manager and the gossip scope."""
-    locked = wishes.unlock_key is not None
+    locked = options.unlock_key is not None
     signing_key = SecretBytes(Ed25519PrivateKey.generate().private_bytes_raw())
     transaction.put(
         types.Cluster(
@@ -110,14 +110,14 @@ def create_cluster(
             root_certificate_pem=authority.root_pem.decode(),
             root_digest=authority.digest,
             endpoint_public_key=public_key(signing_key),
-            key_rotation_period=wishes.rotation_period,
-            address_pools=wishes.pools,
-            subnet_prefix_length=wishes.subnet_prefix_length,
+            key_rotation_period=options.rotation_period,
+            address_pools=options.pools,
+            subnet_prefix_length=options.subnet_prefix_length,
             heartbeat_period=duration(HEARTBEAT_PERIOD_S),
             retire_grace=duration(RETIRE_GRACE_S),
-            rotation_deadline=wishes.rotation_deadline,
-            certificate_lifetime=wishes.certificate_lifetime,
-            encrypt_by_default=wishes.encrypt_by_default,
+            rotation_deadline=options.rotation_deadline,
+            certificate_lifetime=options.certificate_lifetime,
+            encrypt_by_default=options.encrypt_by_default,
             cluster_version=CURRENT,
             autolock=locked,
             lock_generation=FIRST_LOCK if locked else 0,
@@ -131,10 +131,10 @@ def create_cluster(
             manager_token_secret=secrets.token_bytes(TOKEN_BYTES),
             endpoint_private_key=signing_key.reveal(),
             id_key=secrets.token_bytes(ID_KEY_BYTES),
-            unlock_key=wishes.unlock_key.reveal() if wishes.unlock_key is not None else b"",
+            unlock_key=options.unlock_key.reveal() if options.unlock_key is not None else b"",
         )
     )
     node.lock_generation = FIRST_LOCK if locked else 0
     node.index = next_node_index(transaction)
     transaction.put(node)
-    create_scope(transaction, GOSSIP_SCOPE, now, seconds(wishes.rotation_period))
+    create_scope(transaction, GOSSIP_SCOPE, now, seconds(options.rotation_period))

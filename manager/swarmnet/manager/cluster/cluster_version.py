@@ -62,7 +62,7 @@ def _raise_version(transaction: Transaction, cluster: types.Cluster, now: float)
     if cluster.cluster_version < Feature.LISTED_KEYS.since <= changed.cluster_version:
         changed.unlisted_clients_before.CopyFrom(stamp(now))
     transaction.put(changed)
-    transaction.tell(
+    transaction.add_event(
         types.Event(
             type=types.EVENT_TYPE_SWARM,
             action="version-raise",

@@ -38,7 +38,7 @@ _NO_WORKER: Final = (
 )
 
 
-async def demoted(active: ActiveManager, worker: Path) -> tuple[str, ...]:
+async def wait_for_demotion(active: ActiveManager, worker: Path) -> tuple[str, ...]:
     """Wait until the leader says that this node is a worker; returns where the managers are.
 
     `worker` is the socket of the worker on this host."""

@@ -67,7 +67,7 @@ class Renewing(Protocol):
         """SwarmnetError when the key cannot be replaced now: it is done later."""
 
 
-class Locking:
+class AutolockReconciler:
     """`report` tells the swarm which generation this disk follows."""
 
     def __init__(
@@ -148,7 +148,7 @@ async def report_lock(credentials: Callable[[], Identity], address: str, generat
         await await_response(stub.ReportLock(request, timeout=_CALL_S), address)
 
 
-async def keep_forgetting(
+async def erase_removed_secrets(
     store: Store, files: Sealed, wait: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> None:
     """Renews the data key after secrets have left the state. Never returns. No subscription is open while

@@ -21,7 +21,7 @@ from swarmnet.manager.store import Store
 
 log = structlog.get_logger()
 _LOOK_S: Final = 5.0
-SILENT_LOOKS: Final = 60
+MAX_MISSED_POLLS: Final = 60
 """A worker that the swarm hears, and that does not answer here for so long, is on another host. Of one that
 does not run the swarm knows sooner: after three heartbeats, of a minute at most."""
 _CALL_S: Final = 10.0
@@ -53,7 +53,7 @@ class HostWorker:
         tried again."""
         while True:
             try:
-                await self.look()
+                await self.poll()
                 self._last_error = ""
             except SwarmnetError as error:
                 self._silent = 0
@@ -62,7 +62,7 @@ class HostWorker:
                 self._last_error = error.message
             await asyncio.sleep(_LOOK_S)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Asks the worker once. Tasks outlive a worker's daemon, so a silent worker stays what it was."""
         me = self._store.state.get(types.Node, self._manager_id)
         if me is None or me.role != types.ROLE_MANAGER:  # not yet: the leader would refuse the call
@@ -74,7 +74,7 @@ class HostWorker:
         if info is None:
             heard = any(each.state == types.NODE_STATE_READY for each in named)
             self._silent = self._silent + 1 if heard else 0
-            if self._silent >= SILENT_LOOKS:
+            if self._silent >= MAX_MISSED_POLLS:
                 await self._report("")
             return
         self._silent = 0

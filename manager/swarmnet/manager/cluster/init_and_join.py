@@ -24,7 +24,7 @@ from swarmnet.manager.active import ActiveManager
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.ca.roots import Issuing
-from swarmnet.manager.cluster.cluster_creation import FIRST_LOCK, Wishes, create_cluster
+from swarmnet.manager.cluster.cluster_creation import FIRST_LOCK, ClusterOptions, create_cluster
 from swarmnet.manager.raft.member import Joined, Member, end_of, member_of, message_of
 from swarmnet.manager.server.identity import CallerRole
 from swarmnet.manager.settings import Settings
@@ -34,15 +34,15 @@ _JOIN_S: Final = 10.0
 _PAUSE_S: Final = 0.1
 
 
-async def found_swarm(settings: Settings, files: ManagerFiles, wishes: Wishes) -> ActiveManager:
+async def init_swarm(settings: Settings, files: ManagerFiles, options: ClusterOptions) -> ActiveManager:
     """Makes a cluster of this one manager. The identity is saved last: before, there is nothing to start
     from."""
     files.begin()
-    if wishes.unlock_key is not None:
-        files.lock.make(FIRST_LOCK, wishes.unlock_key)
+    if options.unlock_key is not None:
+        files.lock.make(FIRST_LOCK, options.unlock_key)
     cluster_id, node_id = make_id(secrets.token_bytes(16)), make_id(secrets.token_bytes(16))
     authority = Authority.create(cluster_id, datetime.now(UTC))
-    by = Issuing(authority, b"", authority.root_pem, seconds(wishes.certificate_lifetime))
+    by = Issuing(authority, b"", authority.root_pem, seconds(options.certificate_lifetime))
     credentials = own_credentials(by, node_id, cluster_id)
     node = types.Node(
         meta=types.Meta(id=node_id),
@@ -59,7 +59,7 @@ async def found_swarm(settings: Settings, files: ManagerFiles, wishes: Wishes) -
         now = seconds(active.store.now())
         await active.store.transact(
             lambda transaction: create_cluster(
-                transaction, now, cluster_id=cluster_id, authority=authority, wishes=wishes, node=node
+                transaction, now, cluster_id=cluster_id, authority=authority, options=options, node=node
             )
         )
         files.save(active.credentials)

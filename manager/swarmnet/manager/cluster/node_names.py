@@ -16,7 +16,7 @@ def claim_name(transaction: Transaction, node: types.Node) -> None:
     others = transaction.with_name(types.Node, node.hostname)
     node.name_taken = any(each.meta.id != node.meta.id and each.role == types.ROLE_WORKER for each in others)
     if node.name_taken:
-        transaction.tell(
+        transaction.add_event(
             types.Event(
                 type=types.EVENT_TYPE_NODE,
                 action="name-taken",

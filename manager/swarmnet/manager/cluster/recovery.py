@@ -51,7 +51,7 @@ _UNCONFIRMED: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Refounded:
+class ForcedCluster:
     """`last_index`: where the journal ended before; `removed`: hostnames of the other managers."""
 
     last_index: int
@@ -133,8 +133,10 @@ def state_on_disk(settings: Settings, kek: SecretBytes) -> State:
 async def check_majority_lost(active: ActiveManager) -> RaftStatus:
     """Raft's status, if nobody leads. FailedPrecondition while a manager leads, or while the others listen
     to another host with this manager's identity: nothing is lost then."""
-    if active.is_doubled():
-        raise FailedPrecondition(active.trouble(), hint="Nothing is lost: the swarm has that other manager.")
+    if active.is_duplicate():
+        raise FailedPrecondition(
+            active.blocked_reason(), hint="Nothing is lost: the swarm has that other manager."
+        )
     status = await active.peers.raft().status()
     if status.leader_id is not None:
         raise FailedPrecondition(
@@ -144,7 +146,7 @@ async def check_majority_lost(active: ActiveManager) -> RaftStatus:
     return status
 
 
-def refound(settings: Settings, node_id: str, kek: SecretBytes) -> Refounded:
+def force_new_cluster(settings: Settings, node_id: str, kek: SecretBytes) -> ForcedCluster:
     """Make this manager, whose Raft is stopped, the only member of its swarm. Blocks.
 
     Killed at any instant it was done wholly or not at all. Internal for a damaged directory, OSError for a
@@ -158,7 +160,7 @@ def refound(settings: Settings, node_id: str, kek: SecretBytes) -> Refounded:
         directory.restart_from(stored, settings.member(node_id), state.freeze()(), state.index)
     finally:
         stored.close()
-    return Refounded(last_index, removed)
+    return ForcedCluster(last_index, removed)
 
 
 def _state_of(stored: directory.Storage) -> State:
@@ -203,7 +205,7 @@ async def restore_swarm(
     by = issuing(cluster, known)
     credentials = own_credentials(by, node_id, cluster.meta.id)
     removed = other_managers(state, node_id)
-    change = new_tokens if keep_workers else distrust
+    change = revoke_credentials if keep_workers else revoke_credentials_and_workers
     await asyncio.to_thread(_write_log, settings, files, state, node_id, change)
     active = ActiveManager(settings, files, credentials)
     await active.start()
@@ -216,7 +218,7 @@ async def restore_swarm(
     return active, removed
 
 
-def new_tokens(transaction: Transaction) -> None:
+def revoke_credentials(transaction: Transaction) -> None:
     """Replaces the join tokens and removes all clients. Since the backup a token may have been replaced
     because somebody knew it, and a client removed."""
     remove_all_clients(transaction)
@@ -225,10 +227,10 @@ def new_tokens(transaction: Transaction) -> None:
     transaction.put(held)
 
 
-def distrust(transaction: Transaction) -> None:
-    """Does the same as `new_tokens`, and marks all workers as unconfirmed: any of them may have been removed
+def revoke_credentials_and_workers(transaction: Transaction) -> None:
+    """Does the same as `revoke_credentials`, and marks all workers as unconfirmed: any of them may have been removed
     since, and an operator has to say who was not."""
-    new_tokens(transaction)
+    revoke_credentials(transaction)
     for node in transaction.scan(types.Node):
         if node.role == types.ROLE_WORKER:
             changed = transaction.edit(node)

@@ -92,7 +92,9 @@ class RoleManager:
     async def _settle(self, members: Mapping[str, Member]) -> None:
         present = [each.address for id_, each in members.items() if self._managers.reachable(id_)]
         now = seconds(self._store.now())
-        await self._store.transact(lambda transaction: settle(transaction, members, present, now))
+        await self._store.transact(
+            lambda transaction: apply_raft_membership(transaction, members, present, now)
+        )
 
     def _unfinished(self) -> bool:
         return any(each.desired_role for each in self._store.state.all(types.Node))
@@ -119,7 +121,7 @@ def _of_role(node: object) -> tuple[object, ...] | None:
     return node.role, node.desired_role, node.address if node.role == types.ROLE_MANAGER else ""
 
 
-def settle(
+def apply_raft_membership(
     transaction: Transaction, members: Mapping[str, Member], present: Collection[str], now: float
 ) -> None:
     """Give every node the role, and every manager the address, that Raft's members say it has. `present`: the

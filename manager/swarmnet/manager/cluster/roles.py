@@ -16,7 +16,7 @@ def wanted_role(node: types.Node) -> types.Role.ValueType:
     return node.desired_role or node.role
 
 
-def is_leaving_work(node: types.Node) -> bool:
+def is_being_promoted(node: types.Node) -> bool:
     """Whether the node is a worker that is to become a manager: it gives up its tasks first."""
     return node.role == types.ROLE_WORKER and wanted_role(node) == types.ROLE_MANAGER
 

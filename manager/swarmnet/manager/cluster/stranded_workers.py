@@ -18,7 +18,7 @@ from swarmnet.core.text.timestamps import seconds
 
 log = structlog.get_logger()
 
-NEVER_TOLD: Final = "never told where managers are: `swarmnet swarm reconnect` there"
+STRANDED_MESSAGE: Final = "never told where managers are: `swarmnet swarm reconnect` there"
 """Why such a worker is away. How long it has is a setting, which `swarmnet status` reads."""
 
 

@@ -8,14 +8,14 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import Internal, InvalidArgument, NotFound, Unauthenticated
-from swarmnet.core.identity.certificates import is_anchored_directly, parsed
+from swarmnet.core.identity.certificates import is_anchored_directly, parse_certificates
 from swarmnet.core.identity.clients import (
     CLIENT_ADDED,
     add_client,
     clients,
-    counts,
+    is_client_accepted,
     known_client,
-    met_client,
+    legacy_client,
     remove_client,
 )
 from swarmnet.core.identity.listed_keys import credential_of
@@ -47,7 +47,7 @@ class ClientNoun(Noun):
         is_closed = is_enabled(state, Feature.LISTED_KEYS) and not Transaction(state).cluster().HasField(
             "unlisted_clients_before"
         )
-        client.removed = not counts(state, request.ref) or (known is None and is_closed)
+        client.removed = not is_client_accepted(state, request.ref) or (known is None and is_closed)
         return client
 
     async def CheckClient(
@@ -69,7 +69,7 @@ class ClientNoun(Noun):
             client = _find(transaction, request.ref, now)
             remove_client(transaction, client)
             about = (client.id, client.name)
-            transaction.tell(self._act("credentials-remove", about))
+            transaction.add_event(self._act("credentials-remove", about))
             there = clients(transaction, now)
             names = [
                 each.name for each in there if each.made_by in (client.name, client.id) and not each.removed
@@ -82,7 +82,7 @@ class ClientNoun(Noun):
 def _client_in(certificate_pem: bytes, cluster: types.Cluster) -> Caller:
     """Return the client that a certificate names. Unauthenticated if the managers' TLS would refuse it."""
     try:
-        certificate = parsed(certificate_pem)[0]
+        certificate = parse_certificates(certificate_pem)[0]
     except ValueError:
         raise InvalidArgument("not a certificate", hint="Send the client's certificate as PEM.") from None
     hint = "`swarmnet swarm credentials DIR` on a manager makes a new one."
@@ -114,6 +114,6 @@ def _find(transaction: Transaction, ref: str, now: float) -> types.Client:
     if matches:
         return matches[0]
     if is_id(ref) and known_client(transaction, ref) is None:
-        add_client(transaction, client := met_client(ref, now), now, limited=False)
+        add_client(transaction, client := legacy_client(ref, now), now, limited=False)
         return client
     raise NotFound(f"no such client: {ref}", hint="`swarmnet swarm credentials ls` lists what there is.")

@@ -34,7 +34,7 @@ class ClusterNoun(Noun):
             cluster_settings.update(cluster, request)
             transaction.put(cluster)
             if change_lock(transaction, request):
-                transaction.tell(self._act("unlock-key-change", self._cluster()))
+                transaction.add_event(self._act("unlock-key-change", self._cluster()))
 
         await self._store.transact(decide)
         return self._cluster_view()
@@ -69,7 +69,7 @@ class ClusterNoun(Noun):
             else:
                 changed.worker_token_secret = fresh
             transaction.put(changed)
-            transaction.tell(self._act("join-token-show", self._cluster()))
+            transaction.add_event(self._act("join-token-show", self._cluster()))
             return self._tokens(transaction)
 
         return await self._store.transact(decide)

@@ -16,7 +16,7 @@ from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.paging import PAGE_BYTES, joined
 from swarmnet.manager.loops.slices import in_slices
-from swarmnet.manager.server.refusals import received
+from swarmnet.manager.server.refusals import sanitize_refusals
 from swarmnet.manager.store import Subscription
 
 
@@ -73,7 +73,9 @@ class EventNoun(Noun):
     async def NoteRefusals(
         self, request: control.NoteRefusalsRequest, context: object
     ) -> control.NoteRefusalsResponse:
-        await self._store.tell(received(request.refusals), request.request_id, call_of(request).digest)
+        await self._store.record_events(
+            sanitize_refusals(request.refusals), request.request_id, call_of(request).digest
+        )
         return control.NoteRefusalsResponse()
 
 

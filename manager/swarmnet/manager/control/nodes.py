@@ -10,7 +10,7 @@ from swarmnet.core.store.calls import call_of, first_applied
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.cluster.roles import check_majority, check_promotable, check_role, wanted_role
-from swarmnet.manager.cluster.stranded_workers import NEVER_TOLD
+from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.locking import lock_word
 from swarmnet.manager.control.noun import Noun
@@ -68,7 +68,7 @@ class NodeNoun(Noun):
             if request.HasField("availability"):
                 node.availability = request.availability
                 if node.unconfirmed:
-                    node.unconfirmed, node.message = False, NEVER_TOLD if node.stranded else ""
+                    node.unconfirmed, node.message = False, STRANDED_MESSAGE if node.stranded else ""
                 _force(transaction, node, force=request.force)
             if request.HasField("role") and request.role != wanted_role(node):
                 self._check_change(transaction, node)
@@ -127,10 +127,10 @@ class NodeNoun(Noun):
         subject = (node.meta.id, node.hostname)
         if request.accept_name and node.name_taken:
             node.name_taken = False
-            transaction.tell(self._act("node-name-accept", subject))
+            transaction.add_event(self._act("node-name-accept", subject))
         if request.accept_certificate:
             node.ClearField("listed_keys")
-            transaction.tell(self._act("node-certificate-accept", subject))
+            transaction.add_event(self._act("node-certificate-accept", subject))
 
     def _check_change(self, transaction: Transaction, node: types.Node) -> None:
         """FailedPrecondition unless the node can have the other role than it is wanted to have now."""

@@ -21,7 +21,7 @@ from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage.directory import Sizes
 from swarmnet.manager.raft.transport.link import Absence
-from swarmnet.manager.server.operator_audit import act
+from swarmnet.manager.server.operator_audit import operator_event
 from swarmnet.manager.store import Store
 
 
@@ -112,12 +112,12 @@ class Noun:
 
     def _act(self, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
         """The event that the current caller does this, to `subject`: id and name."""
-        return act(self._store.state, self._context.node_id, action, subject, **attributes)
+        return operator_event(self._store.state, self._context.node_id, action, subject, **attributes)
 
     async def _tell(self, action: str, subject: tuple[str, str], **attributes: str) -> None:
         """Commits an event before what it tells of is done: so the events always say who did it."""
         event = self._act(action, subject, **attributes)
-        await self._store.transact(lambda transaction: transaction.tell(event))
+        await self._store.transact(lambda transaction: transaction.add_event(event))
 
     async def _change(self, decide: Callable[[Transaction], Changed], call: Call = NO_CALL) -> Changed:
         """Commits what `decide` does. Returns its object as a Get would then: with the new version, which

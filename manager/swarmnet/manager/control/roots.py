@@ -32,7 +32,7 @@ class RootNoun(ClusterNoun):
                 cluster.certificate_lifetime.CopyFrom(request.certificate_lifetime)
                 transaction.put(cluster)
             root_rotation.begin(transaction, new, now)
-            transaction.tell(self._act("root-replace", self._cluster(), digest=new.digest))
+            transaction.add_event(self._act("root-replace", self._cluster(), digest=new.digest))
 
         await self._store.transact(decide, call_of(request))
         return self._cluster_view()

@@ -25,7 +25,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
-from swarmnet.manager.cluster.roles import is_leaving_work
+from swarmnet.manager.cluster.roles import is_being_promoted
 from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks
 from swarmnet.manager.dispatcher.service_names import ServiceNames
 from swarmnet.manager.dispatcher.template_expansion import filled_blobs
@@ -250,7 +250,7 @@ class Assignments:
             managers=self.managers,
             ended_tasks=self._state.get_index(Placement).ended_on(node_id),
             heartbeat_period_ms=self._common.heartbeat_period_ms,
-            become_manager=is_leaving_work(node) and not tasks,
+            become_manager=is_being_promoted(node) and not tasks,
             root_certificate_pem=self._common.root_certificates_pem,
             cluster_version=self._common.cluster_version,
         )

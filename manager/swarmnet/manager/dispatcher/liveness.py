@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import HEARTBEATS_MISSED_DOWN
 from swarmnet.core.store.state import Event, Transaction
-from swarmnet.manager.cluster.stranded_workers import NEVER_TOLD, reconnect_limit_s
+from swarmnet.manager.cluster.stranded_workers import STRANDED_MESSAGE, reconnect_limit_s
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.loops.loop import Batch
 
@@ -173,7 +173,7 @@ class Liveness:
         due, next_at = _due(self._never_seen, self._timeout.unknown_at, now)
         stranded = cluster is not None and cluster.stranded
         known = () if stranded else self._unknown
-        why = NEVER_TOLD if stranded else "no contact since the leader changed"
+        why = STRANDED_MESSAGE if stranded else "no contact since the leader changed"
         unknown = [each for each in due if each not in self._processing and each not in known]
         updates.all(unknown, types.NODE_STATE_UNKNOWN, why, stranded=stranded)
         return next_at

@@ -8,12 +8,12 @@ from itertools import count
 from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
-from swarmnet.core.limits import QUESTION_TIMEOUT_S
+from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.manager.dispatcher.session import WorkerSession
 from swarmnet.manager.loops.slices import Turns
 
 _NOT_CONNECTED: Final = "it has no session with the managers"
-_TIMED_OUT: Final = f"no answer within {QUESTION_TIMEOUT_S:g} s"
+_TIMED_OUT: Final = f"no answer within {NODE_QUERY_TIMEOUT_S:g} s"
 _QUESTIONS_PER_TURN: Final = 16
 """Questions sent per event loop iteration. Writing to hundreds of streams in one would block the loop."""
 
@@ -53,7 +53,7 @@ class Inquiries:
         self._waiting[key] = asyncio.get_running_loop().create_future()
         try:
             session.ask(asked)
-            async with asyncio.timeout(QUESTION_TIMEOUT_S):
+            async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
                 return await self._waiting[key]
         except TimeoutError:
             return dispatcher.Answer(error=_TIMED_OUT)

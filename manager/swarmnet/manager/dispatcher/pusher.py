@@ -81,7 +81,7 @@ class Pusher:
         """The node has a new session."""
         self._waiting[node_id] = None
         if self._changes is not None:
-            self._changes.nudge()
+            self._changes.wake()
 
     async def run(self) -> None:
         with self._store.subscribe(*KINDS) as self._changes:

@@ -169,7 +169,7 @@ class Hosts:
             changed.message = "" if over else other.message
             transaction.put(changed)
             if not other.reported:
-                transaction.tell(_event(node, other))
+                transaction.add_event(_event(node, other))
         return True
 
 

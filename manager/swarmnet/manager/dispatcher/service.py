@@ -87,7 +87,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._attachments = Attachments(store, refused)
         self.acks = Acknowledgements(store.state)
         self.hints = Hints(store.state)
-        self._notices = Notices(store.state, store.tell)
+        self._notices = Notices(store.state, store.record_events)
         self._store = store
         self._monotonic = monotonic
         self._sessions: dict[str, WorkerSession] = {}

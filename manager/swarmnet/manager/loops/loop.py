@@ -93,7 +93,7 @@ class Loop:
         """Request another pass soon. A loop that is not running ignores this, since it plans when
         it starts."""
         if self._changes is not None:
-            self._changes.nudge()
+            self._changes.wake()
 
     async def run(self) -> None:
         """Run until this manager loses leadership. Log any other error and retry the pass."""

@@ -80,7 +80,7 @@ def note_mute(transaction: Transaction, node: types.Node) -> None:
 def keep_unpaired(transaction: Transaction, node_id: str) -> None:
     """Called when the node gets its first pair key: in the epochs that it may use already its keys stay as
     they are."""
-    transaction.rest_on_keys(node_id)
+    transaction.require_no_new_endpoint(node_id)
     for network_id in sorted(transaction.get_index(Placement).networks_on(node_id))[:_NOTED_AT_ONCE]:
         scope = transaction.get(types.KeyScope, network_id)
         if scope is None or not any(epoch.derivation == _PAIRS for epoch in scope.epochs):

@@ -101,7 +101,7 @@ def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: f
 
 def _held_by(transaction: Transaction, node_id: str) -> set[str]:
     """Return the scopes that a worker holds. The command fails if the worker gains another meanwhile."""
-    transaction.rest_on_keys(node_id)
+    transaction.require_no_new_endpoint(node_id)
     node = transaction.get(types.Node, node_id)
     held = {GOSSIP_SCOPE} if node is not None and may_gossip(node) else set()
     if node is not None and may_hold_networks(node):

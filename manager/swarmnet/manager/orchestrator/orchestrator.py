@@ -25,7 +25,7 @@ from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
-from swarmnet.manager.cluster.roles import is_leaving_work, is_on_managers_host
+from swarmnet.manager.cluster.roles import is_being_promoted, is_on_managers_host
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.keymanager import request_limited_rotation
@@ -454,7 +454,7 @@ def _is_drained(node: types.Node, spec: types.ServiceSpec | None = None) -> bool
     Tasks of the routing mesh stay on drained nodes.
     """
     drained = node.availability == types.AVAILABILITY_DRAIN and not (spec is not None and spec.mesh)
-    return drained or is_leaving_work(node)
+    return drained or is_being_promoted(node)
 
 
 def _may_keep(node: types.Node, task: types.Task) -> bool:

@@ -13,7 +13,7 @@ from swarmnet.core.orchestrator import generic_resources
 from swarmnet.core.orchestrator.image_names import untagged
 from swarmnet.core.orchestrator.node_features import required_features
 from swarmnet.core.orchestrator.placement import host_ports
-from swarmnet.manager.cluster.roles import is_leaving_work
+from swarmnet.manager.cluster.roles import is_being_promoted
 from swarmnet.manager.orchestrator.constraints import Constraint, parse_constraints
 from swarmnet.manager.orchestrator.scheduler_usage import Usage
 
@@ -183,7 +183,7 @@ AVAILABLE: Final = Filter(
     lambda _, nodes: f"{_count(nodes)} paused or drained: {_format_nodes(nodes)}",
 )
 ROLE: Final = Filter(
-    lambda _, node: not is_leaving_work(node),
+    lambda _, node: not is_being_promoted(node),
     lambda _, nodes: f"{_count(nodes)} becoming a manager: {_format_nodes(nodes)}",
 )
 ESP: Final = Filter(

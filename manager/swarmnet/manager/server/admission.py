@@ -45,7 +45,7 @@ Admit = Callable[[str, PeerContext], Caller]
 """(path of the rpc, context) -> the caller; Unauthenticated or PermissionDenied."""
 
 
-def nodes_door(cluster_id: str) -> Admit:
+def nodes_admission(cluster_id: str) -> Admit:
     """mTLS: the roles of the rpc decide. What anyone may call is for managers only here: they forward it."""
 
     def admit(path: str, context: PeerContext) -> Caller:
@@ -61,7 +61,7 @@ def nodes_door(cluster_id: str) -> Admit:
     return admit
 
 
-def bootstrap_door(limit: Callable[[str], None]) -> Admit:
+def bootstrap_admission(limit: Callable[[str], None]) -> Admit:
     """No client certificate: only what anyone may call, and not too often from one address."""
 
     def admit(path: str, context: PeerContext) -> Caller:
@@ -78,7 +78,7 @@ def bootstrap_door(limit: Callable[[str], None]) -> Admit:
     return admit
 
 
-def local_door(path: str, context: PeerContext) -> Caller:
+def admit_local(path: str, context: PeerContext) -> Caller:
     """The unix socket (0600): root on this host is an operator."""
     caller = Caller(_ANONYMOUS, CallerRole.CLIENT)
     roles = roles_of(path)
@@ -92,7 +92,7 @@ def peer_host(peer: str) -> str:
     return peer.partition(":")[2].rpartition(":")[0] or peer
 
 
-def claimed(context: PeerContext) -> Caller | None:
+def claimed_caller(context: PeerContext) -> Caller | None:
     """Who a refused caller says it is, by a certificate that TLS has checked; None without one."""
     subject = b"".join(context.auth_context().get("x509_subject", ()))
     match = _SUBJECT.fullmatch(subject.decode("utf-8", "replace"))

@@ -10,7 +10,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.compat.version import V0_1, check_supported, requested_version, supported_version
 from swarmnet.core.errors import Internal, InvalidArgument, PermissionDenied
-from swarmnet.core.identity.certificates import digest_of, digests_of, expires_at, issuer_among, parsed
+from swarmnet.core.identity.certificates import (
+    digest_of,
+    digests_of,
+    expires_at,
+    issuing_root_digest,
+    parse_certificates,
+)
 from swarmnet.core.identity.listed_keys import add_node_key, confirm_node_key, credential_in
 from swarmnet.core.identity.session_proof import is_renewal_signed_by
 from swarmnet.core.identity.tokens import JoinToken, parse_token
@@ -254,8 +260,8 @@ def note_certificate(
     try:
         pem = request.certificate_pem.encode()
         trusted = digests_of(request.root_certificate_pem.encode())[:_MOST_ROOTS]
-        names_it = subject_of(parsed(pem)[0]).node_id == node.meta.id
-        issuer = issuer_among(pem, trusted_roots(cluster))
+        names_it = subject_of(parse_certificates(pem)[0]).node_id == node.meta.id
+        issuer = issuing_root_digest(pem, trusted_roots(cluster))
     except (ValueError, Internal) as error:
         raise InvalidArgument("not a certificate and the roots to trust") from error
     if not names_it:

@@ -15,8 +15,14 @@ from typing import Protocol
 from swarmnet.api.v1 import ca_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied, Unauthenticated
-from swarmnet.core.identity.certificates import expires_at, is_of_first, renew_at
-from swarmnet.core.identity.clients import add_client, counts, known_client, met_client, put_client
+from swarmnet.core.identity.certificates import expires_at, is_issued_by_first_root, renew_at
+from swarmnet.core.identity.clients import (
+    add_client,
+    is_client_accepted,
+    known_client,
+    legacy_client,
+    put_client,
+)
 from swarmnet.core.identity.listed_keys import add_client_key, credential_in
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
 from swarmnet.core.store.events import CREDENTIALS_RENEW
@@ -26,7 +32,7 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.manager.control.noun import new_id
 from swarmnet.manager.server.admission import PeerContext
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
-from swarmnet.manager.server.operator_audit import act, operator_name
+from swarmnet.manager.server.operator_audit import operator_event, operator_name
 from swarmnet.manager.store import Store
 
 
@@ -52,7 +58,7 @@ class ClientIssuer:
         caller, now = current_caller(), seconds(self._store.now())
         if not caller.node_id or request.another:
             return await self._make(caller, request, now)
-        client = known_client(self._store.state, caller.node_id) or met_client(caller.node_id, now)
+        client = known_client(self._store.state, caller.node_id) or legacy_client(caller.node_id, now)
         answer = self._answer(request.csr_pem, caller.node_id, caller.role, _lifetime_s(client, now))
 
         def decide(transaction: Transaction) -> None:
@@ -73,7 +79,9 @@ class ClientIssuer:
         answer = self._answer(request.csr_pem, id_, role, CERTIFICATE_LIFETIME_S)
 
         def decide(transaction: Transaction) -> None:
-            if caller.node_id and not counts(transaction, caller.node_id):  # it was removed just now
+            if caller.node_id and not is_client_accepted(
+                transaction, caller.node_id
+            ):  # it was removed just now
                 raise Unauthenticated(f"client {caller.node_id} is no longer part of this swarm")
             client = types.Client(
                 id=id_,
@@ -85,16 +93,16 @@ class ClientIssuer:
             _certified(client, answer.certificate_pem, now)
             add_client(transaction, client, now)
             kind = "read-only" if client.read_only else "operator"
-            transaction.tell(self._event("credentials-create", client, kind=kind))
+            transaction.add_event(self._event("credentials-create", client, kind=kind))
 
         await self._store.transact(decide)
         return answer
 
     def _renew(self, transaction: Transaction, caller: Caller, certificate_pem: str, now: float) -> None:
-        if not counts(transaction, caller.node_id):  # it was removed just now
+        if not is_client_accepted(transaction, caller.node_id):  # it was removed just now
             raise Unauthenticated(f"client {caller.node_id} is no longer part of this swarm")
         if (client := known_client(transaction, caller.node_id)) is None:
-            client = met_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
+            client = legacy_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
             add_client(transaction, client, now, limited=False)
         changed = types.Client()
         changed.CopyFrom(client)
@@ -102,10 +110,12 @@ class ClientIssuer:
             add_client_key(changed, caller.credential)
         _certified(changed, certificate_pem, now)
         put_client(transaction, changed)
-        transaction.tell(self._event(CREDENTIALS_RENEW, changed))
+        transaction.add_event(self._event(CREDENTIALS_RENEW, changed))
 
     def _event(self, action: str, client: types.Client, **attributes: str) -> types.Event:
-        return act(self._store.state, self._node_id, action, (client.id, client.name), **attributes)
+        return operator_event(
+            self._store.state, self._node_id, action, (client.id, client.name), **attributes
+        )
 
 
 def _lifetime_s(client: types.Client, now: float) -> float:
@@ -139,7 +149,7 @@ def renewal_due(
 
 @lru_cache(maxsize=1024)
 def _is_of_first(pem: bytes, roots_pem: bytes) -> bool:
-    return is_of_first(pem, roots_pem)
+    return is_issued_by_first_root(pem, roots_pem)
 
 
 @lru_cache(maxsize=1024)

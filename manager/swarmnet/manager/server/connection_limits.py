@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-MOST_OF_AN_ADDRESS: Final = 1024
+MAX_CONNECTIONS_PER_ADDRESS: Final = 1024
 """Behind one address there may be many nodes, which all come at once to a new leader."""
 _EACH_S: Final = 1.0
 _SHARE: Final = 50
@@ -33,7 +33,7 @@ class _Connection(NamedTuple):
     """The peer's address as gRPC writes it."""
 
 
-class Crowds:
+class ConnectionLimiter:
     """`ports`: those that are open to everybody."""
 
     def __init__(self, ports: frozenset[int], most: int) -> None:
@@ -43,17 +43,17 @@ class Crowds:
         self._before: set[_Connection] = set()
         self._ended: set[_Connection] = set()
 
-    def meet(self, peer: str) -> None:
+    def mark_authenticated(self, peer: str) -> None:
         """Notes the connection of a call whose caller has shown a certificate that counts."""
         self._known.add(peer)
 
     async def run(self) -> None:
         """Ends surplus connections of strangers, once a second. Never returns."""
         while True:
-            await self.look()
+            await self.scan()
             await asyncio.sleep(_EACH_S)
 
-    async def look(self) -> None:
+    async def scan(self) -> None:
         """A caller has until the next look to say who it is. After that, the connections from its address are
         counted."""
         known = set(self._known)

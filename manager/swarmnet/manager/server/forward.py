@@ -265,7 +265,7 @@ async def _connected(channel: grpc.aio.Channel) -> None:
         raise NoLeader from None
 
 
-def is_leaders(error: SwarmnetError) -> bool:
+def is_from_leader(error: SwarmnetError) -> bool:
     """Whether the leader refused, which a call was forwarded to, and not this manager."""
     return _BY_LEADER in getattr(error, "__notes__", ())
 

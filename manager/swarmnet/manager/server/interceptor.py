@@ -18,9 +18,9 @@ from google.protobuf.message import DecodeError, Message
 from swarmnet.core.errors import Internal, SwarmnetError
 from swarmnet.core.status import RENEW, Refusal, refusal_of
 from swarmnet.host.daemon.tracing import TRACING
-from swarmnet.manager.garbage import ENDS
+from swarmnet.manager.garbage_collection import CLOSED_CONNECTIONS
 from swarmnet.manager.server.admission import Admit, PeerContext, service_of
-from swarmnet.manager.server.forward import is_leaders
+from swarmnet.manager.server.forward import is_from_leader
 from swarmnet.manager.server.identity import Caller, UnlistedKey, current_caller, set_caller
 from swarmnet.manager.server.quotas import Quotas, Release, nothing_to_release
 from swarmnet.manager.server.stream_context import StreamContext
@@ -78,11 +78,11 @@ class Interceptor(grpc.aio.ServerInterceptor):
                 await asyncio.sleep(_LAG_PAUSE_S)
         return self._admit(path, peer)
 
-    def say(self, path: str, error: Exception, peer: PeerContext) -> SwarmnetError:
+    def report_error(self, path: str, error: Exception, peer: PeerContext) -> SwarmnetError:
         """What the caller is told of an error, which is counted, or logged if it is a defect."""
         if isinstance(error, SwarmnetError):
             self._refused[error.reason] += 1
-            if not is_leaders(error):
+            if not is_from_leader(error):
                 self._note(error, peer)
             return error
         log.error("call failed", rpc=path, exc_info=error)
@@ -140,7 +140,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
             except Exception as error:
                 refusal = self._refusal(path, context, error)
             finally:
-                ENDS.note(time.monotonic() - began)
+                CLOSED_CONNECTIONS.note(time.monotonic() - began)
             await stream.may_end()
             if refusal is not None:
                 await refuse(context, refusal)
@@ -176,7 +176,7 @@ class Interceptor(grpc.aio.ServerInterceptor):
     def _refusal(self, path: str, context: Context, error: Exception) -> Refusal:
         if isinstance(error, grpc.aio.AbortError):
             raise error
-        return refusal_of(self.say(path, error, context))
+        return refusal_of(self.report_error(path, error, context))
 
 
 def _size_of(request: Any) -> int:

@@ -19,7 +19,13 @@ from cryptography import x509
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.errors import SwarmnetError, Unauthenticated
-from swarmnet.core.identity.clients import add_client, counts, known_client, met_client, put_client
+from swarmnet.core.identity.clients import (
+    add_client,
+    is_client_accepted,
+    known_client,
+    legacy_client,
+    put_client,
+)
 from swarmnet.core.identity.listed_keys import (
     Credential,
     accepts_node,
@@ -92,11 +98,11 @@ async def list_older_client(store: Store, caller: Caller) -> None:
         return
 
     def decide(transaction: Transaction) -> None:
-        if not counts(transaction, caller.node_id) or not _lacks_entry(transaction, caller):
+        if not is_client_accepted(transaction, caller.node_id) or not _lacks_entry(transaction, caller):
             return
         now = seconds(store.now())
         known = known_client(transaction, caller.node_id)
-        client = met_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
+        client = legacy_client(caller.node_id, now, read_only=caller.role is CallerRole.READER)
         if known is not None:
             client.CopyFrom(known)
         if caller.credential is not None:

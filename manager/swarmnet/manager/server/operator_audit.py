@@ -17,7 +17,9 @@ def operator_name(state: State, caller: Caller, node_id: str) -> str:
     return f"root@{host.hostname if host is not None else caller.via or node_id}"
 
 
-def act(state: State, node_id: str, action: str, subject: tuple[str, str], **attributes: str) -> types.Event:
+def operator_event(
+    state: State, node_id: str, action: str, subject: tuple[str, str], **attributes: str
+) -> types.Event:
     """The event that the current caller does this to `subject`: id and name."""
     caller = current_caller()
     event = types.Event(type=types.EVENT_TYPE_SWARM, action=action, attributes=attributes)

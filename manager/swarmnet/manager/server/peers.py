@@ -13,7 +13,7 @@ from swarmnet.client.pipe import Pipe
 from swarmnet.core.errors import NoLeader, Unavailable
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.manager.garbage import ENDS
+from swarmnet.manager.garbage_collection import CLOSED_CONNECTIONS
 from swarmnet.manager.raft.member import Member
 from swarmnet.manager.raft.node import RaftNode
 
@@ -101,7 +101,7 @@ class Peers:
             self._pipe = Pipe(channel)
         return self._pipe
 
-    def took_the_lead(self) -> None:
+    def on_became_leader(self) -> None:
         """Nothing goes to the former leader any more."""
         self._drop_channel(_GRACE_S)
 
@@ -126,4 +126,4 @@ class Peers:
 
 async def _close(channel: grpc.aio.Channel, grace_s: float, opened_at: float) -> None:
     await channel.close(grace_s)
-    ENDS.note(time.monotonic() - opened_at, least_s=0.0)
+    CLOSED_CONNECTIONS.note(time.monotonic() - opened_at, least_s=0.0)

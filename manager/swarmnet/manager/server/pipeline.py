@@ -249,9 +249,9 @@ class _Stream:
         except asyncio.CancelledError:
             if (known := self._known_of(call)) is None:
                 raise  # the client has gone
-            self._answer(call, error=encode(self._interceptor.say(call.path, known, call)))
+            self._answer(call, error=encode(self._interceptor.report_error(call.path, known, call)))
         except Exception as error:
-            self._answer(call, error=encode(self._interceptor.say(call.path, error, call)))
+            self._answer(call, error=encode(self._interceptor.report_error(call.path, error, call)))
         finally:
             self._releases.append(call.release)
             del self._tasks[call.id]

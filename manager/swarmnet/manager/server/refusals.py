@@ -10,10 +10,10 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import PermissionDenied, SwarmnetError, SwarmScoped, Unauthenticated
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
-from swarmnet.manager.server.admission import PeerContext, claimed, peer_host
+from swarmnet.manager.server.admission import PeerContext, claimed_caller, peer_host
 from swarmnet.manager.server.identity import current_caller
 
-TOLD_APART: Final = 32
+MAX_DISTINCT_REFUSALS: Final = 32
 """Refusals by reason, node, scope and address in a window; what is beyond is told by its reason only."""
 _LONGEST_REASON: Final = 300
 _LONGEST_ATTRIBUTE: Final = 80
@@ -42,7 +42,7 @@ class Refusals:
         if not isinstance(error, Unauthenticated | PermissionDenied | SwarmScoped):
             return
         key: tuple[str, ...] = (error.reason, node_id, address, via, scope[0])
-        if key not in self._pending and len(self._pending) >= TOLD_APART:
+        if key not in self._pending and len(self._pending) >= MAX_DISTINCT_REFUSALS:
             key, node_id, address, via, scope = (error.reason,), "", "", "", ("", "")
         self._pending.add(key, lambda: _refusal(error, node_id, address, via, scope))
 
@@ -50,7 +50,7 @@ class Refusals:
         """Notes what a door refused, except for attachments, which are told with their network."""
         if isinstance(error, SwarmScoped):
             return
-        caller = claimed(context)
+        caller = claimed_caller(context)
         if caller is None:
             self.note(error, address=peer_host(context.peer()))
         else:
@@ -82,7 +82,7 @@ def _refusal(
     )
 
 
-def received(events: Iterable[types.Event]) -> list[types.Event]:
+def sanitize_refusals(events: Iterable[types.Event]) -> list[types.Event]:
     """The refusals that another manager tells of: nothing else, and no more than it has to tell."""
     return [
         types.Event(
@@ -98,5 +98,5 @@ def received(events: Iterable[types.Event]) -> list[types.Event]:
                 if name in event.attributes
             },
         )
-        for event in list(events)[: 2 * TOLD_APART]
+        for event in list(events)[: 2 * MAX_DISTINCT_REFUSALS]
     ]

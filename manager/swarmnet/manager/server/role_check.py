@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, PermissionDenied, Unauthenticated
-from swarmnet.core.identity.clients import CLIENT_KINDS, counts, known_client
+from swarmnet.core.identity.clients import CLIENT_KINDS, is_client_accepted, known_client
 from swarmnet.core.store.state import Event, State
 from swarmnet.host.aio.cancellation import Cancellable
 from swarmnet.manager.cluster.roles import wanted_role
@@ -45,7 +45,7 @@ def check_recognized(state: State, members: Container[str], caller: Caller, serv
 def _check_client(state: State, client_id: str) -> None:
     """Unauthenticated for a client that was removed. Root on a manager's host has no id, and always
     counts."""
-    if client_id and not counts(state, client_id):
+    if client_id and not is_client_accepted(state, client_id):
         known = known_client(state, client_id)
         raise Unauthenticated(
             f"client {known.name if known is not None else client_id} is no longer part of this swarm",

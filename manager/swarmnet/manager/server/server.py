@@ -20,13 +20,13 @@ from swarmnet.host.node.identity import Identity
 from swarmnet.manager.server.admission import (
     Admit,
     PeerContext,
-    bootstrap_door,
-    local_door,
-    nodes_door,
+    admit_local,
+    bootstrap_admission,
+    nodes_admission,
     service_of,
 )
 from swarmnet.manager.server.client_certificates import renewal_due
-from swarmnet.manager.server.connection_limits import MOST_OF_AN_ADDRESS
+from swarmnet.manager.server.connection_limits import MAX_CONNECTIONS_PER_ADDRESS
 from swarmnet.manager.server.forward import Gateway, Swarm
 from swarmnet.manager.server.identity import Caller
 from swarmnet.manager.server.interceptor import Interceptor, Note
@@ -79,11 +79,11 @@ async def make_nodes_server(
     refused: Counter[str],
     pipelines: Pipelines,
     note: Note,
-    meet: Callable[[str], None] = lambda peer: None,
+    mark_authenticated: Callable[[str], None] = lambda peer: None,
 ) -> grpc.aio.Server:
     """The server is bound and not started: Raft's servicer is still to be added. `refused` and `note` are
-    those of Interceptor; `meet` hears of connections whose callers have shown who they are."""
-    admit = _known(nodes_door(cluster_id), gateway, meet)
+    those of Interceptor; `mark_authenticated` hears of connections whose callers have shown who they are."""
+    admit = _known(nodes_admission(cluster_id), gateway, mark_authenticated)
     interceptor = Interceptor(
         admit, refused, renewal_due(credentials), note, lambda service: gateway().serving(service)
     )
@@ -93,7 +93,7 @@ async def make_nodes_server(
     return server
 
 
-def _known(admit: Admit, gateway: Callable[[], Swarm], meet: Callable[[str], None]) -> Admit:
+def _known(admit: Admit, gateway: Callable[[], Swarm], mark_authenticated: Callable[[str], None]) -> Admit:
     """Calls that are answered here without the leader are for nodes of the swarm only, too."""
 
     def admit_known(path: str, context: PeerContext) -> Caller:
@@ -101,7 +101,7 @@ def _known(admit: Admit, gateway: Callable[[], Swarm], meet: Callable[[str], Non
         service = service_of(path)
         if path == RAFT_STATUS or service not in AT_NODES:
             gateway().check_known(caller, service)
-        meet(context.peer())
+        mark_authenticated(context.peer())
         return caller
 
     return admit_known
@@ -116,7 +116,7 @@ async def make_bootstrap_server(
     note: Note,
 ) -> grpc.aio.Server:
     """The server is bound and not started. `refused` and `note` are those of Interceptor."""
-    admit = bootstrap_door(RateLimiter())
+    admit = bootstrap_admission(RateLimiter())
     handlers = (Gateway(gateway, frozenset({BOOTSTRAP}), frozenset({ROOT_CERTIFICATE})),)
     server = grpc.aio.server(
         handlers=handlers,
@@ -134,7 +134,7 @@ async def make_socket_server(
     """The server is bound, readable by root only, and not started: the Local servicer is still to be
     added."""
     server = await _server(
-        Interceptor(local_door), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
+        Interceptor(admit_local), gateway, pipelines, AT_SOCKET, (CONTROL, AUTHORITY, LOCAL)
     )
     before = os.umask(0o177)
     try:
@@ -178,9 +178,9 @@ def _at_most(share: float) -> tuple[str, int]:
     return "grpc.max_allowed_incoming_connections", _part(share)
 
 
-def most_of_an_address() -> int:
+def max_connections_per_address() -> int:
     """Connections at a port whose other end has not shown who it is: no address alone can fill one."""
-    return min(MOST_OF_AN_ADDRESS, _part(_BOOTSTRAP_SHARE / 2))
+    return min(MAX_CONNECTIONS_PER_ADDRESS, _part(_BOOTSTRAP_SHARE / 2))
 
 
 def _part(share: float) -> int:

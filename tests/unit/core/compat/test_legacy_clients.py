@@ -10,7 +10,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.legacy_clients import legacy_rows, migrate_clients
 from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import AlreadyExists
-from swarmnet.core.identity.clients import add_client, clients, counts, put_client, remove_client
+from swarmnet.core.identity.clients import add_client, clients, is_client_accepted, put_client, remove_client
 from swarmnet.core.limits import MAX_COMMAND_BYTES
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
@@ -66,7 +66,7 @@ def test_unmigrated_client_keeps_its_name_and_moves_when_it_changes() -> None:
         add_client(Transaction(state), types.Client(id="other", name="alice"), local.NOW)
     local.commit(state, lambda t: remove_client(t, client("alice")))
     assert legacy_rows(Transaction(state)) == []
-    assert not counts(state, "id-alice")
+    assert not is_client_accepted(state, "id-alice")
 
 
 def test_migration_cannot_undo_a_concurrent_removal() -> None:

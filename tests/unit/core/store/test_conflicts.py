@@ -55,7 +55,7 @@ def give_task(transaction: Transaction) -> None:
 
 
 def rekey(transaction: Transaction) -> None:
-    transaction.rest_on_keys("node-w1")
+    transaction.require_no_new_endpoint("node-w1")
     transaction.put(local.network("asked"))
 
 

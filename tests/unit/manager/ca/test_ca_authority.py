@@ -182,7 +182,7 @@ def test_an_interrupted_erasure_is_finished(
         with pytest.raises(KeyboardInterrupt):
             files.erase()
     assert list(tmp_path.iterdir())
-    ManagerFiles(tmp_path).tidy_up()
+    ManagerFiles(tmp_path).clean_up_after_crash()
     assert list(tmp_path.iterdir()) == []
 
 
@@ -190,9 +190,9 @@ def test_an_attempt_to_enter_a_swarm_leaves_nothing_until_it_has_an_identity(tmp
     files = ManagerFiles(tmp_path)
     files.begin()
     files.lock.make(1, SecretBytes(b"u" * 32))
-    files.tidy_up()
+    files.clean_up_after_crash()
     assert list(tmp_path.iterdir()) == []
     files.begin()
     files.save(saved := issued(Authority.create(CLUSTER, NOW)))
-    files.tidy_up()
+    files.clean_up_after_crash()
     assert files.load() == saved

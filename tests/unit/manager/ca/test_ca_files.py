@@ -50,10 +50,10 @@ def test_a_state_is_kept_though_its_first_start_was_cut_short(
         crash.setattr(ManagerFiles, "remember", lambda *_: (_ for _ in ()).throw(KeyboardInterrupt))
         with pytest.raises(KeyboardInterrupt):
             files.save(identity())
-    ManagerFiles(tmp_path).tidy_up()
+    ManagerFiles(tmp_path).clean_up_after_crash()
     (tmp_path / "raft").mkdir()
     shutil.rmtree(tmp_path / "certificates")
-    ManagerFiles(tmp_path).tidy_up()
+    ManagerFiles(tmp_path).clean_up_after_crash()
     assert (tmp_path / "raft").exists()
 
 

@@ -13,7 +13,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NoLeader
-from swarmnet.manager.cluster.host_worker import SILENT_LOOKS, HostWorker
+from swarmnet.manager.cluster.host_worker import MAX_MISSED_POLLS, HostWorker
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 from swarmnet.manager.store import Store
 
@@ -45,10 +45,10 @@ class Host:
         request = control.ReportHostWorkerRequest(worker_id=worker_id)
         await make_api(self.swarm, MadeUpManagers()).ReportHostWorker(request, NO_CONTEXT)
 
-    async def look(self, answer: local.LocalInfo | None) -> Mapping[str, str]:
+    async def poll(self, answer: local.LocalInfo | None) -> Mapping[str, str]:
         """Returns who is on whose host by then."""
         self.answer = answer
-        await self._worker.look()
+        await self._worker.poll()
         return on_hosts(self.swarm)
 
 
@@ -60,70 +60,70 @@ def on_hosts(swarm: Store) -> dict[str, str]:
 
 async def test_a_manager_names_the_worker_on_its_host_once() -> None:
     host = Host(make_swarm())
-    assert await host.look(W1) == {"node-w1": HERE}
-    assert await host.look(W1) == {"node-w1": HERE}
+    assert await host.poll(W1) == {"node-w1": HERE}
+    assert await host.poll(W1) == {"node-w1": HERE}
     assert host.told == ["node-w1"]
 
 
 @pytest.mark.parametrize("answer", [NONE, ELSEWHERE, NO_WORKER])
 async def test_a_host_without_a_worker_of_this_swarm_has_none(answer: local.LocalInfo) -> None:
     host = Host(make_swarm())
-    assert await host.look(answer) == {}
+    assert await host.poll(answer) == {}
     assert host.told == []
-    await host.look(W1)
-    assert await host.look(answer) == {}
+    await host.poll(W1)
+    assert await host.poll(answer) == {}
 
 
 async def test_another_worker_takes_the_place_of_the_one_before() -> None:
     host = Host(make_swarm())
-    await host.look(W1)
-    assert await host.look(W2) == {"node-w2": HERE}
+    await host.poll(W1)
+    assert await host.poll(W2) == {"node-w2": HERE}
 
 
 async def test_a_worker_is_named_as_soon_as_the_swarm_knows_it() -> None:
     swarm = make_swarm()
     host = Host(swarm)
     remove(swarm.state, types.Node, "node-w2")
-    assert await host.look(W2) == {}
+    assert await host.poll(W2) == {}
     put(swarm.state, worker("w2", 2))
-    assert await host.look(W2) == {"node-w2": HERE}
+    assert await host.poll(W2) == {"node-w2": HERE}
 
 
 async def test_a_worker_whose_daemon_is_down_stays_what_it_was() -> None:
     """Its tasks go on without it."""
     host = Host(make_swarm())
-    await host.look(W1)
+    await host.poll(W1)
     edit(host.swarm.state, types.Node, "node-w1", lambda each: setattr(each, "state", types.NODE_STATE_DOWN))
-    for _ in range(2 * SILENT_LOOKS):
-        assert await host.look(None) == {"node-w1": HERE}
+    for _ in range(2 * MAX_MISSED_POLLS):
+        assert await host.poll(None) == {"node-w1": HERE}
 
 
 async def test_a_worker_that_is_up_and_never_answers_here_is_elsewhere() -> None:
     host = Host(make_swarm())
-    await host.look(W1)
-    for _ in range(SILENT_LOOKS - 1):
-        assert await host.look(None) == {"node-w1": HERE}
-    await host.look(W1)
-    for _ in range(SILENT_LOOKS - 1):
-        assert await host.look(None) == {"node-w1": HERE}
-    assert await host.look(None) == {}
+    await host.poll(W1)
+    for _ in range(MAX_MISSED_POLLS - 1):
+        assert await host.poll(None) == {"node-w1": HERE}
+    await host.poll(W1)
+    for _ in range(MAX_MISSED_POLLS - 1):
+        assert await host.poll(None) == {"node-w1": HERE}
+    assert await host.poll(None) == {}
 
 
 async def test_two_managers_on_a_host_do_not_take_its_worker_from_each_other() -> None:
     swarm = make_swarm()
     first, second = Host(swarm), Host(swarm, "node-m2")
-    await first.look(W1)
-    assert await second.look(W1) == {"node-w1": HERE}
+    await first.poll(W1)
+    assert await second.poll(W1) == {"node-w1": HERE}
     assert (first.told, second.told) == (["node-w1"], [])
     await second.report("node-w1")
     assert on_hosts(swarm) == {"node-w1": HERE}
-    await first.look(NONE)
-    assert await second.look(W1) == {"node-w1": "node-m2"}
+    await first.poll(NONE)
+    assert await second.poll(W1) == {"node-w1": "node-m2"}
 
 
 async def test_a_node_that_is_no_manager_yet_tells_nothing() -> None:
     host = Host(make_swarm(), "node-w2")
-    assert await host.look(W1) == {}
+    assert await host.poll(W1) == {}
     assert host.told == []
 
 
@@ -131,9 +131,9 @@ async def test_what_no_leader_heard_is_told_again() -> None:
     host = Host(make_swarm())
     host.has_leader = False
     with pytest.raises(NoLeader):
-        await host.look(W1)
+        await host.poll(W1)
     host.has_leader = True
-    assert await host.look(W1) == {"node-w1": HERE}
+    assert await host.poll(W1) == {"node-w1": HERE}
 
 
 async def test_a_manager_cannot_be_named_nor_can_a_node_that_there_is_not() -> None:

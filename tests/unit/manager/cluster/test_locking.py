@@ -39,7 +39,7 @@ from swarmnet.manager.ca import keyfile as keyfile_module
 from swarmnet.manager.ca.authority import Authority, Subject
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster import encryption_at_rest
-from swarmnet.manager.cluster.encryption_at_rest import Locking
+from swarmnet.manager.cluster.encryption_at_rest import AutolockReconciler
 from swarmnet.manager.raft.storage import directory
 from swarmnet.manager.raft.storage.directory import Storage
 from swarmnet.manager.raft.storage.disk import REAL_DISK, replace_file
@@ -290,7 +290,7 @@ class Follower:
     def __init__(self, swarm: Store, folder: Path, stored: Storage, files: ManagerFiles) -> None:
         self.swarm, self.files, self.folder, self.stored = swarm, files, folder, stored
         self.identity, self.reported, self.refusals = Renewing(), list[int](), 0
-        self.locking = Locking(
+        self.locking = AutolockReconciler(
             HERE, swarm, files, RaftFiles(stored), identity=self.identity, report=self._report
         )
 

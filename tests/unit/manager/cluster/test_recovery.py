@@ -14,7 +14,7 @@ from tests.unit.raft_cluster import KEK, cluster, until
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
-from swarmnet.core.identity.clients import counts, put_client
+from swarmnet.core.identity.clients import is_client_accepted, put_client
 from swarmnet.core.limits import EPOCHS_SKIPPED
 from swarmnet.core.network.entitlement import may_gossip
 from swarmnet.core.schema import new_state
@@ -23,9 +23,9 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.ca.cluster_secrets import secrets_of
 from swarmnet.manager.cluster.recovery import (
     become_only_manager,
-    distrust,
-    new_tokens,
     other_managers,
+    revoke_credentials,
+    revoke_credentials_and_workers,
     unconfirmed_workers,
 )
 from swarmnet.manager.network.keymanager import request_rotation
@@ -116,7 +116,9 @@ def test_one_state_that_is_used_twice_gives_no_number_to_two_keys() -> None:
     assert min(numbers) == 1 + EPOCHS_SKIPPED
 
 
-@pytest.mark.parametrize(("change", "kept"), [(new_tokens, True), (distrust, False)])
+@pytest.mark.parametrize(
+    ("change", "kept"), [(revoke_credentials, True), (revoke_credentials_and_workers, False)]
+)
 def test_a_backup_opens_nothing_to_those_who_were_removed_since(
     change: Callable[[Transaction], None], *, kept: bool
 ) -> None:
@@ -135,9 +137,9 @@ def test_clients_stay_where_a_majority_was_lost_and_none_counts_after_a_restore(
     alice = types.Client(id="alice", name="alice", expires_at=stamp(NOW + 60))
     commit(state, lambda transaction: put_client(transaction, alice))
     taken_over(state, manager("m1", 1))
-    assert [counts(state, each) for each in ("alice", "unknown")] == [True, True]
-    become_only_manager(state, manager("m1", 1), NOW, state.index + 2, new_tokens)
-    assert [counts(state, each) for each in ("alice", "unknown")] == [False, False]
+    assert [is_client_accepted(state, each) for each in ("alice", "unknown")] == [True, True]
+    become_only_manager(state, manager("m1", 1), NOW, state.index + 2, revoke_credentials)
+    assert [is_client_accepted(state, each) for each in ("alice", "unknown")] == [False, False]
 
 
 def log_of_three(directory: Path) -> None:

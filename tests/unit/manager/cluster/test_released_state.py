@@ -14,7 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.backup import derive_key, read_header, unseal
 from swarmnet.core.compat.legacy_clients import legacy_rows
 from swarmnet.core.compat.version import CURRENT, cluster_version
-from swarmnet.core.identity.clients import clients, counts
+from swarmnet.core.identity.clients import clients, is_client_accepted
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
@@ -22,7 +22,7 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.host.daemon.directories import claim
 from swarmnet.manager.ca.files import ManagerFiles
 from swarmnet.manager.cluster.cluster_version import VersionMonitor
-from swarmnet.manager.cluster.recovery import become_only_manager, new_tokens, state_on_disk
+from swarmnet.manager.cluster.recovery import become_only_manager, revoke_credentials, state_on_disk
 from swarmnet.manager.settings import Settings
 
 CLIENTS = {
@@ -85,7 +85,9 @@ def test_state_directory_opens_and_migrates(release: str, recorded: Path) -> Non
     restarted.restore(state.freeze()())
     check_contents(restarted, release)
     assert [each.client for each in restarted.all(store.ClientRecord)] == before
-    assert [counts(restarted, each.id) for each in before] == [not each.removed for each in before]
+    assert [is_client_accepted(restarted, each.id) for each in before] == [
+        not each.removed for each in before
+    ]
 
 
 @pytest.mark.slow
@@ -98,8 +100,8 @@ def test_backup_restores_and_its_clients_stay_removed_after_migration(release: s
     ids = [*(each.id for each in listed_clients(state)), "unlisted"]
 
     me = types.Node(meta=types.Meta(id="restored"), role=types.ROLE_MANAGER, address="192.0.2.9:2377")
-    become_only_manager(state, me, backup.header.created_at.seconds + 60, state.index + 2, new_tokens)
-    assert not any(counts(state, each) for each in ids)
+    become_only_manager(state, me, backup.header.created_at.seconds + 60, state.index + 2, revoke_credentials)
+    assert not any(is_client_accepted(state, each) for each in ids)
     upgrade_all_nodes(state)
-    assert not any(counts(state, each) for each in ids)
+    assert not any(is_client_accepted(state, each) for each in ids)
     assert len(state.ids(store.ClientRecord)) == len(ids)

@@ -16,7 +16,7 @@ from swarmnet.api.v1 import local_pb2
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NoLeader
 from swarmnet.core.schema import new_state
-from swarmnet.manager.cluster.cluster_creation import checked
+from swarmnet.manager.cluster.cluster_creation import parse_cluster_options
 from swarmnet.manager.loops.leadership import Leadership
 from swarmnet.manager.store import Store
 
@@ -130,8 +130,8 @@ async def test_a_manager_that_leads_tries_until_it_is_current() -> None:
 
 
 def test_a_new_cluster_has_defaults() -> None:
-    wishes = checked(local_pb2.InitRequest())
-    assert (wishes.rotation_period.seconds, wishes.pools, wishes.subnet_prefix_length) == (
+    options = parse_cluster_options(local_pb2.InitRequest())
+    assert (options.rotation_period.seconds, options.pools, options.subnet_prefix_length) == (
         43200,
         ("10.0.0.0/8",),
         24,
@@ -161,5 +161,5 @@ def test_a_new_cluster_has_defaults() -> None:
 )
 def test_an_impossible_cluster_is_refused(request_: local_pb2.InitRequest, says: str) -> None:
     with pytest.raises(InvalidArgument, match=says) as caught:
-        checked(request_)
+        parse_cluster_options(request_)
     assert caught.value.hint

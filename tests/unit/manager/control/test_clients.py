@@ -26,7 +26,7 @@ from swarmnet.core.errors import (
     SwarmnetError,
     Unauthenticated,
 )
-from swarmnet.core.identity.clients import counts, remove_all_clients
+from swarmnet.core.identity.clients import is_client_accepted, remove_all_clients
 from swarmnet.host.node.identity import new_key, signing_request
 from swarmnet.manager.ca.authority import Authority, subject_of
 from swarmnet.manager.control.servicer import Control
@@ -252,7 +252,7 @@ async def test_after_a_restore_no_certificate_of_before_counts(swarm: Swarm) -> 
     assert not swarm.admits(alice)
     assert not swarm.admits(OLD)
     assert swarm.admits(await swarm.make(name="new"))
-    assert counts(swarm.store.state, "") is False
+    assert is_client_accepted(swarm.store.state, "") is False
     assert swarm.admits(ROOT)
 
 

@@ -68,10 +68,10 @@ async def test_a_node_cannot_flood_nor_pass_for_somebody_else(desk: Desk) -> Non
 async def test_notices_do_not_push_history_out(desk: Desk) -> None:
     """They have room of their own."""
     one = types.Event(type=types.EVENT_TYPE_NODE, action="join", reason="history")
-    local.commit(desk.state, lambda t: t.tell(one))
+    local.commit(desk.state, lambda t: t.add_event(one))
     for _ in range(12):
         events = [types.Event(type=types.EVENT_TYPE_NODE, action="repair") for _ in range(500)]
-        local.commit(desk.state, lambda t, events=events: [t.tell(each) for each in events])  # type: ignore[misc]
+        local.commit(desk.state, lambda t, events=events: [t.add_event(each) for each in events])  # type: ignore[misc]
     kept = list(desk.state.all(types.Event))
     assert [each.reason for each in kept if each.action == "join"] == ["history"]
     assert sum(each.action == "repair" for each in kept) == 1000

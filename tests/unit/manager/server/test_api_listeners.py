@@ -51,8 +51,8 @@ from swarmnet.manager.server.admission import (
     FORWARDED_NODE,
     FORWARDED_ROLE,
     RPCS,
-    bootstrap_door,
-    nodes_door,
+    bootstrap_admission,
+    nodes_admission,
     roles_of,
 )
 from swarmnet.manager.server.identity import Caller, CallerRole
@@ -204,8 +204,8 @@ def test_tls_below_1_3_is_refused(version: list[bytes]) -> None:
             return None
 
     for admit, path in (
-        (nodes_door(CLUSTER), "/swarmnet.api.v1.Control/GetCluster"),
-        (bootstrap_door(RateLimiter()), "/swarmnet.api.v1.Bootstrap/GetRootCertificate"),
+        (nodes_admission(CLUSTER), "/swarmnet.api.v1.Control/GetCluster"),
+        (bootstrap_admission(RateLimiter()), "/swarmnet.api.v1.Bootstrap/GetRootCertificate"),
     ):
         with pytest.raises(Unauthenticated, match=r"not TLS 1\.3"):
             admit(path, OldPeer())

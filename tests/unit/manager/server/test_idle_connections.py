@@ -15,7 +15,7 @@ from tests.unit.manager_listeners import AS_CLIENT, MadeUpSwarm, open_listeners
 
 from swarmnet.api.v1 import control_pb2, control_pb2_grpc
 from swarmnet.host.node.channel import node_channel
-from swarmnet.manager.server.connection_limits import Crowds, _neighbourhood
+from swarmnet.manager.server.connection_limits import ConnectionLimiter, _neighbourhood
 from swarmnet.manager.server.tls import SERVER_OPTIONS
 
 DESCRIPTORS = 164  # of which the manager keeps 100
@@ -72,19 +72,19 @@ async def test_an_address_keeps_few_connections_that_do_not_say_whose_they_are(
     ):
         await get_cluster(channel)
         address = getattr(listeners, port)
-        crowds = Crowds(frozenset({int(address.rpartition(":")[2])}), most)
+        crowds = ConnectionLimiter(frozenset({int(address.rpartition(":")[2])}), most)
         for peer in swarm.met:
-            crowds.meet(peer)
+            crowds.mark_authenticated(peer)
         async with idle(address, 2 * most) as crowd, idle(address, most, "127.0.0.2") as others:
-            await crowds.look()
+            await crowds.scan()
             assert not any(each.done() for each in crowd)
             async with idle(address, 1) as late:
                 async with asyncio.timeout(TIMEOUT_S):
                     # gRPC takes its time to accept the late one, and to close the others.
                     while sum(each.done() for each in crowd) <= most:
-                        await crowds.look()
+                        await crowds.scan()
                         await asyncio.sleep(0.01)
-                await crowds.look()
+                await crowds.scan()
                 await get_cluster(channel)
                 assert len(set(swarm.met)) == 1, "the operator's connection was among them"
                 assert sum(each.done() for each in crowd) == most + 1
@@ -95,7 +95,7 @@ async def test_without_a_free_descriptor_it_looks_another_time() -> None:
     _, hard = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
     try:
-        await Crowds(frozenset({1}), 0).look()
+        await ConnectionLimiter(frozenset({1}), 0).scan()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 

@@ -16,8 +16,8 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT, V0_2
 from swarmnet.core.errors import PermissionDenied, Unauthenticated
-from swarmnet.core.identity.certificates import parsed
-from swarmnet.core.identity.clients import met_client, put_client
+from swarmnet.core.identity.certificates import parse_certificates
+from swarmnet.core.identity.clients import legacy_client, put_client
 from swarmnet.core.identity.listed_keys import CLIENT_KEYS, PENDING_KEYS, credential_in, mark_keys_stale
 from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -35,7 +35,7 @@ DAY = timedelta(days=1)
 
 
 def caller_of(pem: bytes) -> Caller:
-    subject = subject_of(parsed(pem)[0])
+    subject = subject_of(parse_certificates(pem)[0])
     return Caller(subject.node_id, subject.role, credential=credential_in(pem))
 
 
@@ -191,7 +191,7 @@ async def test_a_new_swarm_accepts_only_the_clients_that_it_made(swarm: Keys) ->
 
 async def test_an_upgraded_swarm_lists_older_clients_until_their_end_or_a_root_rotation(swarm: Keys) -> None:
     client = CallerRole.CLIENT
-    local.commit(swarm.store.state, lambda t: put_client(t, met_client("b" * 25, swarm.now)))
+    local.commit(swarm.store.state, lambda t: put_client(t, legacy_client("b" * 25, swarm.now)))
     of_0_1, of_0_2, unused = (swarm.signed(each * 25, client) for each in "abc")
     swarm.upgrade()
     of_a_copy, too_long = (
@@ -219,7 +219,9 @@ async def test_docker_api_gets_no_node_or_foreign_certificate_accepted_as_a_clie
 
 async def test_raft_refuses_an_unlisted_key_unless_this_manager_may_be_behind(swarm: Keys) -> None:
     listed_pem, unlisted_pem = await swarm.report(swarm.signed(HERE, MANAGER)), swarm.signed(HERE, MANAGER)
-    listed, unlisted = (parsed(each)[0].public_bytes(Encoding.DER) for each in (listed_pem, unlisted_pem))
+    listed, unlisted = (
+        parse_certificates(each)[0].public_bytes(Encoding.DER) for each in (listed_pem, unlisted_pem)
+    )
     current, now, refused = True, 0.0, []
     keys = LocalKeyCheck(swarm.store.state, lambda: current, lambda _, id_: refused.append(id_), lambda: now)
 

@@ -85,7 +85,7 @@ async def test_after_a_renewal_calls_end_by_themselves_and_new_ones_use_the_new_
 async def test_who_takes_the_lead_lets_go_of_the_former_leader(made: Made) -> None:
     peers: Any = made[0]
     former = peers.leader_channel()
-    peers.took_the_lead()
+    peers.on_became_leader()
     await turns()
     assert former.closed
     assert peers.leader_channel() is not former, "should that one lead again"

@@ -30,7 +30,7 @@ from swarmnet.core.errors import (
 from swarmnet.manager.control.noun import ControlContext
 from swarmnet.manager.control.servicer import Control
 from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
-from swarmnet.manager.server.refusals import TOLD_APART, Refusals
+from swarmnet.manager.server.refusals import MAX_DISTINCT_REFUSALS, Refusals
 
 BAD_TOKEN = BadToken("A valid join token is necessary to join this cluster")
 Told = list[tuple[list[types.Event], str]]
@@ -87,7 +87,7 @@ async def test_many_addresses_do_not_make_many_events(desk: Desk) -> None:
     for number in range(10_000):
         desk.refusals.note(BAD_TOKEN, address=f"2001:db8::{number:x}")
     events = await desk.next()
-    assert len(events) == TOLD_APART + 1
+    assert len(events) == MAX_DISTINCT_REFUSALS + 1
     assert sum(each.count for each in events) == 10_000
     assert "address" not in events[-1].attributes
 
@@ -116,7 +116,7 @@ async def test_another_manager_tells_refusals_and_nothing_else() -> None:
     for _ in range(2):  # a retry
         await api.NoteRefusals(request, NO_CONTEXT)
     events = list(swarm.state.all(types.Event))[before:]
-    assert len(events) == 2 * TOLD_APART
+    assert len(events) == 2 * MAX_DISTINCT_REFUSALS
     assert {(each.type, each.action, each.count) for each in events} == {(types.EVENT_TYPE_KEY, "refuse", 3)}
     assert sum(each.ByteSize() for each in events) < 40_000
     assert "other" not in events[0].attributes

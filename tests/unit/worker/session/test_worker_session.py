@@ -29,7 +29,7 @@ from swarmnet.core.errors import (
     Unavailable,
 )
 from swarmnet.core.identity.session_proof import is_signed_by
-from swarmnet.core.limits import MAX_QUESTIONS
+from swarmnet.core.limits import MAX_NODE_QUERIES
 from swarmnet.core.network.keys.key_chain import KeyOffer
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.secret import SecretBytes
@@ -287,12 +287,14 @@ async def test_more_questions_than_a_node_takes_are_refused(manager: StandIn, tm
         stream = await manager.stream()
         await stream.next("hello")
         stream.assign(assignment(manager))
-        for number in range(MAX_QUESTIONS + 1):
+        for number in range(MAX_NODE_QUERIES + 1):
             stream.ask(dispatcher.Question(id=number))
         refused = await stream.next("answer")
-        assert (refused.id, refused.error) == (MAX_QUESTIONS, "this node has questions enough to answer")
+        assert (refused.id, refused.error) == (MAX_NODE_QUERIES, "this node has questions enough to answer")
         for_ever.set()
-        assert {(await stream.next("answer")).id for _ in range(MAX_QUESTIONS)} == set(range(MAX_QUESTIONS))
+        assert {(await stream.next("answer")).id for _ in range(MAX_NODE_QUERIES)} == set(
+            range(MAX_NODE_QUERIES)
+        )
 
 
 async def test_a_worker_without_news_sends_heartbeats(manager: StandIn, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import dispatcher_pb2_grpc
 from swarmnet.api.v1.execution_pb2 import ExecInput, ExecOutput, ExecSpec
 from swarmnet.core.errors import ResourceExhausted, SwarmnetError, Unavailable
-from swarmnet.core.limits import MAX_EXEC_SESSIONS, QUESTION_TIMEOUT_S
+from swarmnet.core.limits import MAX_EXEC_SESSIONS, NODE_QUERY_TIMEOUT_S
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error
 from swarmnet.worker.jobs import Jobs
@@ -105,7 +105,7 @@ class ExecSessions:
 
 async def _join(call: Any, session_id: str, address: str) -> None:
     try:
-        async with asyncio.timeout(QUESTION_TIMEOUT_S):
+        async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
             await call.write(ExecOutput(session_id=session_id))
             if await call.read() is grpc.aio.EOF:
                 raise Unavailable(f"the manager at {address} joined nobody with it", hint="Try again.")

@@ -18,7 +18,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1 import usage_pb2 as usage
 from swarmnet.api.v1 import volumes_pb2 as volumes
 from swarmnet.core.errors import SwarmnetError
-from swarmnet.core.limits import QUESTION_TIMEOUT_S
+from swarmnet.core.limits import NODE_QUERY_TIMEOUT_S
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.worker.network.ipsec.probes import PeerProbes
@@ -75,10 +75,10 @@ async def answer(question: dispatcher.Question, kernel: Kernel, others: Others) 
     manager gives it up: it would keep its place from others."""
     reply = dispatcher.Answer(id=question.id)
     try:
-        async with asyncio.timeout(QUESTION_TIMEOUT_S):
+        async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
             await _look_up(question, reply, kernel, others)
     except TimeoutError:
-        reply.error = f"this node did not find the answer within {QUESTION_TIMEOUT_S:g} s"
+        reply.error = f"this node did not find the answer within {NODE_QUERY_TIMEOUT_S:g} s"
     except (SwarmnetError, OSError) as error:
         reply.error = str(error)
     except Exception as error:  # else nobody answers, and a command that ran is taken for one that did not

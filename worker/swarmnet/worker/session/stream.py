@@ -29,7 +29,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.core.identity.session_proof import proof_message
-from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_QUESTIONS
+from swarmnet.core.limits import HEARTBEAT_PERIOD_S, MAX_NODE_QUERIES
 from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.aio.streams import preserve_status
@@ -402,7 +402,7 @@ class _Inquiries:
         self._ready: list[dispatcher.Answer] = []
 
     def ask(self, question: dispatcher.Question) -> None:
-        if len(self._under_way) >= MAX_QUESTIONS:
+        if len(self._under_way) >= MAX_NODE_QUERIES:
             self._ready.append(
                 dispatcher.Answer(id=question.id, error="this node has questions enough to answer")
             )

@@ -34,11 +34,11 @@ from typing import Final, NamedTuple
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import (
     EPOCH_BITS,
-    EPOCHS_A_MILLISECOND,
+    EPOCHS_PER_MILLISECOND,
     EPOCHS_SKIPPED,
-    HURRIED_GRACE_S,
     MAX_LIVE_EPOCHS,
     RETIRE_GRACE_S,
+    SHORT_RETIRE_GRACE_S,
 )
 from swarmnet.core.moment import steady
 from swarmnet.core.network.keys import rotation_budget
@@ -177,7 +177,7 @@ def fresh_epoch(scope: types.KeyScope, now: float, period_s: float) -> types.Key
 
 
 def _epoch_by_clock(now: float) -> int:
-    return int(now * 1000) * EPOCHS_A_MILLISECOND
+    return int(now * 1000) * EPOCHS_PER_MILLISECOND
 
 
 def number_of(scope: types.KeyScope, role: types.EpochRole.ValueType) -> int:
@@ -262,7 +262,7 @@ def _began(known: float | None, by_state: float, now: float) -> float:
 
 def _note_lag(timers: Timers, now: float, *, lagging: bool) -> Timers:
     caught_up = timers.lagging and not lagging
-    drained_at = steady(now) + HURRIED_GRACE_S if caught_up else timers.drained_at
+    drained_at = steady(now) + SHORT_RETIRE_GRACE_S if caught_up else timers.drained_at
     return replace(timers, lagging=lagging, drained_at=drained_at)
 
 
@@ -358,7 +358,7 @@ def _grace_s(
     newest = _newest(scope)
     asked = any(acks[node].exhausted or acks[node].retired >= newest for node in up & acks.keys())
     shortened = scope.again or (asked and rotation_budget.available_at(scope, now) <= now)
-    return min(terms.grace_s, HURRIED_GRACE_S) if shortened else terms.grace_s
+    return min(terms.grace_s, SHORT_RETIRE_GRACE_S) if shortened else terms.grace_s
 
 
 def _retire(scope: types.KeyScope, now: float) -> Step:

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import (
-    HURRIED_GRACE_S,
     MAX_LIVE_EPOCHS,
     RETIRE_GRACE_S,
+    SHORT_RETIRE_GRACE_S,
     WORKER_ROTATION_BURST,
     WORKER_ROTATION_INTERVAL_S,
 )
@@ -168,8 +168,8 @@ def test_grace_period_is_short_when_another_rotation_is_queued() -> None:
         w.report()
     assert w.scope.phase == RETIRE
     w.scope.again = True
-    assert w.step().wake_at == START + HURRIED_GRACE_S
-    w.now = START + HURRIED_GRACE_S
+    assert w.step().wake_at == START + SHORT_RETIRE_GRACE_S
+    w.now = START + SHORT_RETIRE_GRACE_S
     w.step()
     assert w.step().create == 3
 
@@ -183,7 +183,7 @@ def test_grace_period_is_short_when_the_new_epoch_is_exhausted() -> None:
         w.report()
     assert w.step().wake_at == START + RETIRE_GRACE_S
     w.acks_by_node["a"] = replace(w.acks_by_node["a"], exhausted=True)
-    assert w.step().wake_at == START + HURRIED_GRACE_S
+    assert w.step().wake_at == START + SHORT_RETIRE_GRACE_S
 
 
 def test_rotation_without_holders_completes_immediately() -> None:
@@ -265,8 +265,8 @@ def test_retirement_waits_for_a_returning_holder_that_sends_with_the_old_epoch()
     w.now += RETIRE_GRACE_S
     assert w.step().scope is None
     w.report()
-    assert w.step() == Step(w.now + HURRIED_GRACE_S)  # its last packets are in flight
-    w.now += HURRIED_GRACE_S
+    assert w.step() == Step(w.now + SHORT_RETIRE_GRACE_S)  # its last packets are in flight
+    w.now += SHORT_RETIRE_GRACE_S
     w.step()
     assert w.scope.phase == STABLE
 

@@ -43,7 +43,7 @@ _untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrac
 
 
 @dataclass
-class Ends:
+class ClosedConnections:
     """How many connections and streams have ended that lived long enough to be old."""
 
     count: int = 0
@@ -54,23 +54,23 @@ class Ends:
             self.count += 1
 
 
-ENDS: Final = Ends()
+CLOSED_CONNECTIONS: Final = ClosedConnections()
 
 
-def pass_over_program() -> None:
+def freeze_startup_objects() -> None:
     """Called when the modules are loaded and nothing is connected yet: what is there now is never freed.
-    What comes stays young until `collect_in_portions` has seen it, also the state from the disk."""
+    What comes stays young until `collect_incrementally` has seen it, also the state from the disk."""
     gc.freeze()
     gc.disable()
 
 
-async def collect_in_portions() -> None:
+async def collect_incrementally() -> None:
     """Never returns. All objects are looked at after something old has ended, and when there are very many
     more of them than the last time."""
     gc.disable()
     clock = asyncio.get_running_loop().time
     left, due, latest = sys.getallocatedblocks(), clock() + _ALL_EVERY_S, clock() + _AT_LEAST_EVERY_S
-    seen, wanted, calm_at = ENDS.count, False, 0.0
+    seen, wanted, calm_at = CLOSED_CONNECTIONS.count, False, 0.0
     while True:
         worked_s = time.thread_time()
         await asyncio.sleep(_EVERY_S)
@@ -79,8 +79,8 @@ async def collect_in_portions() -> None:
         began = clock()
         if time.thread_time() - worked_s > _CALM * _EVERY_S:
             calm_at = began + _ENDING_S
-        if not wanted and ENDS.count != seen:
-            seen, wanted, due = ENDS.count, True, max(due, began + _ENDING_S)
+        if not wanted and CLOSED_CONNECTIONS.count != seen:
+            seen, wanted, due = CLOSED_CONNECTIONS.count, True, max(due, began + _ENDING_S)
         if (
             (wanted and began >= min(max(due, calm_at), due + _ALL_EVERY_S))
             or began >= latest

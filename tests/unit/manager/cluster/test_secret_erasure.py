@@ -17,7 +17,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store import secrecy
 from swarmnet.core.store.secrecy import secrets_in
 from swarmnet.core.store.state import Object, State, Transaction
-from swarmnet.manager.cluster.encryption_at_rest import PERIOD_S, SETTLING_S, keep_forgetting
+from swarmnet.manager.cluster.encryption_at_rest import PERIOD_S, SETTLING_S, erase_removed_secrets
 from swarmnet.manager.network.keymanager import create_scope, replace_keys
 from swarmnet.manager.raft.storage.seal import DataKey
 from swarmnet.manager.store import Store
@@ -86,7 +86,7 @@ async def test_many_retirements_are_one_renewal_and_a_later_one_waits_its_turn()
         await go_on.wait()
         go_on.clear()
 
-    running = asyncio.create_task(keep_forgetting(shop, files, wait))
+    running = asyncio.create_task(erase_removed_secrets(shop, files, wait))
     await asyncio.sleep(0)
     rekey(shop.state)
     wake(shop)
@@ -122,7 +122,7 @@ async def test_what_is_left_from_before_a_start_is_forgotten_when_the_workers_ar
             raise asyncio.CancelledError
 
     with suppress(asyncio.CancelledError):
-        await keep_forgetting(shop, files, wait)
+        await erase_removed_secrets(shop, files, wait)
     assert seen == [(SETTLING_S, 0), (PERIOD_S, 1)]
 
 
@@ -134,7 +134,7 @@ async def renewals_after(shop: Store, files: Files, change: Callable[[], object]
         waits.put_nowait(seconds)
         await go_on.wait()
 
-    running = asyncio.create_task(keep_forgetting(shop, files, wait))
+    running = asyncio.create_task(erase_removed_secrets(shop, files, wait))
     await asyncio.sleep(0)
     change()
     for _ in range(5):
@@ -178,7 +178,7 @@ async def test_no_change_is_kept_while_there_is_something_to_forget() -> None:
             raise asyncio.CancelledError
 
     with suppress(asyncio.CancelledError):
-        await keep_forgetting(shop, files, wait)
+        await erase_removed_secrets(shop, files, wait)
     assert kept == [0, 0, 0]
 
 

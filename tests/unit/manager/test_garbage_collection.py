@@ -18,7 +18,7 @@ from tests.unit.raft_cluster import until
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager import garbage
+from swarmnet.manager import garbage_collection
 
 pytestmark = pytest.mark.slow
 
@@ -33,10 +33,10 @@ async def blocks(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
     """What the collector takes for the memory in use, while it runs."""
     told = [100]
     for name, value in getattr(request, "param", {}).items():
-        monkeypatch.setattr(garbage, name, value)
-    monkeypatch.setattr(garbage, "ENDS", garbage.Ends())
-    monkeypatch.setattr(garbage, "sys", SimpleNamespace(getallocatedblocks=lambda: told[0]))
-    collecting = asyncio.create_task(garbage.collect_in_portions())
+        monkeypatch.setattr(garbage_collection, name, value)
+    monkeypatch.setattr(garbage_collection, "CLOSED_CONNECTIONS", garbage_collection.ClosedConnections())
+    monkeypatch.setattr(garbage_collection, "sys", SimpleNamespace(getallocatedblocks=lambda: told[0]))
+    collecting = asyncio.create_task(garbage_collection.collect_incrementally())
     await asyncio.sleep(0)
     yield told
     collecting.cancel()
@@ -57,17 +57,17 @@ async def test_it_frees_the_old_once_memory_has_grown(blocks: list[int]) -> None
     young = weakref.ref(Cycle())
     await until(lambda: young() is None)
     assert old() is not None
-    blocks[0] += garbage._MANY + 1
+    blocks[0] += garbage_collection._MANY + 1
     await until(lambda: old() is None)
 
 
 async def test_the_more_there_is_the_more_has_to_come_before_it_looks_at_all(blocks: list[int]) -> None:
     """Else the loop would stand still again and again while a large state is read."""
-    blocks[0] = 10 * garbage._MANY
+    blocks[0] = 10 * garbage_collection._MANY
     first = dropped_when_old()
     await until(lambda: first() is None)
     second = dropped_when_old()
-    blocks[0] += 2 * garbage._MANY
+    blocks[0] += 2 * garbage_collection._MANY
     young = weakref.ref(Cycle())
     await until(lambda: young() is None)
     assert second() is not None
@@ -89,7 +89,7 @@ async def test_it_frees_the_old_when_something_has_ended_that_lived_long(blocks:
     young = weakref.ref(Cycle())
     await until(lambda: young() is None)
     assert old() is not None
-    garbage.ENDS.note(100.0)
+    garbage_collection.CLOSED_CONNECTIONS.note(100.0)
     await until(lambda: old() is None)
     assert blocks == [100]
 
@@ -99,10 +99,10 @@ async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
     """To look at that, too, held up a new leader for twice as long."""
     kept = Cycle()
     passed_over = weakref.ref(kept)
-    garbage.pass_over_program()
+    garbage_collection.freeze_startup_objects()
     del kept
     later = dropped_when_old()
-    garbage.ENDS.note(1000.0)
+    garbage_collection.CLOSED_CONNECTIONS.note(1000.0)
     await until(lambda: later() is None)
     assert passed_over() is not None
 
@@ -111,10 +111,10 @@ async def test_it_passes_over_the_program_for_good(blocks: list[int]) -> None:
 async def test_time_in_which_others_had_the_processor_does_not_put_off_the_next_look(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=lambda: 0.0))
+    monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=lambda: 0.0))
     for _ in range(2):
         old = dropped_when_old()
-        garbage.ENDS.note(100.0)
+        garbage_collection.CLOSED_CONNECTIONS.note(100.0)
         await until(lambda old=old: old() is None)
 
 
@@ -145,18 +145,18 @@ async def test_it_does_not_look_at_all_while_the_loop_has_much_to_do(
     blocks: list[int], monkeypatch: pytest.MonkeyPatch, what_comes: str
 ) -> None:
     """As when a leader begins, which is just when old streams end."""
-    monkeypatch.setattr(garbage, "_ALL_EVERY_S", 1e9)
-    monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=count(1e9).__next__))
+    monkeypatch.setattr(garbage_collection, "_ALL_EVERY_S", 1e9)
+    monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=count(1e9).__next__))
     old = dropped_when_old()
-    garbage.ENDS.note(100.0)
+    garbage_collection.CLOSED_CONNECTIONS.note(100.0)
     for _ in range(3):
         young = weakref.ref(Cycle())
         await until(lambda young=young: young() is None)
     assert old() is not None
     if what_comes == "calm":
-        monkeypatch.setattr(garbage, "time", SimpleNamespace(thread_time=lambda: 0.0))
+        monkeypatch.setattr(garbage_collection, "time", SimpleNamespace(thread_time=lambda: 0.0))
     else:
-        monkeypatch.setattr(garbage, "_ALL_EVERY_S", 0.0)
+        monkeypatch.setattr(garbage_collection, "_ALL_EVERY_S", 0.0)
     await until(lambda: old() is None)
 
 
@@ -173,9 +173,9 @@ async def test_it_frees_the_old_after_some_time_though_nothing_is_known_to_have_
 
 
 async def test_nor_at_those_that_were_read_before_it_began() -> None:
-    garbage.pass_over_program()
+    garbage_collection.freeze_startup_objects()
     read = [types.Task() for _ in range(20 * gc.get_threshold()[0])]
-    collecting = asyncio.create_task(garbage.collect_in_portions())
+    collecting = asyncio.create_task(garbage_collection.collect_incrementally())
     try:
         await until(lambda: not gc.is_tracked(read[-1]))
         assert not any(map(gc.is_tracked, read))
