@@ -59,7 +59,7 @@ async def test_a_task_that_takes_all_takes_its_own(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, guarded: bool
 ) -> None:
     if not guarded:
-        monkeypatch.setattr(launch_fields, "handed_over", lambda: b"")
+        monkeypatch.setattr(launch_fields, "notify_filter", lambda: b"")
     bench.start("/usr/bin/python3", "-c", _TAKE_ALL, user="root")
     await bench.reached(types.TASK_STATE_RUNNING)
     await _written(bench, "ENOSPC\n")

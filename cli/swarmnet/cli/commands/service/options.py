@@ -500,8 +500,8 @@ def update_options(command: F) -> F:
             help_ = option.help if end == "add" else "Remove an entry by name or target."
             flag = f"--{option.name}-{end}"
             name = parameter_name(option.name, end)
-            command = click.option(flag, name, multiple=True, metavar=metavar, help=help_,
-                                   shell_complete=_NAMES.get(option.name))(command)  # fmt: skip
+            command = click.option(flag, name, multiple=True, metavar=metavar,
+                                   help=help_, shell_complete=_NAMES.get(option.name))(command)  # fmt: skip
     settings = [each._replace(help=each.help.partition("  [default")[0]) for each in SETTINGS]
     return _output_options(_shared_options(command, settings))  # no defaults: omitted settings are kept
 

@@ -120,15 +120,15 @@ async def test_root_writes_to_a_resolv_conf_in_memory(bench: Bench, mini: Path) 
 
 _KEEP: Final = """
 import os, sys
-from swarmnet.worker.orchestrator.sandbox import counted_calls, rootfs
+from swarmnet.worker.orchestrator.sandbox import rootfs, seccomp_notify
 from swarmnet.worker.orchestrator.shim import supervision
-rootfs.part()
+rootfs.make_mounts_private()
 os.system("mount --bind etc /etc")
-answers = counted_calls.Answers(".", os.getppid(), supervision.signals())
-rootfs.stay_on_host([], [], "own")
-answers.keep_names()
+server = seccomp_notify.SyscallServer(".", os.getppid(), supervision.open_signalfd())
+rootfs.set_up_host_root([], [], "own")
+server.watch_resolv_conf()
 print(flush=True)
-answers.serve(None)
+server.serve(None)
 """
 _REMOVE: Final = "rm etc/resolv.conf; ln -s ../run/elsewhere/resolv.conf etc"
 

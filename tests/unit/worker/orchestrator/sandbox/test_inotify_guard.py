@@ -49,7 +49,7 @@ def test_only_a_task_with_more_than_half_is_ended(held: dict[str, int], ended: s
 @pytest.fixture
 def no_accounting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable per-task accounting, as on an old kernel, so that instances are charged to the task's user."""
-    monkeypatch.setattr(launch_fields, "handed_over", lambda: b"")
+    monkeypatch.setattr(launch_fields, "notify_filter", lambda: b"")
 
 
 async def _hold(bench: Bench, user: str) -> None:
@@ -91,6 +91,6 @@ def test_exhaustion_is_detected(kind: str) -> None:
     """The limits are lowered in a private user namespace."""
     assert exhausted_resource() == ""
     script = f'echo 0 >/proc/sys/user/max_inotify_{kind}; exec "$0" -c "$1"'
-    look = "from swarmnet.worker.orchestrator.sandbox.inotify_guard import used_up; print(used_up())"
+    look = "import swarmnet.worker.orchestrator.sandbox.inotify_guard as g; print(g.exhausted_resource())"
     command = ["unshare", "--user", "--map-root-user", "sh", "-c", script, sys.executable, look]
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == f"{kind}\n"

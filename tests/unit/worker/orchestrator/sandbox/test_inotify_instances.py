@@ -83,6 +83,6 @@ async def test_background_process_of_exec_can_still_use_inotify(bench: Bench) ->
 async def test_inotify_works_without_seccomp_notifications(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launch_fields, "handed_over", lambda: b"")
+    monkeypatch.setattr(launch_fields, "notify_filter", lambda: b"")
     bench.start(_PYTHON, "-c", _KINDS)
     await bench.reached(types.TASK_STATE_COMPLETE)

@@ -1,6 +1,6 @@
 """A watchdog that kills a task which exhausts root's inotify instances or watches, needed by host daemons.
 
-It covers tasks without per-task accounting (counted_calls.py): those started by release 0.1.0, and all tasks
+It covers tasks without per-task accounting (seccomp_notify.py): those started by 0.1.0, and all tasks
 on kernels before Linux 5.19. The watchdog tests for exhaustion by creating an instance and a watch, and
 inspects the tasks' descriptors only if that fails.
 
@@ -106,7 +106,7 @@ def _charged_to_root(pids: Iterable[int]) -> list[int]:
     """Return those of a task's processes whose inotify instances are charged to root.
 
     These run as root with at most one seccomp filter more than init, which has the fewest. A second extra
-    filter is the one from counted_calls.py.
+    filter is the one from seccomp_notify.py.
     """
     processes = {pid: status for pid in pids if (status := _user_and_filters(pid)) is not None}
     fewest = min((filters for _, filters in processes.values()), default=0)

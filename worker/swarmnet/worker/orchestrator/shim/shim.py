@@ -105,7 +105,7 @@ class Spec:
         self.calls = bytes.fromhex(calls[0]) if calls else _default_filter(self.capabilities)
         self.notify_filter = bytes.fromhex(fields.get("handed_over", [""])[0])
         self.directory = directory
-        self.init_socket: _socket.socket | None = None  # see counted_calls.py
+        self.init_socket: _socket.socket | None = None  # see seccomp_notify.py
         self.ulimits = [[int(part) for part in each.split(":")] for each in fields.get("ulimit", ())]
         self.sysctls = [each.split("=", 1) for each in fields.get("sysctl", ())]
         self.oom_score_adj = fields.get("oom_score_adj", [""])[0]
