@@ -100,7 +100,7 @@ class ActiveManager:
         self._wire = Wire(me, self._security, self.refused)
         self._lag = LoopLag()
         self._refusals = Refusals(self._tell_refusals)
-        self._notices = ManagerNotices(self.store.state, self.store.tell, self.leads)
+        self._notices = ManagerNotices(self.store.state, self.store.record_events, self.leads)
         self._dispatcher = DispatcherService(
             self.store, self._manager_addresses, self._lag.responsive_time, self._refusals.note_attachment
         )
@@ -229,7 +229,7 @@ class ActiveManager:
 
     async def _tell_refusals(self, events: Sequence[types.Event], request_id: str) -> None:
         if self.leads():
-            await self.store.tell(events, request_id)
+            await self.store.record_events(events, request_id)
             return
         if (channel := self.leader_channel()) is None:
             raise NoLeader

@@ -186,7 +186,7 @@ class Store:
 
         def decide(transaction: Transaction) -> None:
             for event in events:
-                transaction.record_events(event)
+                transaction.add_event(event)
 
         await self.transact(decide, Call(request_id, digest))
 

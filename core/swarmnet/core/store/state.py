@@ -54,7 +54,7 @@ __all__ = [
     "State",
     "Transaction",
     "Written",
-    "told_change",
+    "event_as_change",
 ]
 
 T = TypeVar("T")

@@ -44,7 +44,7 @@ async def test_what_never_ends_leaves_room_for_other_questions(monkeypatch: pyte
     async def hang(*_: object) -> Any:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(node_queries, "QUESTION_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(node_queries, "NODE_QUERY_TIMEOUT_S", 0.01)
     kernel: Any = None
     question = dispatcher.Question(id=7, usage=UsageQuestion(task_ids=["t"]))
     async with asyncio.timeout(TIMEOUT_S):
