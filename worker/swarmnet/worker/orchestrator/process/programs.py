@@ -10,8 +10,14 @@ from swarmnet.core import limits
 from swarmnet.host.system import libc
 
 _ROOTS: Final = sorted(
-    {str(Path(each).parents[2]) for each in (limits.__file__, libc.__file__)}
-    | {str(Path(__file__).parents[4])}
+    {
+        str(Path(path).parents[name.count(".")])
+        for name, path in (
+            (limits.__name__, limits.__file__),
+            (libc.__name__, libc.__file__),
+            (__name__, __file__),
+        )
+    }
 )
 """The import roots that the subprocesses need: one in an installation, three in a checkout."""
 
