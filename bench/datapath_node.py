@@ -41,7 +41,7 @@ from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
 from swarmnet.worker.network import reconciler
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.datapath.report import Report
-from swarmnet.worker.network.ipsec import probe
+from swarmnet.worker.network.ipsec import ipsec
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Message, Netlink, NetlinkError
 from swarmnet.worker.network.reconciler import NetworkReconciler
@@ -316,7 +316,7 @@ def wake_event_loop_first() -> None:
 
 def main() -> None:
     wake_event_loop_first()
-    probe.Netlink = TimedNetlink  # type: ignore[attr-defined]  # the data path has its XFRM socket from there
+    ipsec.Netlink = TimedNetlink  # type: ignore[attr-defined]  # the data path has its XFRM socket from there
     wipe_what_is_freed()
     set_switch_interval()
     look_for_garbage_seldom()

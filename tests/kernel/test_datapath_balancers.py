@@ -18,7 +18,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.balancing import Balancer, Published, Virtual, balancer
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.worker.network.firewall import nftables
+from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.netlink import rtnetlink as rt
@@ -120,16 +120,16 @@ def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
     task: Task, server: socket.socket
 ) -> None:
     """A packet misses a map only in the instant of its replacement, so here the map is left out."""
-    lines = nftables.balancer_transaction(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
+    lines = libnftables.balancer_transaction(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
     (chooses,) = [line for line in lines if " map " in line]
     lines.remove(chooses)
-    task.inside(lambda: nftables.run("\n".join(lines)))
+    task.inside(lambda: libnftables.run("\n".join(lines)))
     assert answered_by(task, server) == TASKS[0]
 
 
 @by_nftables
 def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> None:
-    task.inside(lambda: nftables.run("table inet swarmnet { chain mark-earlier { }; }"))
+    task.inside(lambda: libnftables.run("table inet swarmnet { chain mark-earlier { }; }"))
     task.put(Virtual(WEB, TASKS))
     assert task.balancers.see(["t-1"]) == {"t-1": balancer([Virtual(WEB, TASKS)])}
 
@@ -137,7 +137,7 @@ def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> Non
 @by_nftables
 def test_a_mark_counts_no_more_when_its_rules_were_removed(task: Task) -> None:
     task.put(Virtual(WEB, TASKS))
-    task.inside(lambda: nftables.run("delete table inet swarmnet"))
+    task.inside(lambda: libnftables.run("delete table inet swarmnet"))
     assert task.balancers.see(["t-1"]) == {}
 
 

@@ -13,7 +13,7 @@ from pyroute2 import IPVS, IPVSDest, IPVSService
 from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, server, task
 
 from swarmnet.core.network.datapath.balancing import Balancer, Virtual, balancer
-from swarmnet.worker.network.firewall.iptables import Iptables
+from swarmnet.worker.network.firewall.xtables import XtablesNat
 
 __all__ = ["server", "task"]
 pytestmark = pytest.mark.kernel
@@ -32,7 +32,7 @@ def put_as_before(wanted: Balancer) -> None:
             for jump in (f"MARK --set-mark {mark}", "NOTRACK"):
                 rule = f"iptables-legacy -t raw -A OUTPUT -d {virtual.address} -p tcp -j {jump}"
                 subprocess.run(rule.split(), check=True)
-    Iptables().put(wanted, f"ipvs-{wanted.mark}")
+    XtablesNat().put(wanted, f"ipvs-{wanted.mark}")
 
 
 def test_an_upgrade_clears_ipvs_and_ends_no_connection(task: Task, server: socket.socket) -> None:

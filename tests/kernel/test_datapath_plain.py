@@ -38,7 +38,7 @@ from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.firewall.guard import GUARD
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.firewall.firewall import Firewall, Iptables, Nftables, install
-from swarmnet.worker.network.ipsec import ipsec, probe, xfrm
+from swarmnet.worker.network.ipsec import ipsec, xfrm
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.entries import raw_mac
@@ -307,17 +307,17 @@ def test_nothing_is_left_of_a_network_without_tasks(lab: Lab, pair: tuple[Host, 
 def test_an_encrypted_network_is_refused_where_the_kernel_cannot_encrypt(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe, "new_sa", lambda *_: Message(0x7F, b""))
+    monkeypatch.setattr(xfrm, "new_sa", lambda *_: Message(0x7F, b""))
     host, other = lab.host("w1"), lab.host("w2")
     capability = host.capability
     report = host.apply(desired(host, other))
     assert capability is not None
     assert not capability.esp
     assert "Load the kernel modules" in capability.reason
-    assert "swarmnet-worker notices it" in capability.reason
+    assert "swarmnet-worker checks again" in capability.reason
     assert report.networks[NETWORK].error == report.sandboxes[task_id(host)] == capability.reason
     assert not host.datapath.sandbox_namespace(task_id(host)).exists()
-    monkeypatch.setattr(ipsec, "probe_esp", lambda _: None)  # as if the module had been loaded
+    monkeypatch.setattr(ipsec, "_probe_esp", lambda _: None)  # as if the module had been loaded
     assert host.run(host.datapath.start()) == Capability(esp=True)
     assert host.datapath.firewall
     assert host.apply(desired(host, other)).networks[NETWORK].error != capability.reason

@@ -47,7 +47,7 @@ class Scene(NamedTuple):
 @pytest.fixture(params=["nftables", "iptables", pytest.param("uml", marks=pytest.mark.kernel)])
 def scene(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Scene:
     if request.param == "iptables":
-        monkeypatch.setattr(firewall, "install_apart", firewall.install_beside)
+        monkeypatch.setattr(firewall, "update", lambda *args, real=firewall.update, **_: real(*args))
     worker, neighbour = lab.host("w1"), lab.bare("x")
     wanted = publishing(worker, neighbour, HostPort("tcp", 8080, 80))
     (network,) = wanted.networks

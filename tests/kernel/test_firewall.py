@@ -133,24 +133,8 @@ def test_upgrade_replaces_the_untagged_rules_of_0_1_0(host: Host) -> None:
         run(host, f"{command}-restore", stdin=untagged)
     assert len(rules(host)) == len(ours)
     assert rules(host) != ours
-    run(
-        host,
-        "iptables",
-        *[
-            "-A",
-            "FORWARD",
-            "-i",
-            "eth0",
-            "-o",
-            "eth0",
-            "-m",
-            "comment",
-            "--comment",
-            "sn-egress",
-            "-j",
-            "DROP",
-        ],
-    )
+    transit = "-A FORWARD -i eth0 -o eth0 -m comment --comment sn-egress -j DROP"
+    run(host, "iptables", *transit.split())
     host.restart()
     host.run(host.datapath.prepare_egress())
     host.apply(publishing(host, HostPort("tcp", 8080, 80)))

@@ -19,7 +19,7 @@ from swarmnet.core.network.datapath.balancing import HostPort, Published
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
-from swarmnet.worker.network.firewall.iptables import Iptables
+from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -76,7 +76,7 @@ def unfiltered(wish: Desired) -> Desired:
 def swarm(lab: Lab, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Swarm:
     """Two workers whose ingress network has no filters yet."""
     if request.param == "iptables":
-        monkeypatch.setattr(balancers, "Nftables", Iptables)
+        monkeypatch.setattr(balancers, "NftablesNat", XtablesNat)
     made = Swarm(lab.host("w1"), lab.host("w2"), lab.bare("x"), request.param == "nftables")
     for host in (made.one, made.two):
         assert host.apply(unfiltered(wanted(made, host))).sandboxes == {}

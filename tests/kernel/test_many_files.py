@@ -9,8 +9,9 @@ from typing import Final
 _MANY: Final = """
 import os, resource, socket, threading
 from swarmnet.core.network.datapath.balancing import Virtual, balancer
-from swarmnet.host.system.libc import check, libc
-from swarmnet.worker.network.firewall.nftables import Nftables
+from swarmnet.host.system.libc import check
+from swarmnet.host.system.libc import libc
+from swarmnet.worker.network.firewall.libnftables import NftablesNat
 
 _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
@@ -20,13 +21,13 @@ assert files[-1] > 1024
 def work():
     check(libc.unshare(0x40000000), "unshare")
     for mark in ("one", "two"):
-        Nftables().put(balancer([Virtual("10.0.1.2", ("10.0.1.3", "10.0.1.4"))]), mark)
-        print(*Nftables().names())
+        NftablesNat().put(balancer([Virtual("10.0.1.2", ("10.0.1.3", "10.0.1.4"))]), mark)
+        print(*NftablesNat().names())
 
 thread = threading.Thread(target=work)
 thread.start()
 thread.join()
-print(*Nftables().names(), "of the host")
+print(*NftablesNat().names(), "of the host")
 assert all(os.fstat(each) for each in files)
 """
 
@@ -45,7 +46,7 @@ def test_addresses_are_translated_however_many_files_are_open() -> None:
 _OUTRUN: Final = """
 import os, threading
 from concurrent.futures import Future
-from swarmnet.worker.network.firewall import nftables
+from swarmnet.worker.network.firewall import libnftables as nftables
 
 free, result = threading.Event(), Future.result
 

@@ -20,8 +20,8 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.firewall import quotas
-from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
-from swarmnet.worker.network.firewall import nftables
+from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE, conntrack_quota
+from swarmnet.worker.network.netlink import conntrack
 
 __all__ = ["hosts"]
 
@@ -153,8 +153,8 @@ def test_one_port_leaves_room_for_others(
 ) -> None:
     """In the host's table of connections: each client has a new flow, as those of name servers have."""
     one, two, outside = hosts
-    monkeypatch.setattr(nftables, "conntrack_table_size", lambda: 1600)
-    monkeypatch.setattr(quotas, "host_udp_timeouts", lambda _, real=quotas.host_udp_timeouts: real(1600))
+    monkeypatch.setattr(conntrack, "table_size", lambda: 1600)
+    monkeypatch.setattr(quotas, "conntrack_quota", lambda subnets, _: conntrack_quota(subnets, 65536))
     ports = PORT, PORT + 1
     one.apply(publishing(one, two, *(HostPort("udp", port, TASK_PORT) for port in ports)))
     with one.task_socket(task_id(one)) as server:

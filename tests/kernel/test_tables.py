@@ -12,7 +12,7 @@ from tests.kernel.hosts import PLAIN_PORT, TASK_PORT, Lab, desired, task_id, tas
 
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.quotas import nat_port_quota
-from swarmnet.worker.network.firewall import kernel_limits
+from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.rtnetlink import SOURCE_PORTS
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -53,7 +53,7 @@ def test_nor_does_it_fill_the_table_by_its_way_out(
 ) -> None:
     """Its part is some 500 flows here; the control has the usual one."""
     if bounded:
-        monkeypatch.setattr(kernel_limits, "conntrack_table_size", lambda: 4 * 500)
+        monkeypatch.setattr(conntrack, "table_size", lambda: 4 * 500)
     lab = Lab(tmp_path)
     try:
         host, outside = lab.host("w1"), lab.bare("x")

@@ -12,9 +12,8 @@ from tests.unit.datapath_cases import desired, network
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.limits import MIN_TASK_MTU
-from swarmnet.core.network.datapath.paths import describe_path_change
 from swarmnet.worker.network import paths as paths_module
-from swarmnet.worker.network.paths import Paths
+from swarmnet.worker.network.paths import Paths, describe_path_change
 
 WIDE = 1500
 

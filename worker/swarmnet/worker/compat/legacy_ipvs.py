@@ -16,8 +16,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmnet.worker.network.firewall import iptables, nftables
-from swarmnet.worker.network.firewall.firewall_state import IPV4_TABLES, used_tables
+from swarmnet.worker.network.firewall import libnftables, xtables
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import (
     AF_INET,
@@ -77,10 +76,10 @@ def clear() -> None:
 
 
 def _clear_marks() -> None:
-    if iptables.RAW_TABLE.decode() in used_tables(IPV4_TABLES):
-        iptables.replace(iptables.RAW_TABLE, {})
+    if "raw" in xtables.IPV4.used_tables():
+        xtables.replace("raw", {})
     with suppress(OSError):  # a kernel, or a host, without nftables has none there
-        nftables.run(f"add table ip {_MARKS}\ndelete table ip {_MARKS}")
+        libnftables.run(f"add table ip {_MARKS}\ndelete table ip {_MARKS}")
 
 
 def _connections() -> set[Connection]:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Final, Protocol
 
 import structlog
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
+from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.datapath.paths import describe_path_change
+from swarmnet.core.network.datapath.layout import endpoint_mtu
 
 log = structlog.get_logger()
 
@@ -110,3 +112,27 @@ class Paths:
         if news:
             log.warning("path to another node", node=node_id, news=news)
             self._notice([dispatcher.NodeNotice(action="path", peer_node_id=node_id, reason=news)])
+
+
+def describe_path_change(
+    previous_mtu: int, path_mtu: int, interface_mtu: int, address: str, *, encap: bool
+) -> str:
+    """What to report of the path to `address`, whose MTU is now `path_mtu`; empty if nothing changed.
+
+    `previous_mtu`: the result of the last measurement; 0: not known.
+    """
+    if (
+        not path_mtu
+        or path_mtu == previous_mtu
+        or (path_mtu >= interface_mtu and previous_mtu in (0, interface_mtu))
+    ):
+        return ""
+    if path_mtu >= interface_mtu:
+        return f"packets of {interface_mtu} bytes reach {address} again"
+    try:
+        fits = endpoint_mtu(path_mtu, encrypted=True, ip_version=ip_address(address).version, encap=encap)
+        remedy = f"mend the path, or create networks with --opt mtu={fits} or less"
+    except FailedPrecondition:
+        remedy = "mend the path: it is too narrow for any network"
+    lost = f"packets of {interface_mtu} bytes do not reach {address}, of {path_mtu} they do"
+    return f"{lost}: larger ones of tasks are lost; {remedy}"

@@ -6,7 +6,7 @@ gossip; `plan.py` turns it and what the kernel has into steps. Addresses are str
 
 from __future__ import annotations
 
-from dataclasses import InitVar, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
@@ -106,12 +106,6 @@ class Desired:
     sandboxes: tuple[DesiredSandbox, ...] = ()
     encap: bool = False
     pair_key: PairKey | None = None
-    tasks: InitVar[tuple[DesiredSandbox, ...]] = ()
-    """Transitional spelling of `sandboxes`, until the last caller is converted."""
-
-    def __post_init__(self, tasks: tuple[DesiredSandbox, ...]) -> None:
-        if tasks:
-            object.__setattr__(self, "sandboxes", tasks)
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:

@@ -48,10 +48,10 @@ def isolation_rules(subnets: Sequence[str]) -> RuleSet:
 
     `subnets` are those of the egress bridge, IPv4 first.
     """
-    open_ranges = open_parts(subnets)
+    exempt = open_parts(subnets)
     in_nftables = (
         Rule(_RESTRICTED, "return", direction="reply"),
-        *(Rule(_RESTRICTED, "return", source=each) for each in open_ranges),
+        *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
         *_restrict(Rule(_RESTRICTED, "reject")),
         *_NO_VXLAN,
         *(each._replace(action=_RESTRICTED) for each in _FROM_SANDBOX),
@@ -62,7 +62,7 @@ def isolation_rules(subnets: Sequence[str]) -> RuleSet:
     drop_reply = Rule(_FINAL, "drop", out_link=EGRESS, state="established", direction="reply")
     in_iptables = (
         _NO_UNSOLICITED._replace(chain=Chain("forward", "mangle")),
-        *(_reversed(rule) for each in open_ranges for rule in _restrict(drop_reply, each)),
+        *(_reversed(rule) for each in exempt for rule in _restrict(drop_reply, each)),
     )
     rules = (
         *(each._replace(only="nftables") for each in in_nftables),

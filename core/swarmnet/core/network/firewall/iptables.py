@@ -10,24 +10,14 @@ from ipaddress import ip_network
 from itertools import product
 from typing import Any, Final, NamedTuple
 
-from swarmnet.core.network.firewall.model import (
-    SAMPLE_RATE,
-    VXLAN_FLAGS,
-    Dnat,
-    Not,
-    Rule,
-    SetMark,
-    Unsupported,
-    Values,
-    require_supported,
-    values_of,
-)
+from swarmnet.core.network.firewall import model
+from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsupported, Values, values_of
 
 _IS_VXLAN: Final = (
     (0x20, 0, 0, 0xFFFFF034),  # A = offset of the payload (SKF_AD_OFF + SKF_AD_PAY_OFFSET of linux/filter.h)
     (0x07, 0, 0, 0),  # X = A
     (0x40, 0, 0, 0),  # A = the word at X
-    (0x15, 0, 1, VXLAN_FLAGS),
+    (0x15, 0, 1, model.VXLAN_FLAGS),
     (0x06, 0, 0, 1),
     (0x06, 0, 0, 0),
 )
@@ -52,7 +42,9 @@ def render(rules: Iterable[Rule], version: int, comment: str = "") -> Iterator[L
         if not rule.chain.hook:
             raise Unsupported("cannot create a chain without a hook")
         if rule.ip_version() in (0, version):
-            parts = [_MATCHES[name](rule, value) for name, value in require_supported(rule, _MATCHES).items()]
+            parts = [
+                _MATCHES[name](rule, value) for name, value in model.require_supported(rule, _MATCHES).items()
+            ]
             for words in product([rule.chain.hook.upper()], *parts, [tag], [_target(rule, version)]):
                 yield Line(rule.chain.table, " ".join(filter(None, words)), rule.last)
 
@@ -97,8 +89,8 @@ def _ipsec(rule: Rule, protection: str) -> list[str]:
 def _over_flows(rule: Rule, limit: int) -> list[str]:
     host = ip_network("::/128" if rule.ip_version() == 6 else "0.0.0.0/32")
     blocked = f"--name swarmnet-full{host.version} --mask {host.netmask.exploded} --rsource"
-    sample = f"-m statistic --mode random --probability {1 / SAMPLE_RATE:.11f}"
-    count = f"--connlimit-above {max(limit // SAMPLE_RATE, 1)} --connlimit-mask {host.prefixlen}"
+    sample = f"-m statistic --mode random --probability {1 / model.SAMPLE_RATE:.11f}"
+    count = f"--connlimit-above {max(limit // model.SAMPLE_RATE, 1)} --connlimit-mask {host.prefixlen}"
     return [
         f"-m recent --rcheck --seconds 1 {blocked}",
         f"{sample} -m connlimit {count} --connlimit-saddr -m recent --set {blocked}",

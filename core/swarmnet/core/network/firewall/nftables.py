@@ -10,26 +10,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any, Final
 
-from swarmnet.core.network.firewall.model import (
-    PROTOCOL_NUMBERS,
-    SAMPLE_RATE,
-    VXLAN_FLAGS,
-    Chain,
-    Dnat,
-    Not,
-    Rule,
-    RuleSet,
-    SetMark,
-    Unsupported,
-    Values,
-    require_supported,
-    values_of,
-)
+from swarmnet.core.network.firewall import model
+from swarmnet.core.network.firewall.model import Dnat, Not, Rule, SetMark, Unsupported, Values, values_of
 
 FAMILY: Final = {4: "ip", 6: "ip6"}
 
 
-def transaction(rule_set: RuleSet, *, recreate: bool = False) -> str:
+def transaction(rule_set: model.RuleSet, *, recreate: bool = False) -> str:
     """Return the nft commands that atomically replace the rule set's table. Raise Unsupported.
 
     `recreate` deletes the table first even if the rule set asks to keep it.
@@ -38,10 +25,10 @@ def transaction(rule_set: RuleSet, *, recreate: bool = False) -> str:
     return f"add table inet {rule_set.name}\n{clear} table inet {rule_set.name}\n{table(rule_set)}"
 
 
-def table(rule_set: RuleSet) -> str:
+def table(rule_set: model.RuleSet) -> str:
     """Return the nft definition of the rule set's table. Raise Unsupported."""
     lines = list(rule_set.declarations)
-    chains: dict[Chain, list[Rule]] = {}
+    chains: dict[model.Chain, list[Rule]] = {}
     for rule in rule_set.rules_for("nftables"):
         chains.setdefault(rule.chain, []).append(rule)
         if rule.over_flows:
@@ -67,12 +54,12 @@ def counting_sets(version: int, key_type: str) -> tuple[str, str]:
 
 def over_flows(version: int, key: str, limit: int) -> list[str]:
     """Return two matches for keys with over `limit` flows: those already blocked, and those found now."""
-    count = f"add @counted{version} {{ {key} ct count over {max(limit // SAMPLE_RATE, 1)} }}"
+    count = f"add @counted{version} {{ {key} ct count over {max(limit // model.SAMPLE_RATE, 1)} }}"
     block = f"add @full{version} {{ {key} timeout 1s }}"
-    return [f"{key} @full{version}", f"numgen random mod {SAMPLE_RATE} 0 {count} {block}"]
+    return [f"{key} @full{version}", f"numgen random mod {model.SAMPLE_RATE} 0 {count} {block}"]
 
 
-def _chain(chain: Chain, rules: Sequence[Rule]) -> Iterator[str]:
+def _chain(chain: model.Chain, rules: Sequence[Rule]) -> Iterator[str]:
     if chain.hook:
         kind = "nat" if chain.table == "nat" else "filter"
         yield f"type {kind} hook {chain.hook} priority {chain.priority}; policy accept;"
@@ -91,7 +78,7 @@ def _chain(chain: Chain, rules: Sequence[Rule]) -> Iterator[str]:
 
 def _rule(rule: Rule) -> Iterator[str]:
     """Yield one line for each combination of the alternatives that the matches and the action render to."""
-    parts = [_MATCHES[name](rule, value) for name, value in require_supported(rule, _MATCHES).items()]
+    parts = [_MATCHES[name](rule, value) for name, value in model.require_supported(rule, _MATCHES).items()]
     if not (rule.source or rule.destination) and (version := rule.ip_version()):
         parts.insert(0, [f"meta nfproto ipv{version}"])
     for words in product(*parts, _action(rule)):
@@ -112,7 +99,7 @@ def _action(rule: Rule) -> list[str]:
             return [f"{start} numgen random mod {len(addresses)} map {{ {targets} }}{end}", first]
         case SetMark(value):
             return [f"meta mark set {value:#x}"]
-        case Chain() as chain:
+        case model.Chain() as chain:
             return [f"jump {chain.name}"]
         case verdict:
             return [f"counter {verdict}" if rule.ipsec or rule.non_root else verdict]  # for operators
@@ -132,7 +119,7 @@ def _ports(ports: int | range | tuple[int, ...]) -> str:
 
 def _protocol(rule: Rule, protocol: str | Not) -> list[str]:
     implied = rule.port or rule.source_port
-    return ["" if implied else f"meta l4proto {_any_of(protocol, PROTOCOL_NUMBERS.__getitem__)}"]
+    return ["" if implied else f"meta l4proto {_any_of(protocol, model.PROTOCOL_NUMBERS.__getitem__)}"]
 
 
 def _ipsec(rule: Rule, protection: str) -> list[str]:
@@ -150,7 +137,7 @@ _MATCHES: Final[Mapping[str, Callable[[Rule, Any], list[str]]]] = {
     "protocol": _protocol,
     "source_port": lambda rule, ports: [f"{rule.protocol} sport {_ports(ports)}"],
     "port": lambda rule, ports: [f"{rule.protocol} dport {_ports(ports)}"],
-    "vxlan": lambda *_: [f"@th,64,32 {VXLAN_FLAGS:#x}"],
+    "vxlan": lambda *_: [f"@th,64,32 {model.VXLAN_FLAGS:#x}"],
     "state": lambda _, states: [f"ct state {_any_of(states)}"],
     "direction": lambda _, direction: [f"ct direction {direction}"],
     "ipsec": _ipsec,

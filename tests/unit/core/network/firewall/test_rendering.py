@@ -20,8 +20,8 @@ from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.network.firewall.guard import ACCEPT_IPSEC, GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import Chain, Dnat, Not, Rule, RuleSet, Unsupported
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
-from swarmnet.worker.network.firewall.iptables import encode
-from swarmnet.worker.network.firewall.nftables import balancer_transaction
+from swarmnet.worker.network.firewall.libnftables import balancer_transaction
+from swarmnet.worker.network.firewall.xtables import encode
 
 GOLDEN = Path(__file__).with_name("golden")
 SUBNETS = ("172.18.0.0/16", "fd73:6e65:1::/64")

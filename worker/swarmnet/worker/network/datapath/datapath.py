@@ -38,14 +38,12 @@ from swarmnet.worker.network.datapath.kernel import Kernel, release_gil
 from swarmnet.worker.network.datapath.report import Report, all_failed, report
 from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall_state import firewall_state
-from swarmnet.worker.network.ipsec.counters import counters
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
 from swarmnet.worker.network.ipsec.expiry import Expiries
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
 from swarmnet.worker.network.ipsec.ledger import Ledger
-from swarmnet.worker.network.ipsec.probe import TRY_AGAIN
 from swarmnet.worker.network.ipsec.probes import PeerProbes, exchange, peer_probes
-from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, network_tunnels
+from swarmnet.worker.network.ipsec.tunnels import NetworkTunnels, counters, network_tunnels
 from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway, read_host
@@ -60,6 +58,7 @@ log = structlog.get_logger()
 
 P = ParamSpec("P")
 T = TypeVar("T")
+_RETRIES: Final = "swarmnet-worker checks again every few seconds."
 _ATTEMPTS: Final = 2
 """A step may fail because the kernel is not as remembered; the second plan is made of a fresh listing."""
 
@@ -117,7 +116,7 @@ class Datapath:
         if not self._capability.esp:
             before = self._capability
             refusal = await self._run(self._probe) or await self._install_guard() or self._listen()
-            self._capability = Capability(esp=not refusal, reason=refusal and f"{refusal} {TRY_AGAIN}")
+            self._capability = Capability(esp=not refusal, reason=refusal and f"{refusal} {_RETRIES}")
             if self._capability != before:
                 log.info("data path started", esp=self._capability.esp, reason=refusal)
         return self._capability

@@ -44,11 +44,6 @@ class Report:
     egress: dict[str, tuple[str, ...]] = field(default_factory=dict)
     shadowed: Mapping[str, str] = field(default_factory=dict)
 
-    @property
-    def tasks(self) -> dict[str, str]:
-        """Transitional spelling of `sandboxes`, until the last caller is converted."""
-        return self.sandboxes
-
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:
     """The epochs that can be received and sent with, for each peer; all live ones on a plain network."""

@@ -25,13 +25,13 @@ from swarmnet.core.network.firewall import iptables, nftables
 from swarmnet.core.network.firewall.guard import GUARD, PORT_GUARD
 from swarmnet.core.network.firewall.model import RuleSet, Unsupported
 from swarmnet.worker.compat.legacy_firewall import untagged_rules
-from swarmnet.worker.network.firewall.firewall_state import IPV4_TABLES, IPV6_TABLES, used_tables
+from swarmnet.worker.network.firewall import xtables
 
 log = structlog.get_logger()
 
 _IPV6: Final = Path("/proc/sys/net/ipv6")
 _LEGACY: Final = "iptables-legacy"
-_USED_TABLES: Final = {_LEGACY: IPV4_TABLES, "ip6tables-legacy": IPV6_TABLES}
+_LEGACY_FAMILIES: Final = {_LEGACY: xtables.IPV4, "ip6tables-legacy": xtables.IPV6}
 _own_commands: Final = deque[int](maxlen=100)
 
 
@@ -74,12 +74,6 @@ class Firewall(ABC):
     @abstractmethod
     async def remove(self) -> None:
         """Remove the rules, if they are installed."""
-
-    async def change(self, rules: RuleSet) -> Firewall:
-        """Replace the rules with a set of the same name, and return the new installation."""
-        changed = replace(self, rules=rules)
-        await changed.install()
-        return changed
 
 
 @dataclass
@@ -161,7 +155,7 @@ def _ip_versions() -> tuple[int, ...]:
 async def _list_iptables(command: str, *, required: bool) -> dict[str, list[str]]:
     """Return all programs' iptables rules by table. A missing command has none, unless it is `required`."""
     rules: dict[str, list[str]] = {}
-    if command in _USED_TABLES and not used_tables(_USED_TABLES[command]):
+    if command in _LEGACY_FAMILIES and not _LEGACY_FAMILIES[command].used_tables():
         return rules
     try:
         saved = await _run(f"{command}-save")
@@ -235,6 +229,22 @@ async def install_guard() -> Firewall:
     return guard
 
 
+async def update(
+    current: Firewall | None, rules: RuleSet, other: Firewall | None, *, apart: bool = False
+) -> Firewall:
+    """Replace the rules of `current`. If that is None, install `rules` as `install_beside` does, or with
+    `apart` preferably in nftables, where no iptables command can flush them."""
+    if current is not None:
+        if current.rules != rules:
+            current = replace(current, rules=rules)
+            await current.install()
+        return current
+    if apart:
+        with suppress(NotSupportedHere):
+            return await _install_first([Nftables(rules)])
+    return await install_beside(other, rules)
+
+
 async def install_beside(other: Firewall | None, rules: RuleSet) -> Firewall:
     """Install accepting rules beside the host's own: in its default iptables, or else wherever they work.
 
@@ -252,13 +262,6 @@ async def install_beside(other: Firewall | None, rules: RuleSet) -> Firewall:
         except (OSError, CommandFailed) as error:
             log.warning("failed to remove previous firewall rules", firewall=_LEGACY, error=str(error))
     return installed
-
-
-async def install_apart(other: Firewall | None, rules: RuleSet) -> Firewall:
-    """Install rules in nftables, where no iptables command can flush them, or else as `install_beside`."""
-    with suppress(NotSupportedHere):
-        return await _install_first([Nftables(rules)])
-    return await install_beside(other, rules)
 
 
 def _backends(rules: RuleSet) -> list[Firewall]:

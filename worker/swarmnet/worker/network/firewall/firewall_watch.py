@@ -11,6 +11,7 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Final
 
 import structlog
@@ -37,33 +38,22 @@ async def watch(removed: Callable[[], None]) -> None:
     """Calls `removed` after each such change in the network namespace of the calling thread. Returns only
     where the kernel tells nothing: then the worker finds it out when it looks."""
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
-    try:
-        news = _subscribed()
-    except OSError as error:
-        log.info("the kernel does not tell of removed firewall rules", reason=error.strerror)
-        return
-    with news:
-        loop.add_reader(news, _hear, news, changed)
+    with ExitStack() as stack:
         try:
-            while True:
-                await changed.wait()
-                await asyncio.sleep(_PAUSE_S)
-                changed.clear()
-                log.warning("somebody has removed firewall rules of this worker")
-                removed()
-        finally:
-            loop.remove_reader(news)
-
-
-def _subscribed() -> socket.socket:
-    kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    news = socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER)
-    try:
-        news.bind((0, _GROUP))
-    except OSError:
-        news.close()
-        raise
-    return news
+            kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+            news = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER))
+            news.bind((0, _GROUP))
+        except OSError as error:
+            log.info("cannot watch for removed firewall rules", reason=error.strerror)
+            return
+        loop.add_reader(news, _hear, news, changed)
+        stack.callback(loop.remove_reader, news)
+        while True:
+            await changed.wait()
+            await asyncio.sleep(_PAUSE_S)
+            changed.clear()
+            log.warning("another program removed firewall rules of this worker")
+            removed()
 
 
 def _hear(news: socket.socket, changed: asyncio.Event) -> None:

@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, TypeVar
 
+from swarmnet.core.errors import NotSupportedHere
+from swarmnet.core.limits import ENCRYPTED_PORT_FIRST, ESP_KEY_BYTES, ESP_SALT_BYTES
 from swarmnet.core.network.datapath.plan import PutSa
 from swarmnet.core.network.datapath.xfrm import Policy, Sa, SaId
+from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.datapath.outcome import Outcome
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
-from swarmnet.worker.network.ipsec.probe import open_xfrm, probe_esp
-from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError
+from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Message, Netlink, NetlinkError
 
+_PROBE_SPI: Final = 0x000F_E57A
+"""An SPI of network index 0, which no network has; not below 256 (RFC 4303, section 2.1)."""
+_LOOPBACK: Final = "127.0.0.1"
+_MODULES: Final = {
+    errno.EPROTONOSUPPORT: "esp4",
+    errno.ENOSYS: "gcm, seqiv and aes",
+    errno.ENOENT: "gcm, seqiv and aes",
+}
 _AT_ONCE: Final = 64
 Owned = TypeVar("Owned", Policy, Sa)
 Ask = Callable[[Owned], tuple[Message, ...]]
@@ -32,8 +43,8 @@ class Ipsec:
     def probe(self) -> None:
         """Try an SA. NotSupportedHere says why there can be none, and what to do."""
         if self._netlink is None:
-            self._netlink = open_xfrm()
-        probe_esp(self._netlink)
+            self._netlink = _open_xfrm()
+        _probe_esp(self._netlink)
 
     def close(self) -> None:
         if self._netlink is not None:
@@ -167,3 +178,36 @@ def _describe(item: Policy | Sa) -> str:
     if isinstance(item, Sa):
         return f"SA {item.spi:#010x} {item.source} to {item.destination}"
     return f"guard {item.direction.name.lower()}" if item.guard else f"policy to {item.destination}"
+
+
+def _open_xfrm() -> Netlink:
+    """An XFRM socket in the calling thread's namespace. NotSupportedHere if the kernel has none."""
+    try:
+        return Netlink(NETLINK_XFRM)
+    except OSError as error:
+        raise NotSupportedHere(
+            f"this kernel offers no IPsec configuration (XFRM netlink: {error.strerror})",
+            hint="Load the kernel module xfrm_user.",
+        ) from error
+
+
+def _probe_esp(netlink: Netlink) -> None:
+    """Add an SA as networks have them, delete it. NotSupportedHere: the kernel's words and what to load."""
+    key = SecretBytes(os.urandom(ESP_KEY_BYTES + ESP_SALT_BYTES))
+    sa = Sa(_LOOPBACK, _LOOPBACK, _PROBE_SPI, 0, ENCRYPTED_PORT_FIRST, "", key=key)
+    netlink.batch([xfrm.delete_sa(sa)])  # one that a killed probe left
+    try:
+        netlink.execute(xfrm.new_sa(sa))
+    except NetlinkError as error:
+        raise NotSupportedHere(
+            f"this kernel cannot do AES-256-GCM ESP: {error.strerror} (errno {error.errno})",
+            hint=_hint(error),
+        ) from error
+    netlink.execute(xfrm.delete_sa(sa))
+
+
+def _hint(error: NetlinkError) -> str:
+    if error.errno == errno.EPERM:
+        return "The worker needs the capability CAP_NET_ADMIN."
+    modules = _MODULES.get(error.errno or 0, "xfrm_user, esp4, gcm and seqiv")
+    return f"Load the kernel modules: {modules}; or run a kernel that has them."

@@ -18,8 +18,8 @@ import structlog
 from swarmnet.core.network.datapath.balancing import Balancer, is_stale_for, leaves_stale_flows
 from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
 from swarmnet.worker.compat import legacy_ipvs
-from swarmnet.worker.network.firewall.iptables import Iptables
-from swarmnet.worker.network.firewall.nftables import Nftables, has_table
+from swarmnet.worker.network.firewall.libnftables import NftablesNat, has_table
+from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect
 from swarmnet.worker.network.netlink.conntrack import forget_udp, set_timeouts
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
@@ -57,7 +57,7 @@ class Balancers:
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
         self._closing = ThreadPoolExecutor(1, thread_name_prefix="balancers")
-        self._kinds: tuple[Translation, ...] = (Nftables(), Iptables())
+        self._kinds: tuple[Translation, ...] = (NftablesNat(), XtablesNat())
         self._translated: set[str] = set()
         """Tasks that have translation. They keep it: their connections live on."""
         self._settled: dict[str, Balancer] = {}

@@ -16,8 +16,9 @@ from swarmnet.core.network.datapath.egress import EGRESS, choose, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.text.cidr import subnet_of
-from swarmnet.worker.network.firewall import firewall, kernel_limits
+from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.nat.egress import HAS_IPV6, quiet_links
+from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
 from swarmnet.worker.network.netlink.routes import list_destinations
@@ -84,10 +85,7 @@ class EgressGateway:
             if subnets != self.subnets or self.firewall is None or self.isolation is None:
                 await self._isolate(subnets, beside)
                 rules = egress_rules(subnets, host.quiet)
-                if self.firewall is None:
-                    self.firewall = await firewall.install_beside(beside, rules)
-                else:
-                    self.firewall = await self.firewall.change(rules)
+                self.firewall = await firewall.update(self.firewall, rules, beside)
                 await self._install_quotas(subnets)
                 log.info("way out open", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:
@@ -101,44 +99,29 @@ class EgressGateway:
             self.subnets, self._networks, self.refusal = subnets, networks, ""
 
     async def _isolate(self, subnets: Sequence[str], beside: firewall.Firewall | None) -> None:
-        rules = isolation_rules(subnets)
-        if self.isolation is None:
-            self.isolation = await firewall.install_apart(beside, rules)
-        elif self.isolation.rules != rules:
-            self.isolation = await self.isolation.change(rules)
+        self.isolation = await firewall.update(self.isolation, isolation_rules(subnets), beside, apart=True)
 
     async def _install_quotas(self, subnets: Sequence[str]) -> None:
-        size = kernel_limits.conntrack_table_size()
-        beside, apart = firewall.install_beside, firewall.install_apart
-        for install, rules, risk in (
-            (
-                beside,
-                quotas.conntrack_quota(subnets, size),
-                "one container can fill this host's conntrack table",
-            ),
-            (
-                apart,
-                quotas.host_udp_timeouts(size),
-                "idle UDP flows of containers expire after the default timeout",
-            ),
-            (
-                apart,
-                quotas.nat_port_quota(),
-                "one container can use up this host's NAT ports for a destination",
-            ),
-            (
-                apart,
-                quotas.fragment_quota(kernel_limits.reassembly_limits()),
-                "one container can fill this host's IP reassembly memory",
-            ),
+        size = conntrack.table_size()
+        for rules, risk in (
+            (flows := quotas.conntrack_quota(subnets, size), "one container can fill the conntrack table"),
+            (quotas.host_udp_timeouts(size), "idle UDP flows of containers expire after the default timeout"),
+            (quotas.nat_port_quota(), "one container can use up the NAT ports for a destination"),
+            (quotas.fragment_quota(_reassembly_limits()), "one container can fill the IP reassembly memory"),
         ):
             try:
-                if (installed := self.quotas.get(rules.name)) is None:
-                    self.quotas[rules.name] = await install(self.firewall, rules)
-                elif installed.rules != rules:
-                    self.quotas[rules.name] = await installed.change(rules)
+                current, apart = self.quotas.get(rules.name), rules is not flows
+                self.quotas[rules.name] = await firewall.update(current, rules, self.firewall, apart=apart)
             except (OSError, NotSupportedHere, firewall.CommandFailed) as error:
                 log.warning(risk, reason=str(error))
+
+
+def _reassembly_limits() -> dict[int, quotas.Reassembly]:
+    read, ipv6 = conntrack.read_sysctl, "netfilter/nf_conntrack_frag6"
+    return {
+        4: quotas.Reassembly(read("ipv4/ipfrag_high_thresh", 4 << 20), read("ipv4/ipfrag_time", 30)),
+        6: quotas.Reassembly(read(f"{ipv6}_high_thresh", 4 << 20), read(f"{ipv6}_timeout", 60)),
+    }
 
 
 def read_host(underlay: Netlink, memory: Path) -> Host:

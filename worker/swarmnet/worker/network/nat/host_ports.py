@@ -27,7 +27,7 @@ from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.datapath.ports import reserved_port_use
 from swarmnet.core.network.firewall.published_ports import PortForward, port_rules
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, install_beside
+from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
 from swarmnet.worker.network.nat.port_owners import is_taken, led_ports
 from swarmnet.worker.network.nat.relays import Relays
@@ -178,10 +178,7 @@ class HostPorts:
         rules = port_rules(forwards, gateway.subnets, before=self._known)
         if not forwards:
             _let_loopback_pass(False)
-        if self.firewall is None:
-            self.firewall = await install_beside(gateway.firewall, rules)
-        else:
-            self.firewall = await self.firewall.change(rules)
+        self.firewall = await update(self.firewall, rules, gateway.firewall)
         if not forwards:
             await self.firewall.remove()
             self.firewall = None

@@ -76,6 +76,16 @@ def header(family: int) -> bytes:
     return struct.pack("=BBH", family, 0, 0)
 
 
+def read_sysctl(name: str, default: int) -> int:
+    """Return a setting under net/, or the kernel's `default` while its module is not loaded."""
+    path = _SETTINGS.parent / name
+    return int(path.read_text()) if path.exists() else default
+
+
+def table_size() -> int:
+    return read_sysctl("netfilter/nf_conntrack_max", 65536)
+
+
 def set_timeouts() -> None:
     """Sets these timeouts in the calling thread's network namespace, which is to be one of ours."""
     for name, value in _PATIENCE.items():

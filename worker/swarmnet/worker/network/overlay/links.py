@@ -30,9 +30,15 @@ from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Message, Netlink, NetlinkError
-from swarmnet.worker.network.overlay import ingress
 from swarmnet.worker.network.overlay.carrier import wait_for_carriers
-from swarmnet.worker.network.overlay.classifiers import Direction, Guard, guard_port, port_is_guarded
+from swarmnet.worker.network.overlay.classifiers import (
+    Direction,
+    Guard,
+    guard_port,
+    port_is_guarded,
+    put_filter,
+    read_filter,
+)
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 from swarmnet.worker.network.overlay.neighbours import limit_neighbours
 
@@ -179,7 +185,7 @@ class Links:
         return [None if answer is not None and answer.missing else answer for answer in answers]
 
     def put_filter(self, name: str, link: str, code: bytes) -> None:
-        ingress.put(self._at(name), link, self._index(name, link), code)
+        _put_ingress_filter(self._at(name), link, self._index(name, link), code)
 
     def _pairs(self, name: str, pairs: Sequence[tuple[Message, Message]]) -> list[NetlinkError | None]:
         answers = self._namespaces.netlink(name).batch([message for pair in pairs for message in pair])
@@ -343,7 +349,7 @@ class Links:
             each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
         }
         forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-        return NetworkFound(links, forwards, ports, ingress.read(netlink, present))
+        return NetworkFound(links, forwards, ports, _read_ingress_filters(netlink, present))
 
     def read_sandbox(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
         """The task's working interfaces in order; one that lacks anything ends the list."""
@@ -452,3 +458,20 @@ def _forwards(
         for neighbour in arp
         if neighbour.link == vxlan and neighbour.static
     }
+
+
+def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) -> None:
+    """Install the filter of the VXLAN device or of a task's port, and isolate such a port."""
+    if link == VXLAN:
+        put_filter(netlink, index, Direction.IN, code)
+    else:
+        put_filter(netlink, index, Direction.OUT, code)
+        netlink.execute(rt.set_port(index, isolated=True))
+
+
+def _read_ingress_filters(netlink: Netlink, links: Mapping[str, rt.Link]) -> dict[str, bytes]:
+    """Return the filters by link. Only the ingress network has one at its VXLAN device."""
+    if not (tunnel := read_filter(netlink, links[VXLAN].index, Direction.IN)):
+        return {}
+    isolated = (link for link in links.values() if link.isolated)
+    return {VXLAN: tunnel} | {link.name: read_filter(netlink, link.index, Direction.OUT) for link in isolated}

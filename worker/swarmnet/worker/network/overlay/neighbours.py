@@ -15,7 +15,7 @@ import structlog
 
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import neighbour_quota
-from swarmnet.worker.network.firewall import nftables
+from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
 log = structlog.get_logger()
@@ -37,7 +37,7 @@ def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: Iterable[str
     if rules := neighbour_quota(list(subnets), {each: table_size(each) for each in (4, 6)}):
         try:
             with namespaces.entered(sandbox):
-                nftables.run(transaction(rules))
+                libnftables.run(transaction(rules))
         except OSError as error:
             _warn_no_quota(str(error))
 

@@ -16,7 +16,7 @@ import struct
 import threading
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import cache
 from typing import Final
 
@@ -25,7 +25,7 @@ from swarmnet.core.network.firewall.balancer import UDP_COUNTER, UDP_COUNTER_NAM
 from swarmnet.core.network.firewall.nftables import transaction
 from swarmnet.core.network.firewall.quotas import sandbox_udp_timeouts
 from swarmnet.host.system.libc import check, libc
-from swarmnet.worker.network.firewall.kernel_limits import conntrack_table_size
+from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink.netlink import (
     NETLINK_NETFILTER,
     Netlink,
@@ -51,7 +51,7 @@ _MAX_UNCLOSED: Final = 512
 _unclosed: Final = deque[Future[None]]()
 
 
-class Nftables:
+class NftablesNat:
     name = "nftables"
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Nftables:
         rules = balancer_transaction(balancer, mark)
         if first and self._bears_silence:
             try:
-                run(rules + transaction(sandbox_udp_timeouts(conntrack_table_size())))
+                run(rules + transaction(sandbox_udp_timeouts(conntrack.table_size())))
             except OSError:
                 self._bears_silence = False  # or there is no translation at all, as is seen now
             else:
@@ -70,13 +70,11 @@ class Nftables:
 
     def names(self) -> list[str]:
         """The names of the chains. The mark comes first: release 0.1.0 may have left its own."""
-        netlink = Netlink(NETLINK_NETFILTER)
         try:
-            chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]
+            with closing(Netlink(NETLINK_NETFILTER)) as netlink:
+                chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]
         except NetlinkError:
             return []  # a kernel without it
-        finally:
-            netlink.close()
         if all(string(chain, _TABLE_NAME) != _TABLE for chain in chains):  # a mark without its rules
             chains = [chain for chain in chains if string(chain, _TABLE_NAME) != _MARK_TABLE]
         chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARK_TABLE)

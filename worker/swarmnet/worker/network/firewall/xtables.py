@@ -11,7 +11,10 @@ import ctypes
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from swarmnet.host.libc import check, libc
 
 from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.firewall.balancer import balancer_rules
@@ -23,12 +26,10 @@ from swarmnet.core.network.firewall.model import (
     Unsupported,
     require_supported,
 )
-from swarmnet.worker.network.firewall.firewall_state import IPV4_TABLES, ask, used_tables
 from swarmnet.worker.network.netlink.netlink import Netlink
 
 _REPLACE, _INFO, _ENTRIES = 64, 64, 65
-_NAT_TABLE, RAW_TABLE = b"nat", b"raw"
-_HOOKS: Final = {_NAT_TABLE: (0, 1, 3, 4), RAW_TABLE: (0, 3)}
+_HOOKS: Final = {"nat": (0, 1, 3, 4), "raw": (0, 3)}
 _HOOK_NUMBERS: Final = {"prerouting": 0, "input": 1, "output": 3, "postrouting": 4}
 _DROP, _ACCEPT, _RETURN = -1, -2, -5
 
@@ -51,50 +52,73 @@ _MATCHES: Final = {"in_link": str, "destination": str, "to_local": bool, "protoc
 """The matches that `encode` supports, with the type of value that each may have."""
 
 
-class Iptables:
+class Family(NamedTuple):
+    """The tables of iptables-legacy for one IP version, in the calling thread's network namespace.
+
+    `length_at` is the offset of an entry's length, and `volatile` the part of an entry that packets change.
+    """
+
+    address_family: int
+    level: int
+    names: Path
+    length_at: int
+    volatile: slice
+
+    def used_tables(self) -> list[str]:
+        """Return the names of the tables that exist. Reading any other table would create it."""
+        return self.names.read_text().split() if self.names.exists() else []
+
+    def size(self, table: str) -> tuple[int, ...]:
+        """Return the number of entries in a table, and their size in bytes."""
+        return _GET_INFO.unpack(self._get(_INFO, _GET_INFO.pack(table.encode(), *bytes(13))))[-2:]
+
+    def entries(self, table: str) -> Iterator[bytes]:
+        """Yield the ipt_entry or ip6t_entry structures of a table."""
+        _, size = self.size(table)
+        head = struct.pack("=32sI4x", table.encode(), size)
+        content, at = self._get(_ENTRIES, head + bytes(size)), len(head)
+        while at < len(content):
+            (length,) = struct.unpack_from("=H", content, at + self.length_at)
+            yield content[at : at + length]
+            at += length
+
+    def _get(self, option: int, request: bytes) -> bytes:
+        """Call getsockopt(2) with input in its buffer, which Python's wrapper cannot pass."""
+        buffer, length = ctypes.create_string_buffer(request, len(request)), ctypes.c_uint32(len(request))
+        with socket.socket(self.address_family, socket.SOCK_DGRAM) as sock:
+            check(
+                libc.getsockopt(sock.fileno(), self.level, option, buffer, ctypes.byref(length)), "iptables"
+            )
+        return buffer.raw[: length.value]
+
+
+IPV4: Final = Family(socket.AF_INET, 0, Path("/proc/thread-self/net/ip_tables_names"), 90, slice(92, 112))
+IPV6: Final = Family(
+    socket.AF_INET6, 41, Path("/proc/thread-self/net/ip6_tables_names"), 142, slice(144, 168)
+)
+
+
+class XtablesNat:
     name = "iptables"
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
         rules = (each for each in balancer_rules(balancer).rules_for("iptables") if each.ip_version() != 6)
-        replace(_NAT_TABLE, encode(rules), mark)
+        replace("nat", encode(rules), mark)
 
     def names(self) -> list[str]:
         """The names of the chains."""
-        if _NAT_TABLE.decode() not in used_tables(IPV4_TABLES):
-            return []  # once there is one, the kernel tracks connections
-        with _socket() as raw:
-            _, size = _size(raw, _NAT_TABLE)
-            question = struct.pack("=32sI4x", _NAT_TABLE, size) + bytes(size)
-            answer = ask(raw, socket.IPPROTO_IP, _ENTRIES, question)
-        return list(_chains(answer[40:]))
+        if "nat" not in IPV4.used_tables():
+            return []  # creating the table would turn on connection tracking
+        targets = (each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries("nat"))
+        heads = (each for each in targets if _EXTENSION.unpack_from(each)[1].rstrip(b"\0") == b"ERROR")
+        return [each[_EXTENSION.size :].partition(b"\0")[0].decode(errors="replace") for each in heads]
 
     def begun(self, netlink: Netlink) -> int | None:
         return None
 
 
-def _socket() -> socket.socket:
-    return socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.IPPROTO_RAW)
-
-
-def _size(raw: socket.socket, name: bytes) -> tuple[int, int]:
-    """Entries of the table that is there, and its bytes."""
-    info = _GET_INFO.unpack(ask(raw, socket.IPPROTO_IP, _INFO, _GET_INFO.pack(name, *[0] * 13)))
-    return info[-2], info[-1]
-
-
-def replace(name: bytes, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> None:
-    """Have these rules in the table and no others, at one stroke. `rules` by hook; `chain` is one without."""
-    with _socket() as raw:
-        count, _ = _size(raw, name)
-        counters = ctypes.create_string_buffer(count * _COUNTER_BYTES)  # the old rules', which nobody wants
-        content = table(name, rules, chain, count, ctypes.addressof(counters))
-        raw.setsockopt(socket.IPPROTO_IP, _REPLACE, content)
-
-
-def table(
-    name: bytes, rules: Mapping[int, Sequence[bytes]], chain: str, old_count: int, counters: int
-) -> bytes:
-    """What IPT_SO_SET_REPLACE takes. `counters` is the address of room for those of `old_count` entries."""
+def replace(name: str, rules: Mapping[int, Sequence[bytes]], chain: str = "") -> None:
+    """Atomically replace an IPv4 table with `rules`, given by hook, and an empty chain named `chain`."""
     entries: list[bytes] = []
     first, last = [0] * 5, [0] * 5
     for hook in _HOOKS[name]:
@@ -107,7 +131,12 @@ def table(
     entries.append(_entry(_chain("ERROR")))
     content = b"".join(entries)
     hooks = sum(1 << hook for hook in _HOOKS[name])
-    return _PUT.pack(name, hooks, len(entries), len(content), *first, *last, old_count, counters) + content
+    old_count, _ = IPV4.size(name)
+    counters = ctypes.create_string_buffer(old_count * _COUNTER_BYTES)  # receives the old rules' counters
+    sizes = hooks, len(entries), len(content)
+    head = _PUT.pack(name.encode(), *sizes, *first, *last, old_count, ctypes.addressof(counters))
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
+        raw.setsockopt(socket.IPPROTO_IP, _REPLACE, head + content)
 
 
 def encode(rules: Iterable[Rule]) -> dict[int, list[bytes]]:
@@ -177,14 +206,3 @@ def _translation(address: str, port: int = 0) -> bytes:
     to, at = socket.inet_aton(address), struct.pack("!H", port)
     flags = _BY_ADDRESS | (_BY_PORT if port else 0)
     return _extension("DNAT", _NAT.pack(1, flags, to, to, at, at))
-
-
-def _chains(entries: bytes) -> Iterator[str]:
-    at = 0
-    while at < len(entries):
-        _, _, target_at, size, *_ = _ENTRY.unpack_from(entries, at)
-        _, name, _ = _EXTENSION.unpack_from(entries, at + target_at)
-        if name.rstrip(b"\0") == b"ERROR":
-            text = entries[at + target_at + _EXTENSION.size :][:_NAME_BYTES]
-            yield text.partition(b"\0")[0].decode(errors="replace")
-        at += size
