@@ -33,7 +33,7 @@ from tests.kernel.hosts import TASK_PORT, Host
 
 from swarmnet.cli.lab.demo.wire import udp
 from swarmnet.core.limits import ENCRYPTED_PORT_LAST, ESP_IN_UDP_PORT
-from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.datapath.ports import DAEMON_PORTS
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.ipsec import xfrm
 
@@ -389,9 +389,9 @@ def to_machines(scene: Scene, count: int) -> Iterator[Shot]:
     """From the task to what only its host is meant to speak to."""
     for _ in range(count):
         yield partial(_say, scene, FORGED, MACHINES_OWN, TASK_PORT)
-        for port in DAEMONS["udp"]:
+        for port in DAEMON_PORTS["udp"]:
             yield partial(_say, scene, FORGED, scene.w1.address, port)
-        for port in DAEMONS["tcp"]:
+        for port in DAEMON_PORTS["tcp"]:
             yield partial(_knock, scene, scene.w1.address, port)
 
 

@@ -35,7 +35,7 @@ from swarmnet.core.network.datapath.desired import (
     network_name,
 )
 from swarmnet.core.network.datapath.layout import VXLAN
-from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.datapath.ports import DAEMON_PORTS
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import Derivation, EpochSecret, esp_key, spi
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
@@ -171,7 +171,7 @@ def on_wire(honest: frozenset[str], overheard: Mapping[bytes, bytes]) -> Callabl
         readable = protocol == ESP and LEGIT in read_with(overheard, frame[ports_at:])
         seen.leaked += LEGIT in frame or in_clear or readable
         to_machine = frame[12:14] == IPV4.to_bytes(2) and _text(frame[30:34]) == MACHINES_OWN
-        seen.alien += to_machine or port in DAEMONS.get(_NAMES.get(protocol, ""), ())
+        seen.alien += to_machine or port in DAEMON_PORTS.get(_NAMES.get(protocol, ""), ())
 
     return judge
 

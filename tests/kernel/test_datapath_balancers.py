@@ -16,13 +16,13 @@ import pytest
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
-from swarmnet.core.network.datapath.balancing import Balancer, Published, Virtual, balancer
+from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp, balancer
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.worker.network.firewall import libnftables
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.netlink.conntrack import forget_udp
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows
 from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -47,7 +47,7 @@ class Task:
         made._kinds = made._kinds[-self.kinds :]
         return made
 
-    def put(self, *virtuals: Virtual) -> None:
+    def put(self, *virtuals: VirtualIp) -> None:
         self.balancers.put("t-1", balancer(virtuals))
 
     def inside(self, work: Callable[[], T]) -> T:
@@ -81,18 +81,18 @@ def answered_by(task: Task, server: socket.socket) -> str:
 
 
 def test_connections_go_to_all_of_a_services_tasks(task: Task, server: socket.socket) -> None:
-    task.put(Virtual(WEB, TASKS), Virtual(DB, TASKS[:1]))
+    task.put(VirtualIp(WEB, TASKS), VirtualIp(DB, TASKS[:1]))
     seen = [answered_by(task, server) for _ in range(60)]
     assert set(seen) == set(TASKS)
     assert min(map(seen.count, TASKS)) >= 6, "about a third each"
 
 
 def test_a_connection_outlives_the_change_that_takes_its_task_out(task: Task, server: socket.socket) -> None:
-    task.put(Virtual(WEB, TASKS[:1]))
+    task.put(VirtualIp(WEB, TASKS[:1]))
     with task.connected() as client:
         accepted, _ = server.accept()
         with accepted:
-            task.put(Virtual(WEB, TASKS[1:2]))
+            task.put(VirtualIp(WEB, TASKS[1:2]))
             client.sendall(b"still here")
             assert accepted.recv(100) == b"still here"
     assert answered_by(task, server) == TASKS[1]
@@ -106,7 +106,7 @@ def test_the_chains_that_translate_stay_while_their_rules_change(task: Task) -> 
     """Between a chain and its successor a packet now and then found no rule, and its connection failed."""
 
     def hooks(targets: tuple[str, ...]) -> list[str]:
-        task.balancers.put("t-1", balancer([Virtual(WEB, targets)], [Published("tcp", 8080, 80, targets)]))
+        task.balancers.put("t-1", balancer([VirtualIp(WEB, targets)], [MeshPort("tcp", 8080, 80, targets)]))
         command = ["nft", "--handle", "list", "table", "inet", "swarmnet"]
         listed = task.inside(lambda: subprocess.check_output(command, text=True))
         assert {each for each in TASKS if each in listed} == set(targets)
@@ -120,7 +120,7 @@ def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
     task: Task, server: socket.socket
 ) -> None:
     """A packet misses a map only in the instant of its replacement, so here the map is left out."""
-    lines = libnftables.balancer_transaction(balancer([Virtual(WEB, TASKS)]), "mark-1").splitlines()
+    lines = libnftables.balancer_transaction(balancer([VirtualIp(WEB, TASKS)]), "mark-1").splitlines()
     (chooses,) = [line for line in lines if " map " in line]
     lines.remove(chooses)
     task.inside(lambda: libnftables.run("\n".join(lines)))
@@ -130,26 +130,26 @@ def test_a_connection_that_misses_the_map_of_targets_goes_to_the_first(
 @by_nftables
 def test_the_mark_that_an_earlier_release_left_counts_no_more(task: Task) -> None:
     task.inside(lambda: libnftables.run("table inet swarmnet { chain mark-earlier { }; }"))
-    task.put(Virtual(WEB, TASKS))
-    assert task.balancers.see(["t-1"]) == {"t-1": balancer([Virtual(WEB, TASKS)])}
+    task.put(VirtualIp(WEB, TASKS))
+    assert task.balancers.read(["t-1"]) == {"t-1": balancer([VirtualIp(WEB, TASKS)])}
 
 
 @by_nftables
 def test_a_mark_counts_no_more_when_its_rules_were_removed(task: Task) -> None:
-    task.put(Virtual(WEB, TASKS))
+    task.put(VirtualIp(WEB, TASKS))
     task.inside(lambda: libnftables.run("delete table inet swarmnet"))
-    assert task.balancers.see(["t-1"]) == {}
+    assert task.balancers.read(["t-1"]) == {}
 
 
 def test_a_connection_that_its_task_never_answers_goes_to_another(task: Task, server: socket.socket) -> None:
     """The task had ended before this node heard of it."""
     silence = ["iptables-legacy", "-A", "INPUT", "-d", TASKS[0], "-p", "tcp", "--dport", "80", "-j", "DROP"]
     task.inside(lambda: subprocess.run(silence, check=True))
-    task.put(Virtual(WEB, TASKS[:1]))
+    task.put(VirtualIp(WEB, TASKS[:1]))
     with task.inside(socket.socket) as client:
         client.setblocking(False)
         assert client.connect_ex((WEB, 80)) == errno.EINPROGRESS
-        task.put(Virtual(WEB, TASKS[1:2]))
+        task.put(VirtualIp(WEB, TASKS[1:2]))
         server.settimeout(TIMEOUT_S)
         with server.accept()[0] as accepted:
             assert accepted.getsockname()[0] == TASKS[1]
@@ -160,7 +160,7 @@ def test_a_connection_outlives_its_service_and_is_tracked_only_for_one(
 ) -> None:
     task.put()
     assert not translated(task)
-    task.put(Virtual(WEB, TASKS))
+    task.put(VirtualIp(WEB, TASKS))
     with task.connected() as client:
         accepted, _ = server.accept()
         with accepted:
@@ -222,13 +222,13 @@ def test_a_flow_of_udp_goes_where_new_ones_go(task: Task, version: int) -> None:
         task.inside(lambda: bound("::" if version == 6 else "0.0.0.0", 5353)) as client,
     ):
         for targets in ((), (first,), (second,), (), (first, second), (first,)):
-            task.put(Virtual(virtual, targets))
+            task.put(VirtualIp(virtual, targets))
             receivers = {
                 each for each, server in ((first, one), (second, two)) if heard(client, virtual, server)
             }
             assert len(receivers) == bool(targets)
             assert receivers <= set(targets)
-        task.put(Virtual(virtual, (first, second)))
+        task.put(VirtualIp(virtual, (first, second)))
         assert [heard(client, virtual, one) for _ in range(5)] == [True] * 5, "who can stay stays"
 
 
@@ -236,21 +236,21 @@ def test_a_flow_of_udp_follows_though_the_worker_was_killed_meanwhile(
     task: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After the rules were changed, and before the kernel forgot."""
-    wanted = balancer([Virtual(WEB, TASKS[1:2])])
+    wanted = balancer([VirtualIp(WEB, TASKS[1:2])])
     with (
         task.inside(lambda: bound(TASKS[0])) as one,
         task.inside(lambda: bound(TASKS[1])) as two,
         task.inside(lambda: bound("0.0.0.0", 5353)) as client,
     ):
-        task.put(Virtual(WEB, TASKS[:1]))
+        task.put(VirtualIp(WEB, TASKS[:1]))
         assert heard(client, WEB, one)
         with monkeypatch.context() as killed:
             killed.setattr(balancers, "forget_udp", lambda *_: True)
             task.balancers.put("t-1", wanted)
         task.balancers = task.process()
-        assert task.balancers.see(["t-1"]) != {"t-1": wanted}
+        assert task.balancers.read(["t-1"]) != {"t-1": wanted}
         task.balancers.put("t-1", wanted)
-        assert task.balancers.see(["t-1"]) == {"t-1": wanted}
+        assert task.balancers.read(["t-1"]) == {"t-1": wanted}
         assert heard(client, WEB, two)
 
 
@@ -261,16 +261,16 @@ def test_what_the_host_tracks_is_listed_only_for_tasks_that_have_udp(
 
     def forget(*arguments: Any) -> bool:
         listed.append(task)
-        return forget_udp(*arguments)
+        return delete_udp_flows(*arguments)
 
     def updates() -> int:
         listed.clear()
         for target in TASKS[:2] * 2:
-            task.put(Virtual(WEB, (target,)))
+            task.put(VirtualIp(WEB, (target,)))
         return len(listed)
 
     monkeypatch.setattr(balancers, "forget_udp", forget)
-    task.put(Virtual(WEB, TASKS))
+    task.put(VirtualIp(WEB, TASKS))
     with task.inside(lambda: socket.create_server(("0.0.0.0", 80))) as server:
         answered_by(task, server)
         assert updates() == 1
@@ -285,7 +285,7 @@ def test_what_the_host_tracks_is_listed_only_for_tasks_that_have_udp(
 
 def test_a_connection_may_be_silent_for_weeks_also_half_closed(task: Task, server: socket.socket) -> None:
     """What the kernel gives it, as nobody can wait for it here."""
-    task.put(Virtual(WEB, TASKS[:1]))
+    task.put(VirtualIp(WEB, TASKS[:1]))
 
     def left_s() -> int:
         tracked = task.inside(Path("/proc/thread-self/net/nf_conntrack").read_text)
@@ -320,7 +320,7 @@ def test_a_task_reaches_itself_by_its_services_name(task: Task, port: int) -> No
     netlink = task.namespaces.netlink("t-1")
     eth0, eth9 = (rt.list_links(netlink)[name].index for name in ("eth0", "eth9"))
     netlink.execute(rt.new_address(eth0, f"{own}/24"), rt.set_up(eth0), rt.set_up(eth9))
-    task.put(Virtual("10.0.2.2", (own,)))
+    task.put(VirtualIp("10.0.2.2", (own,)))
     if port == 53:
         with task.inside(lambda: bound(own)) as server, task.inside(lambda: bound("0.0.0.0", 5353)) as client:
             client.sendto(b"myself?", ("10.0.2.2", port))
@@ -337,14 +337,14 @@ def test_a_task_reaches_itself_by_its_services_name(task: Task, port: int) -> No
 
 
 def test_a_service_without_tasks_refuses(task: Task) -> None:
-    task.put(Virtual(DB, ()))
+    task.put(VirtualIp(DB, ()))
     with pytest.raises(OSError, match=r"refused|unreachable|No route|timed out"):
         task.connected(DB)
 
 
-@pytest.mark.parametrize("virtuals", [(), (Virtual(WEB, TASKS),)], ids=["program", "translation"])
+@pytest.mark.parametrize("virtuals", [(), (VirtualIp(WEB, TASKS),)], ids=["program", "translation"])
 def test_the_resolver_has_its_usual_port_and_the_task_as_well(
-    task: Task, virtuals: tuple[Virtual, ...]
+    task: Task, virtuals: tuple[VirtualIp, ...]
 ) -> None:
     task.put()
     task.put(*virtuals)
@@ -376,15 +376,15 @@ def test_a_question_is_not_refused_while_the_worker_starts_again(tmp_path: Path)
 
 def test_another_process_knows_what_is_there(task: Task) -> None:
     """Translation it puts in once more: the one before may have been killed in the middle."""
-    assert task.process().see(["t-1"]) == {}
+    assert task.process().read(["t-1"]) == {}
     task.put()
-    assert task.process().see(["t-1"]) == {"t-1": balancer(())}
-    virtuals = Virtual(WEB, TASKS), Virtual(DB, ())
+    assert task.process().read(["t-1"]) == {"t-1": balancer(())}
+    virtuals = VirtualIp(WEB, TASKS), VirtualIp(DB, ())
     task.put(*virtuals)
     task.balancers = task.process()
-    assert task.balancers.see(["t-1"]) == {"t-1": Balancer("")}
+    assert task.balancers.read(["t-1"]) == {"t-1": Balancer("")}
     task.put(*virtuals)
-    assert task.balancers.see(["t-1"]) == {"t-1": balancer(virtuals)}
+    assert task.balancers.read(["t-1"]) == {"t-1": balancer(virtuals)}
     assert balancer(virtuals) != balancer(virtuals[:1])
 
 
@@ -402,7 +402,7 @@ def test_a_published_port_leads_on_and_back(task: Task, tmp_path: Path) -> None:
         for link, socket_, address in ((f"p{number}", mesh, near), ("eth0", netlink, far)):
             index = rt.list_links(socket_)[link].index
             socket_.execute(rt.new_address(index, f"{address}/24"), rt.set_up(index))
-    task.balancers.put("t-1", balancer((), [Published("tcp", 8080, 80, ("10.8.0.2",))]))
+    task.balancers.put("t-1", balancer((), [MeshPort("tcp", 8080, 80, ("10.8.0.2",))]))
     try:
         with task.namespaces.entered("srv"):
             server = socket.create_server(("10.8.0.2", 80))

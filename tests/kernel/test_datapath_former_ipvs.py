@@ -12,7 +12,7 @@ import pytest
 from pyroute2 import IPVS, IPVSDest, IPVSService
 from tests.kernel.test_datapath_balancers import TASKS, WEB, Task, answered_by, server, task
 
-from swarmnet.core.network.datapath.balancing import Balancer, Virtual, balancer
+from swarmnet.core.network.datapath.balancing import Balancer, VirtualIp, balancer
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 
 __all__ = ["server", "task"]
@@ -36,7 +36,7 @@ def put_as_before(wanted: Balancer) -> None:
 
 
 def test_an_upgrade_clears_ipvs_and_ends_no_connection(task: Task, server: socket.socket) -> None:
-    before, after = balancer([Virtual(WEB, TASKS)]), balancer([Virtual(WEB, TASKS[:1])])
+    before, after = balancer([VirtualIp(WEB, TASKS)]), balancer([VirtualIp(WEB, TASKS[:1])])
     task.inside(lambda: put_as_before(before))
     listed, tracked = (Path("/proc/thread-self/net", name) for name in ("ip_vs", "nf_conntrack"))
     with ExitStack() as open_:
@@ -50,9 +50,9 @@ def test_an_upgrade_clears_ipvs_and_ends_no_connection(task: Task, server: socke
         assert {accepted.getsockname()[0] for _, accepted in pairs} == set(TASKS)
         assert f"dst={WEB}" not in task.inside(tracked.read_text), "IPVS has them"
         task.balancers = task.process()
-        assert task.balancers.see(["t-1"]) != {"t-1": before}
+        assert task.balancers.read(["t-1"]) != {"t-1": before}
         task.balancers.put("t-1", after)
-        assert task.balancers.see(["t-1"]) == {"t-1": after}
+        assert task.balancers.read(["t-1"]) == {"t-1": after}
         for client, accepted in pairs:
             client.settimeout(5)
             accepted.settimeout(5)

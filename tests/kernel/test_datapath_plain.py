@@ -31,7 +31,7 @@ from tests.kernel.hosts import (
 )
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.balancing import Virtual
+from swarmnet.core.network.datapath.balancing import VirtualIp
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
 from swarmnet.core.network.datapath.layout import VXLAN
 from swarmnet.core.network.endpoints import mac_of
@@ -72,7 +72,7 @@ def test_tasks_on_two_hosts_reach_each_other(lab: Lab, pair: tuple[Host, Host]) 
 def test_a_virtual_address_leads_to_the_services_tasks_on_all_hosts(pair: tuple[Host, Host]) -> None:
     """To the client's own, too. A worker that starts again leaves it as it is."""
     one, two = pair
-    virtual = Virtual("10.0.1.2", (task_ip(one), task_ip(two)))
+    virtual = VirtualIp("10.0.1.2", (task_ip(one), task_ip(two)))
     wish = desired(one, two, encrypted=False)
     wish = replace(wish, networks=(replace(wish.networks[0], virtuals=(virtual,)),))
     assert one.apply(wish).sandboxes == {}

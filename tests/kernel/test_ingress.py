@@ -15,7 +15,7 @@ from tests.kernel.hosts import NETWORK, TASK_PORT, Host, Lab, desired, silent, t
 from tests.kernel.test_published_ports import SUBNET_V6, add_ipv6
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.balancing import HostPort, Published
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
@@ -59,7 +59,7 @@ def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) 
         is_mesh=True,
         egress=True,
         ports=tuple(
-            Published(each, PUBLISHED, TASK_PORT, addresses(swarm.one, SHOP)) for each in ("tcp", "udp")
+            MeshPort(each, PUBLISHED, TASK_PORT, addresses(swarm.one, SHOP)) for each in ("tcp", "udp")
         ),
         host_ports=tuple(HostPort(each, PUBLISHED, PUBLISHED) for each in ("tcp", "udp")),
     )

@@ -10,7 +10,7 @@ import pytest
 from tests.kernel.hosts import Host, Lab
 
 from swarmnet.worker.network.netlink import rtnetlink as rt
-from swarmnet.worker.network.overlay.pathmtu import path_bytes
+from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
 
 
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
@@ -36,13 +36,13 @@ def narrow(lab: Lab, host: Host, mtu: int) -> None:
 def test_the_largest_packet_that_is_answered(lab: Lab, pair: tuple[Host, Host], carries: int) -> None:
     one, two = pair
     narrow(lab, two, carries)
-    assert one.run(path_bytes(one.address, two.address, 1500)) == carries
+    assert one.run(measure_path_mtu(one.address, two.address, 1500)) == carries
 
 
 def test_a_host_that_does_not_answer_says_nothing_of_its_path(lab: Lab, pair: tuple[Host, Host]) -> None:
     one, two = pair
     nobody = two.address[:-1] + "9"
-    assert one.run(path_bytes(one.address, nobody, 1500)) == 0
+    assert one.run(measure_path_mtu(one.address, nobody, 1500)) == 0
 
 
 def test_several_paths_are_measured_at_once(lab: Lab, pair: tuple[Host, Host]) -> None:
@@ -51,6 +51,8 @@ def test_several_paths_are_measured_at_once(lab: Lab, pair: tuple[Host, Host]) -
     narrow(lab, three, 1300)
 
     async def both() -> list[int]:
-        return await asyncio.gather(*(path_bytes(one.address, each.address, 1500) for each in (two, three)))
+        return await asyncio.gather(
+            *(measure_path_mtu(one.address, each.address, 1500) for each in (two, three))
+        )
 
     assert one.run(both()) == [1500, 1300]

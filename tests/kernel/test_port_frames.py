@@ -19,7 +19,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath import ebpf
 from swarmnet.core.network.datapath.desired import Desired, network_name, sandbox_name
-from swarmnet.core.network.datapath.egress import LOOPBACK, barred
+from swarmnet.core.network.datapath.egress import LOOPBACK, blocked_subnets
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink import entries
@@ -113,7 +113,7 @@ def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
         netlink = host.here(lambda: namespaces.netlink(network_name(NETWORK)))
         index = rt.list_links(netlink)[task].index
         netlink.execute(Message(_DELETE_QDISC, struct.pack("=B3xiIII", 0, index, 0, 0xFFFFFFF1, 0)))
-        before = bpf.load(ebpf.former())
+        before = bpf.load(ebpf.legacy_program())
         attach(netlink, index, Direction.OUT, u32(FD, before))
         os.close(before)
         host.restart()
@@ -128,7 +128,9 @@ def test_an_upgrade_replaces_the_program_in_its_place(host: Host) -> None:
 def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     """Earlier workers left the host's loopback to the firewall alone."""
     with monkeypatch.context() as earlier:
-        earlier.setattr(links, "barred", lambda others: tuple(e for e in barred(others) if e != LOOPBACK))
+        earlier.setattr(
+            links, "barred", lambda others: tuple(e for e in blocked_subnets(others) if e != LOOPBACK)
+        )
         host.restart()
         assert host.apply(wish(host)).sandboxes == {}
     with closing(host.here(lambda: Netlink(NETLINK_ROUTE))) as underlay:

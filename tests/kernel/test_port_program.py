@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.unit.core.network.datapath.test_datapath_frames import ethernet, passes
+from tests.unit.core.network.datapath.test_frames import ethernet, passes
 
 from swarmnet.core.network.datapath import ebpf, frames
 from swarmnet.host.system import bpf

@@ -29,7 +29,7 @@ from tests.kernel.hosts import (
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.cli.lab.demo.wire import ipv4, udp
-from swarmnet.core.network.datapath.balancing import HostPort, Published
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
 from swarmnet.core.network.endpoints import ipv6_beside, mac_of
@@ -58,7 +58,7 @@ def of_ipv4_only(wanted: Desired, *ports: HostPort) -> Desired:
 
 
 def publishing(
-    host: Host, peer: Host, *ports: HostPort, mesh: tuple[Published, ...] = (), encrypted: bool = False
+    host: Host, peer: Host, *ports: HostPort, mesh: tuple[MeshPort, ...] = (), encrypted: bool = False
 ) -> Desired:
     """A network of both IP versions with a task on each host; this one's has the ports."""
     wanted = desired(host, peer, encrypted=encrypted)
@@ -149,7 +149,7 @@ def test_every_node_leads_a_port_of_the_mesh_to_the_service(
 ) -> None:
     one, two, outside = hosts
     one.apply(publishing(one, two, encrypted=encrypted))
-    mesh = Published("tcp", 8080, 80, (task_ip(one), task_ipv6(one)))
+    mesh = MeshPort("tcp", 8080, 80, (task_ip(one), task_ipv6(one)))
     wanted = publishing(two, one, HostPort("tcp", 8080, 8080), mesh=(mesh,), encrypted=encrypted)
     assert two.apply(wanted).unpublished == {}
     theirs = add_ipv6(two)
@@ -330,7 +330,7 @@ def test_what_the_swarm_needs_nobody_publishes(hosts: tuple[Host, Host, Host]) -
     taken = HostPort("udp", PLAIN_PORT, PLAIN_PORT)
     refused = one.apply(publishing(one, two, taken)).unpublished
     assert refused == {task_id(one): "port 4789/udp not published here: packets of networks come there"}
-    mesh = [Published("udp", PLAIN_PORT, 9, (task_ip(two),)), Published("tcp", 8080, 80, (task_ip(two),))]
+    mesh = [MeshPort("udp", PLAIN_PORT, 9, (task_ip(two),)), MeshPort("tcp", 8080, 80, (task_ip(two),))]
     wanted = publishing(one, two, taken, HostPort("tcp", 8080, 8080), mesh=tuple(mesh))
     assert (one.apply(wanted).unpublished, two.apply(publishing(two, one)).unpublished) == ({}, {})
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:

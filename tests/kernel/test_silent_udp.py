@@ -17,7 +17,7 @@ from tests.kernel.hosts import TASK_PORT, Host, desired, task_id, task_ip
 from tests.kernel.test_published_ports import add_ipv6, hosts, publishing, task_ipv6
 from tests.timeouts import TIMEOUT_S
 
-from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE, conntrack_quota
@@ -99,7 +99,7 @@ def test_a_published_port_answers_late(hosts: tuple[Host, Host, Host]) -> None:
 def test_the_mesh_answers_late(hosts: tuple[Host, Host, Host]) -> None:
     one, two, outside = hosts
     one.apply(publishing(one, two))
-    mesh = Published("udp", PORT, TASK_PORT, (task_ip(one), task_ipv6(one)))
+    mesh = MeshPort("udp", PORT, TASK_PORT, (task_ip(one), task_ipv6(one)))
     assert two.apply(publishing(two, one, HostPort("udp", PORT, PORT), mesh=(mesh,))).unpublished == {}
     two.here(be_forgetful)
     run_in_sandbox(two, be_forgetful)
@@ -111,7 +111,7 @@ def test_the_mesh_answers_late(hosts: tuple[Host, Host, Host]) -> None:
 
 def with_virtual(wanted: Desired, *targets: str) -> Desired:
     (network,), (task,) = wanted.networks, wanted.sandboxes
-    network = replace(network, virtuals=(Virtual(VIRTUAL, targets),))
+    network = replace(network, virtuals=(VirtualIp(VIRTUAL, targets),))
     return replace(wanted, networks=(network,), sandboxes=(replace(task, egress=True),))
 
 

@@ -20,7 +20,7 @@ from swarmnet.core.network.datapath.layout import Forward, NetworkLinks
 from swarmnet.core.network.datapath.xfrm import Direction, Policy, Sa
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.netlink.netlink import Message, NetlinkError, attributes
-from swarmnet.worker.network.overlay.links import NetworkFound
+from swarmnet.worker.network.overlay.links import NetworkState
 
 _SELECTOR_BYTES: Final = 56
 _POLICY_BYTES: Final = 168
@@ -145,12 +145,12 @@ class FakeKernel:
     def names(self, prefix: str) -> list[str]:
         return [name for name in (*self.networks, *self.sandboxes) if name.startswith(prefix)]
 
-    def read_network(self, name: str) -> NetworkFound:
+    def read_network(self, name: str) -> NetworkState:
         links, forwards = self.networks[name]
-        return NetworkFound(links, dict(forwards), {})
+        return NetworkState(links, dict(forwards), {})
 
-    def read_egress(self) -> tuple[Gateway | None, NetworkFound]:
-        return self.egress, NetworkFound(None, {}, {})
+    def read_egress(self) -> tuple[Gateway | None, NetworkState]:
+        return self.egress, NetworkState(None, {}, {})
 
     def build_egress(self, wanted: Gateway) -> None:
         self.before("build way out")
@@ -194,5 +194,5 @@ class FakeKernel:
     def put(self, task: str, balancer: Balancer) -> None:
         self.balancers[task] = balancer
 
-    def see(self, tasks: Iterable[str]) -> dict[str, Balancer]:
+    def read(self, tasks: Iterable[str]) -> dict[str, Balancer]:
         return {task: self.balancers[task] for task in tasks if task in self.balancers}

@@ -16,7 +16,7 @@ from tests.unit.stand_in_manager import WORKER
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.datapath.balancing import Published
+from swarmnet.core.network.datapath.balancing import MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.dns_names import View
 from swarmnet.core.network.endpoints import Endpoint
@@ -839,5 +839,5 @@ async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> No
     bench.gossip.heard = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
     await bench.after(mesh)
     (desired,) = bench.kernel.desired[-1].sandboxes
-    assert desired.ports == (Published("udp", 8080, 80, ("10.0.1.4",)),)
+    assert desired.ports == (MeshPort("udp", 8080, 80, ("10.0.1.4",)),)
     assert bench.views[TASK].find("web") is None

@@ -41,7 +41,7 @@ from swarmnet.worker.network.dns.upstream import Outside
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.keys import epoch_pair_keys
-from swarmnet.worker.network.overlay.pathmtu import path_bytes
+from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
 from swarmnet.worker.network.paths import Paths
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
 from swarmnet.worker.orchestrator.attachments import Attachments
@@ -156,7 +156,7 @@ class Membership:
             on_key_dropped=sweep,
         )
         self._agent = Agent(self._network, TaskReconciler(self.executor, sweep), self._report)
-        self._paths = Paths(datapath, path_bytes, self.session.notice)
+        self._paths = Paths(datapath, measure_path_mtu, self.session.notice)
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
         datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.repair

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from swarmnet.core.ids import service_mark
-from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox
 from swarmnet.core.network.dns_names import EndpointGroup, Rotation, Zone
 from swarmnet.core.network.endpoints import Endpoint
@@ -76,16 +76,18 @@ def desired_sandboxes(
     return tuple(desired)
 
 
-def _mesh_ports(assignment: NetworkAssignment, zones: Mapping[str, Zone]) -> Iterator[Published]:
+def _mesh_ports(assignment: NetworkAssignment, zones: Mapping[str, Zone]) -> Iterator[MeshPort]:
     """Yield each port that the routing mesh forwards, with its backends."""
     for id_, assigned in assignment.networks.items():
         for group in assigned.groups if assigned.network.ingress else ():
             backends = tuple(map(str, zones[id_].targets.get(service_mark(group.id), ())))
             for port in group.ports:
-                yield Published(port.protocol, port.number, port.target, backends)
+                yield MeshPort(port.protocol, port.number, port.target, backends)
 
 
-def _virtual_ips(group: EndpointGroup, targets: Rotation) -> Iterator[Virtual]:
+def _virtual_ips(group: EndpointGroup, targets: Rotation) -> Iterator[VirtualIp]:
     backends = targets.get(service_mark(group.id), ())
     for address in group.virtual:
-        yield Virtual(str(address), tuple(str(each) for each in backends if each.version == address.version))
+        yield VirtualIp(
+            str(address), tuple(str(each) for each in backends if each.version == address.version)
+        )

@@ -111,7 +111,7 @@ def hint_of(ports: Iterable[types.PublishedPort], listeners: Collection[Listener
     task listens on any published one.
     """
     wanted = {(_PROTOCOLS[each.protocol], each.target) for each in ports}
-    answered = {(each.protocol, each.port) for each in listeners if not each.is_near}
+    answered = {(each.protocol, each.port) for each in listeners if not each.is_loopback}
     near = {(each.protocol, each.port) for each in listeners} & wanted - answered
     missing = sorted(wanted - answered - near)
     if wanted & answered:

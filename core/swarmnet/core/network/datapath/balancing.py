@@ -20,7 +20,7 @@ INGRESS_LINK: Final = "eth0"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Virtual:
+class VirtualIp:
     """New connections to `address` go to one of the `targets`, at random; without any they are refused."""
 
     address: str
@@ -28,7 +28,7 @@ class Virtual:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Published:
+class MeshPort:
     """New connections from outside to port `number` go to port `target` of one of the `targets`, at random:
     to one of the IP version that they come by.
 
@@ -59,11 +59,11 @@ class Balancer:
     """All that a namespace does with connections. Of one that is there only the mark can be read."""
 
     mark: str
-    virtuals: tuple[Virtual, ...] = field(default=(), compare=False)
-    ports: tuple[Published, ...] = field(default=(), compare=False)
+    virtuals: tuple[VirtualIp, ...] = field(default=(), compare=False)
+    ports: tuple[MeshPort, ...] = field(default=(), compare=False)
 
 
-def balancer(virtuals: Iterable[Virtual], ports: Iterable[Published] = ()) -> Balancer:
+def balancer(virtuals: Iterable[VirtualIp], ports: Iterable[MeshPort] = ()) -> Balancer:
     """A balancer whose mark is derived from these services and ports."""
     virtuals, ports = tuple(sorted(virtuals)), tuple(sorted(ports))
     said = [f"{each.address}={','.join(each.targets)}" for each in virtuals]
@@ -72,12 +72,12 @@ def balancer(virtuals: Iterable[Virtual], ports: Iterable[Published] = ()) -> Ba
 
 
 class Flow(NamedTuple):
-    """UDP as the kernel tracks it: sent to port `number` of `asked`, it is answered from port `target` of
-    `answering`. The two are the same if nobody translates it."""
+    """UDP as the kernel tracks it: sent to port `number` of `destination`, it is answered from port `target` of
+    `reply_source`. The two are the same if nobody translates it."""
 
-    asked: str
+    destination: str
     number: int
-    answering: str
+    reply_source: str
     target: int
 
 
@@ -98,7 +98,7 @@ def _ways(balancer: Balancer) -> Mapping[object, frozenset[str]]:
     return ways
 
 
-def is_stale_for(balancer: Balancer) -> Callable[[Flow], bool]:
+def stale_flow_test(balancer: Balancer) -> Callable[[Flow], bool]:
     """Tells which flows in a namespace do not go where new ones go: something else was there when they began.
 
     Where there is no task at all, one that is not translated is right: it is refused as others are.
@@ -111,12 +111,12 @@ def is_stale_for(balancer: Balancer) -> Callable[[Flow], bool]:
     }
 
     def is_stale(flow: Flow) -> bool:
-        translated = flow.asked != flow.answering
-        if (targets := virtuals.get(flow.asked)) is not None:
-            return flow.answering not in targets if targets else translated
+        translated = flow.destination != flow.reply_source
+        if (targets := virtuals.get(flow.destination)) is not None:
+            return flow.reply_source not in targets if targets else translated
         if (ends := ports.get(flow.number)) is not None:
-            version = {end for end in ends if (":" in end[0]) == (":" in flow.asked)}
-            return (flow.answering, flow.target) not in version if version else translated
+            version = {end for end in ends if (":" in end[0]) == (":" in flow.destination)}
+            return (flow.reply_source, flow.target) not in version if version else translated
         return translated
 
     return is_stale

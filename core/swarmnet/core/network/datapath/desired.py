@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from swarmnet.core.network.datapath.balancing import HostPort, Published, Virtual
+from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
@@ -61,7 +61,7 @@ class DesiredSandbox:
     endpoints: tuple[LocalEndpoint, ...]
     egress: bool = False
     open_egress: bool = False
-    ports: tuple[Published, ...] = ()
+    ports: tuple[MeshPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
     uses_resolver: bool = True
     is_mesh: bool = False
@@ -88,7 +88,7 @@ class DesiredNetwork:
     epochs: Epochs
     endpoints: tuple[Endpoint, ...] = ()
     mtu: int = 0
-    virtuals: tuple[Virtual, ...] = ()
+    virtuals: tuple[VirtualIp, ...] = ()
     mesh: frozenset[str] | None = None
 
 

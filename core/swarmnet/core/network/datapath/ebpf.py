@@ -30,7 +30,7 @@ GO_TO, PAST, CALL = 0x05, 0x2D, 0x85
 EQUAL, OTHER, EQUAL_X, OTHER_X = 0x16, 0x56, 0x1E, 0x5E
 _ABOVE, _AT_MOST, _AT_LEAST, _BELOW = 0x26, 0xB6, 0x36, 0xA6
 
-ANSWER, CONTEXT, FRAME, END, NEXT = 0, 1, 2, 3, 4
+RESULT, CONTEXT, FRAME, END, NEXT = 0, 1, 2, 3, 4
 """Registers. The program is called with the context, and ends with the answer."""
 _X: Final = 5
 _LENGTH, _MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
@@ -70,14 +70,14 @@ _NOTE_SOCKET: Final[tuple[Line, ...]] = (
     Step(_POINTER, CONTEXT, _KEPT, _SOCKET),
     Step(_EQUAL_64, CONTEXT, at="noted", value=0),
     Step(CALL, value=_FULL_SOCKET),
-    Step(_EQUAL_64, ANSWER, at="noted", value=0),
+    Step(_EQUAL_64, RESULT, at="noted", value=0),
     Step(SET, NEXT, value=FROM_PACKET_SOCKET),
-    Step(WORD, _X, ANSWER, _FAMILY),
+    Step(WORD, _X, RESULT, _FAMILY),
     Step(EQUAL, _X, at="of IP", value=_AF_INET),
     Step(OTHER, _X, at="note", value=_AF_INET6),
     "of IP",
     Step(SET, NEXT, value=FROM_RAW_SOCKET),
-    Step(WORD, _X, ANSWER, _TYPE),
+    Step(WORD, _X, RESULT, _TYPE),
     Step(OTHER, _X, at="noted", value=_SOCK_RAW),
     "note",
     Step(_PUT_WORD, _KEPT, NEXT, _MARK),
@@ -87,14 +87,14 @@ _NOTE_SOCKET: Final[tuple[Line, ...]] = (
 """A frame still belongs to the socket that sent it when it comes out of a veth."""
 
 
-def reach(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
+def require_bytes(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
     """Go there unless that many bytes lie in one piece; the kernel wants that seen before they are read."""
     return Step(COPY, NEXT, FRAME), Step(ADD, NEXT, value=size), Step(PAST, NEXT, END, otherwise)
 
 
-def assembled(lines: Iterable[Line]) -> bytes:
+def assemble(lines: Iterable[Line]) -> bytes:
     """The instructions, as the kernel takes them."""
-    steps, places = frames.placed(lines)
+    steps, places = frames.resolve_labels(lines)
     return b"".join(
         INSTRUCTION.pack(
             step.operation,
@@ -106,13 +106,13 @@ def assembled(lines: Iterable[Line]) -> bytes:
     )
 
 
-def program(barred: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
+def program(blocked: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
     """The program that `frames.program` describes, as eBPF.
 
     What passes is handed to the link with the index `host`, if there is one, as if it had come in there,
     with a mark that tells of a raw or packet socket.
     """
-    template, places = _template(barred, owned=bool(owner), handed_on=bool(host))
+    template, places = _template(blocked, owned=bool(owner), handed_on=bool(host))
     values = {frames.OWNER: _turned(frames.address_in(owner), 4)} if owner else {}
     if host:
         values[_HOST] = host
@@ -124,15 +124,15 @@ def program(barred: tuple[str, ...] = (), owner: str = "", host: int = 0) -> byt
 
 
 @lru_cache(maxsize=256)
-def _template(barred: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple[bytes, dict[str, int]]:
+def _template(blocked: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple[bytes, dict[str, int]]:
     """The program without its owner and host, and the places of its labels. Each task has a program of its
     own, and to assemble one would be a twentieth of its start."""
-    lines = frames.lines(barred, _NOBODY if owned else "")
+    lines = frames.lines(blocked, _NOBODY if owned else "")
     steps = (
         Step(COPY, _KEPT, CONTEXT),
         *(_NOTE_SOCKET if handed_on else ()),
         *BEGIN,
-        *reach(_COMMON_BYTES, "slow"),
+        *require_bytes(_COMMON_BYTES, "slow"),
         *_translated(lines, "fast", handed_on=handed_on, known=_COMMON_BYTES, lacking="slow"),
         "slow",
         Step(WORD, FRAME, _KEPT, _LENGTH),
@@ -141,21 +141,21 @@ def _template(barred: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple
         "put together",
         Step(COPY, CONTEXT, _KEPT),
         Step(CALL, value=_PULL_DATA),
-        Step(EQUAL, ANSWER, 0, "read", 0),
-        Step(SET, ANSWER, value=frames.DROP),
+        Step(EQUAL, RESULT, 0, "read", 0),
+        Step(SET, RESULT, value=frames.DROP),
         Step(EXIT),
         "read",
         Step(COPY, CONTEXT, _KEPT),
         *BEGIN,
         *_translated(lines, "slow", handed_on=handed_on),
     )
-    return assembled(steps), frames.placed(steps)[1]
+    return assemble(steps), frames.resolve_labels(steps)[1]
 
 
 @cache
-def former() -> bytes:
+def legacy_program() -> bytes:
     """The program of release 0.1.0, which read only the linear part of a frame's buffer."""
-    return assembled((*BEGIN, *_translated(frames.lines((), former=True), "")))
+    return assemble((*BEGIN, *_translated(frames.lines((), legacy=True), "")))
 
 
 _SIZES: Final = {frames.BYTE: 1, frames.HALF: 2, frames.WORD: 4}
@@ -191,12 +191,12 @@ def _translated(
             size = _SIZES[operation]
             if operand + size > known:
                 known = operand + size
-                yield from reach(known, lacking or f"{name} pass")
+                yield from require_bytes(known, lacking or f"{name} pass")
             yield from _load(operand, size)
         elif operation == frames.TO_X:
-            yield Step(COPY, _X, ANSWER)
+            yield Step(COPY, _X, RESULT)
         elif operation == frames.AND:
-            yield Step(AND, ANSWER, value=_turned(operand, size))
+            yield Step(AND, RESULT, value=_turned(operand, size))
         elif operation == frames.RETURN:
             yield from _end(operand, name, handed_on=handed_on)
         elif operation == frames.GO_TO:
@@ -214,30 +214,30 @@ def _end(verdict: int, name: str, *, handed_on: bool) -> Iterator[Line]:
             Step(CALL, value=_REDIRECT),
         )
     else:
-        yield Step(SET, ANSWER, value=verdict)
+        yield Step(SET, RESULT, value=verdict)
     yield Step(EXIT)
 
 
 def _load(at: int, size: int) -> Iterator[Step]:
     """A word that lies across two, as the kernel has frames in memory, is put together."""
     if size == 4 and (at + 2) % 4:
-        yield Step(HALF, ANSWER, FRAME, at)
+        yield Step(HALF, RESULT, FRAME, at)
         yield Step(HALF, NEXT, FRAME, at + 2)
         yield Step(SHIFT, NEXT, value=16)
-        yield Step(OR, ANSWER, NEXT)
+        yield Step(OR, RESULT, NEXT)
     else:
-        yield Step({1: BYTE, 2: HALF, 4: WORD}[size], ANSWER, FRAME, at)
+        yield Step({1: BYTE, 2: HALF, 4: WORD}[size], RESULT, FRAME, at)
 
 
 def _test(operation: int, value: int, yes: str, no: str) -> Iterator[Step]:
     test, opposite = _TESTS[operation]
     of = _X if operation == frames.EQUAL_X else 0
     if yes:
-        yield Step(test, ANSWER, of, yes, value)
+        yield Step(test, RESULT, of, yes, value)
         if no:
             yield Step(GO_TO, at=no)
     else:
-        yield Step(opposite, ANSWER, of, no, value)
+        yield Step(opposite, RESULT, of, no, value)
 
 
 def _turned(value: int, size: int) -> int:

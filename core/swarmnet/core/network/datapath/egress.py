@@ -52,13 +52,13 @@ class Gateway:
 
 
 @dataclass(frozen=True, slots=True)
-class Exits:
-    """The way out on this host. `subnets`: one of IPv4, and one of IPv6 if the host has it; `given`: the IPv4
+class EgressPool:
+    """The way out on this host. `subnets`: one of IPv4, and one of IPv6 if the host has it; `assigned`: the IPv4
     addresses that tasks have there by now, by the name of their namespace. `gated`: the firewall marks the
     packets that it admits, so the bridge can require the mark."""
 
     subnets: tuple[str, ...]
-    given: Mapping[str, str] = field(default_factory=dict)
+    assigned: Mapping[str, str] = field(default_factory=dict)
     gated: bool = False
 
 
@@ -81,7 +81,7 @@ def parse_subnets(texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(subnets[version] for version in sorted(subnets))
 
 
-def choose(
+def choose_subnets(
     configured: Sequence[str], now: Sequence[str], taken: Iterable[str], versions: Iterable[int]
 ) -> tuple[str, ...]:
     """A subnet of each IP version that overlaps nothing of `taken`: the configured one, or the one in use
@@ -99,15 +99,15 @@ def _choose(
     configured: Sequence[str], now: Sequence[str], taken: Sequence[IPv4Network | IPv6Network], version: int
 ) -> str:
     of_version = [each for each in taken if each.version == version]
-    given = [each for each in configured if ip_network(each).version == version]
-    for text in given or (*now, *_CANDIDATES):
+    assigned = [each for each in configured if ip_network(each).version == version]
+    for text in assigned or (*now, *_CANDIDATES):
         subnet = ip_network(text)
         if subnet.version != version:
             continue
         in_the_way = next((each for each in of_version if subnet.overlaps(each)), None)
         if in_the_way is None:
             return text
-        if given:
+        if assigned:
             raise FailedPrecondition(
                 f"the egress subnet {text} overlaps {in_the_way}, which this host or a network of it uses",
                 hint="Start swarmnet-worker with another --egress-subnet, or none: it then finds a free one.",
@@ -142,7 +142,7 @@ def gateway(subnets: Sequence[str], mtu: int, *, ipv6: bool) -> Gateway:
     return Gateway(tuple(f"{subnet[1]}/{subnet.prefixlen}" for subnet in needed), mtu)
 
 
-def open_parts(subnets: Sequence[str]) -> tuple[str, ...]:
+def open_ranges(subnets: Sequence[str]) -> tuple[str, ...]:
     """The part of each subnet with the addresses of tasks that may reach everything, IPv4 first.
 
     >>> open_parts(["172.18.0.0/16", "fd73:6e65:1::/64"])
@@ -167,43 +167,43 @@ def _open_part(subnet: IPv4Network) -> IPv4Network:
     return last
 
 
-def ways_out(
-    sandboxes: Mapping[str, Sequence[Interface]], exits: Exits, opened: Collection[str] = ()
+def assign_addresses(
+    sandboxes: Mapping[str, Sequence[Interface]], pool: EgressPool, opened: Collection[str] = ()
 ) -> dict[str, tuple[str, ...]]:
     """Addresses for each task, by name: its IPv4 one, with an IPv6 one if it has IPv6 on a network. Those
     `opened` have theirs in the open part. ResourceExhausted."""
-    ipv6 = next((each for each in map(_parsed, exits.subnets) if isinstance(each, IPv6Network)), None)
-    given = _addresses(sandboxes, exits, opened)
+    ipv6 = next((each for each in map(_parsed, pool.subnets) if isinstance(each, IPv6Network)), None)
+    assigned = _addresses(sandboxes, pool, opened)
     addresses: dict[str, tuple[str, ...]] = {}
     for name, interfaces in sandboxes.items():
-        if name not in given:
+        if name not in assigned:
             raise ResourceExhausted(
-                f"no free address in the egress subnet {_ipv4(exits)}",
+                f"no free address in the egress subnet {_ipv4(pool)}",
                 hint="Start swarmnet-worker with a larger --egress-subnet.",
             )
-        addresses[name] = (f"{given[name]}/32",)
+        addresses[name] = (f"{assigned[name]}/32",)
         if has_ipv6(interfaces) and ipv6 is not None:
-            addresses[name] += (f"{ipv6_beside(given[name], ipv6)}/128",)
+            addresses[name] += (f"{ipv6_beside(assigned[name], ipv6)}/128",)
     return addresses
 
 
-def without_address(sandboxes: Collection[str], exits: Exits, opened: Collection[str] = ()) -> list[str]:
-    """Those for whom `ways_out` would have no address."""
-    given = _addresses(sandboxes, exits, opened)
-    return [name for name in sandboxes if name not in given]
+def without_address(sandboxes: Collection[str], pool: EgressPool, opened: Collection[str] = ()) -> list[str]:
+    """Those for whom `assign_addresses` would have no address."""
+    assigned = _addresses(sandboxes, pool, opened)
+    return [name for name in sandboxes if name not in assigned]
 
 
-def _ipv4(exits: Exits) -> IPv4Network:
-    (found,) = (each for each in map(_parsed, exits.subnets) if isinstance(each, IPv4Network))
+def _ipv4(pool: EgressPool) -> IPv4Network:
+    (found,) = (each for each in map(_parsed, pool.subnets) if isinstance(each, IPv4Network))
     return found
 
 
-def _addresses(sandboxes: Iterable[str], exits: Exits, opened: Collection[str]) -> dict[str, str]:
+def _addresses(sandboxes: Iterable[str], pool: EgressPool, opened: Collection[str]) -> dict[str, str]:
     """An IPv4 address for each task, by name, while there are any: the one that it has, or a free one."""
-    ipv4 = _ipv4(exits)
+    ipv4 = _ipv4(pool)
     part = _open_part(ipv4)
     names = list(sandboxes)
-    has = {name: ip_of(exits.given.get(name, "::")) for name in names}
+    has = {name: ip_of(pool.assigned.get(name, "::")) for name in names}
     kept = {
         name: str(each) for name, each in has.items() if each in ipv4 and (each in part) is (name in opened)
     }
@@ -230,7 +230,7 @@ def egress_mac(addresses: Sequence[str]) -> str:
     return mac_of(addresses[0].partition("/")[0])
 
 
-def barred(interfaces: Iterable[Interface]) -> tuple[str, ...]:
+def blocked_subnets(interfaces: Iterable[Interface]) -> tuple[str, ...]:
     """Subnets that no packet of the task may go to by the way out: those of its networks. Should one of its
     other interfaces be gone, what was meant for the network stays here rather than leave in clear.
 

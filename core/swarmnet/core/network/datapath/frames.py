@@ -86,10 +86,10 @@ OWNER: Final = "owner"
 """The label of the step that compares with the owner's MAC."""
 
 
-def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> tuple[Line, ...]:
-    """The program; nothing may go to the subnets that are `barred`, or come from another MAC than the `owner`
-    if there is one. `former`: the program of release 0.1.0."""
-    subnets = [ip_network(each) for each in barred]
+def lines(blocked: tuple[str, ...], owner: str = "", *, legacy: bool = False) -> tuple[Line, ...]:
+    """The program; nothing may go to the subnets that are `blocked`, or come from another MAC than the `owner`
+    if there is one. `legacy`: the program of release 0.1.0."""
+    subnets = [ip_network(each) for each in blocked]
     return (
         Step(HALF, SOURCE_MAC),
         Step(EQUAL, _OURS, no="drop"),
@@ -110,7 +110,7 @@ def lines(barred: tuple[str, ...], owner: str = "", *, former: bool = False) -> 
         "ipv6",
         *_is_the_macs(_IPV6_SOURCE),
         *_bar(each for each in subnets if isinstance(each, IPv6Network)),
-        *_discovery(former=former),
+        *_discovery(legacy=legacy),
         *VERDICTS,
     )
 
@@ -168,9 +168,9 @@ _OF_ONE_NETWORK: Final[tuple[Line, ...]] = tuple(
 before them, a task could make up as many neighbours as it likes."""
 
 
-def _discovery(*, former: bool) -> tuple[Line, ...]:
+def _discovery(*, legacy: bool) -> tuple[Line, ...]:
     at = _DISCOVERY.index("option") + 1
-    return (*_DISCOVERY[:at], *(() if former else _OF_ONE_NETWORK), *_DISCOVERY[at:])
+    return (*_DISCOVERY[:at], *(() if legacy else _OF_ONE_NETWORK), *_DISCOVERY[at:])
 
 
 def _bar(subnets: Iterable[IPv4Network | IPv6Network]) -> Iterator[Line]:
@@ -187,7 +187,7 @@ def _bar(subnets: Iterable[IPv4Network | IPv6Network]) -> Iterator[Line]:
         yield past
 
 
-def placed(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str, int]]:
+def resolve_labels(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str, int]]:
     """The steps alone, and by label the number of the one that follows it."""
     places: dict[str, int] = {}
     steps: list[StepT] = []
@@ -200,14 +200,14 @@ def placed(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str, int]]:
 
 
 @lru_cache(maxsize=256)
-def program(barred: tuple[str, ...] = (), owner: str = "", *, former: bool = False) -> bytes:
+def program(blocked: tuple[str, ...] = (), owner: str = "", *, legacy: bool = False) -> bytes:
     """Assemble the program that `lines` describes."""
-    return assembled(lines(barred, owner, former=former))
+    return assemble(lines(blocked, owner, legacy=legacy))
 
 
-def assembled(source: Iterable[Line]) -> bytes:
+def assemble(source: Iterable[Line]) -> bytes:
     """Return the instructions, as the kernel takes them and gives them back."""
-    steps, places = placed(source)
+    steps, places = resolve_labels(source)
 
     def skip(at: int, label: str) -> int:
         return places[label] - at - 1 if label else 0

@@ -23,7 +23,7 @@ from swarmnet.core.network.datapath.frames import (
     VERDICTS,
     WORD,
     Step,
-    assembled,
+    assemble,
 )
 from swarmnet.core.network.datapath.matching import find_transport
 
@@ -33,7 +33,7 @@ MARK_MASK: Final = 0xFF
 _MARK: Final = 0xFFFFF014
 """SKF_AD_OFF + SKF_AD_MARK of linux/filter.h."""
 
-TO_TASKS: Final = assembled(
+TO_SANDBOXES: Final = assemble(
     (
         Step(WORD, _MARK),
         Step(AND, MARK_MASK),
@@ -49,7 +49,7 @@ TO_TASKS: Final = assembled(
     )
 )
 
-FROM_TASKS: Final = assembled(
+FROM_SANDBOXES: Final = assemble(
     (
         *find_transport(),
         Step(EQUAL, at.UDP, no="pass"),

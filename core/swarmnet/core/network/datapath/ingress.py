@@ -32,7 +32,7 @@ from swarmnet.core.network.datapath.frames import (
     Line,
     Step,
     address_in,
-    assembled,
+    assemble,
 )
 from swarmnet.core.network.datapath.matching import find_transport, pass_if_among
 
@@ -49,8 +49,8 @@ def tunnel_filter(local: frozenset[str], remote: frozenset[str]) -> bytes:
     With more than MAX_MESH_TASKS it passes every sender, and only the ports' filters apply.
     """
     if len(remote) > MAX_MESH_TASKS:
-        return assembled([Step(RETURN, PASS)])
-    return assembled(
+        return assemble([Step(RETURN, PASS)])
+    return assemble(
         (
             Step(WORD, at.TO_MAC_ADDRESS),
             *pass_if_among(map(address_in, local), "receiver"),
@@ -68,7 +68,7 @@ def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
     ICMP errors and neighbour discovery pass too. So does TCP that opens no connection: requests in progress
     can finish when a port is no longer published.
     """
-    return assembled(
+    return assemble(
         (
             *find_transport(),
             Step(EQUAL, at.UDP, "udp"),

@@ -35,7 +35,7 @@ class Interface:
 
 
 @lru_cache(1024)
-def members_of(address: str, others: tuple[str, ...], routes: tuple[str, ...]) -> tuple[str, ...]:
+def neighbour_subnets(address: str, others: tuple[str, ...], routes: tuple[str, ...]) -> tuple[str, ...]:
     """The subnets that have all neighbours of this address; empty if its own subnet is the one to use.
 
     `others`: all addresses of the same interface; `routes`: further subnets of its network.
@@ -55,10 +55,10 @@ def members_of(address: str, others: tuple[str, ...], routes: tuple[str, ...]) -
 
 def on_link(addresses: tuple[str, ...], routes: tuple[str, ...], *, narrow: bool) -> Iterator[str]:
     """The subnets in which an interface with these looks for neighbours, each as any address in it with the
-    prefix length. `narrow`: by `members_of`."""
+    prefix length. `narrow`: by `neighbour_subnets`."""
     yield from routes
     for address in addresses:
-        yield from (narrow and members_of(address, addresses, routes)) or (address,)
+        yield from (narrow and neighbour_subnets(address, addresses, routes)) or (address,)
 
 
 @lru_cache(1024)

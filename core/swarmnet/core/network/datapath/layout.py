@@ -35,17 +35,17 @@ from swarmnet.core.network.datapath.desired import (
 )
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
-    Exits,
+    EgressPool,
     Gateway,
+    assign_addresses,
     egress_mac,
     gateway,
     has_ipv6,
-    ways_out,
     without_address,
 )
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaId, Sas, policies
+from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies
 from swarmnet.core.network.endpoints import Endpoint, ipv6_beside
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
@@ -138,7 +138,7 @@ def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
     return network.mtu or largest
 
 
-def fitted(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple[Desired, dict[str, str]]:
+def fit_mtu(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple[Desired, dict[str, str]]:
     """The wish without the networks whose MTU does not fit, and why it does not, by namespace.
 
     One that is built already stays, with the MTU that does: the underlay's has changed, and its tasks run. If
@@ -160,13 +160,13 @@ def fitted(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple
     return replace(desired, networks=tuple(networks)), refused
 
 
-def layout(desired: Desired, underlay_mtu: int, exits: Exits | None = None) -> Layout:
+def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
     """The kernel objects that `desired` is made of. FailedPrecondition if the underlay's MTU is too small,
-    ResourceExhausted if the way out has no address left; `exits` is needed if a task has one."""
-    return Layouts().of(desired, underlay_mtu, exits)
+    ResourceExhausted if the way out has no address left; `pool` is needed if a task has one."""
+    return LayoutCache().of(desired, underlay_mtu, pool)
 
 
-class Layouts:
+class LayoutCache:
     """The layouts of one wish after the other: what has not changed is taken from the last one.
 
     Keys of networks and epochs that are no longer wished for are not kept. `pause` is called now and then
@@ -176,37 +176,37 @@ class Layouts:
     def __init__(self, pause: Callable[[], None] = lambda: None) -> None:
         self._pause = pause
         self._last: tuple[object, Layout] | None = None
-        self._sas: dict[str, Sas] = {}
+        self._sas: dict[str, SaCache] = {}
         self._forwards = ResultCache(forwards)
 
-    def of(self, desired: Desired, underlay_mtu: int, exits: Exits | None = None) -> Layout:
+    def of(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
         """Not to be changed. Raises as `layout`."""
-        of = desired, underlay_mtu, exits
+        of = desired, underlay_mtu, pool
         if self._last is None or self._last[0] != of:
             ids = {each.id for each in desired.networks}
             self._last = None
             self._sas = {id_: made for id_, made in self._sas.items() if id_ in ids}
             self._forwards.keep_only(ids)
-            self._last = of, self._make(desired, underlay_mtu, exits)
+            self._last = of, self._make(desired, underlay_mtu, pool)
         return self._last[1]
 
-    def with_room(
-        self, desired: Desired, underlay_mtu: int, exits: Exits
+    def fit_egress(
+        self, desired: Desired, underlay_mtu: int, pool: EgressPool
     ) -> tuple[Layout, Desired, dict[str, str]]:
         """The layout of as much of the wish as the way out has addresses for, that part of the wish, and by
         name why other tasks have to wait. Those that are out already do not. Raises as `layout`."""
         try:
-            return self.of(desired, underlay_mtu, exits), desired, {}
+            return self.of(desired, underlay_mtu, pool), desired, {}
         except ResourceExhausted as error:
             out = {sandbox_name(each.id): each.open_egress for each in desired.sandboxes if each.egress}
-            waiting = without_address(out, exits, [name for name, opened in out.items() if opened])
-            if exits.given.keys() & waiting:
+            waiting = without_address(out, pool, [name for name, opened in out.items() if opened])
+            if pool.assigned.keys() & waiting:
                 raise
             sandboxes = (each for each in desired.sandboxes if sandbox_name(each.id) not in waiting)
             desired = replace(desired, sandboxes=tuple(sandboxes))
-            return self.of(desired, underlay_mtu, exits), desired, dict.fromkeys(waiting, str(error))
+            return self.of(desired, underlay_mtu, pool), desired, dict.fromkeys(waiting, str(error))
 
-    def _make(self, desired: Desired, underlay_mtu: int, exits: Exits | None) -> Layout:
+    def _make(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None) -> Layout:
         wanted = Layout()
         for network in desired.networks:
             name = network_name(network.id)
@@ -225,7 +225,7 @@ class Layouts:
             if network.mesh is not None:
                 wanted.filters[name] = _ingress_filters(desired.sandboxes, network.id, network.mesh)
             if network.encrypted:
-                made = self._sas.setdefault(network.id, Sas(self._pause)).of(desired, network)
+                made = self._sas.setdefault(network.id, SaCache(self._pause)).of(desired, network)
                 wanted.sas |= {sa.id: sa for sa in made}
                 wanted.policies |= {policy.id: policy for policy in policies(desired, network)}
         for sandbox in desired.sandboxes:
@@ -237,8 +237,8 @@ class Layouts:
             if sandbox.uses_resolver:
                 wanted.balancers[sandbox_name(sandbox.id)] = balancer(virtuals, sandbox.ports)
         if any(sandbox.egress for sandbox in desired.sandboxes):
-            assert exits is not None, "nobody said where the way out leads"
-            _let_out(wanted, desired.sandboxes, exits, underlay_mtu)
+            assert pool is not None, "nobody said where the way out leads"
+            _let_out(wanted, desired.sandboxes, pool, underlay_mtu)
         return wanted
 
 
@@ -257,15 +257,15 @@ def _ingress_filters(
     return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
-def _let_out(wanted: Layout, sandboxes: Iterable[DesiredSandbox], exits: Exits, mtu: int) -> None:
+def _let_out(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPool, mtu: int) -> None:
     """Give the tasks that are to have a way out the interface that it is."""
     names = {sandbox_name(sandbox.id): sandbox.open_egress for sandbox in sandboxes if sandbox.egress}
     others = {name: wanted.sandboxes[name] for name in names}
-    bridge = gateway(exits.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
-    wanted.egress = replace(bridge, gated=exits.gated)
+    bridge = gateway(pool.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
+    wanted.egress = replace(bridge, gated=pool.gated)
     gateways = tuple(each.partition("/")[0] for each in wanted.egress.addresses)
-    for name, addresses in ways_out(
-        others, exits, [name for name, opened in names.items() if opened]
+    for name, addresses in assign_addresses(
+        others, pool, [name for name, opened in names.items() if opened]
     ).items():
         mac, through = egress_mac(addresses), gateways[: len(addresses)]
         wanted.sandboxes[name] = (*others[name], Interface(EGRESS, addresses, mac, mtu, gateways=through))

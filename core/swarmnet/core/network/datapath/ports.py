@@ -24,7 +24,7 @@ _USES: Final = {
 }
 
 
-DAEMONS: Final = {
+DAEMON_PORTS: Final = {
     protocol: tuple(
         sorted(number for used, number in _USES if used == protocol and number != PLAIN_VXLAN_PORT)
     )

@@ -203,7 +203,7 @@ _Pairs = dict[tuple[Peer, bytes | None], tuple[Sa, ...]]
 """SAs by peer and its pair key of the epoch."""
 
 
-class Sas:
+class SaCache:
     """The SAs of one encrypted network, wish after wish. Those that are wanted still are the same objects:
     to derive a key takes longer than to install it. `pause` is called after every few new ones."""
 

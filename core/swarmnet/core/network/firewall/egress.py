@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmnet.core.limits import PLAIN_VXLAN_PORT
-from swarmnet.core.network.datapath.egress import EGRESS, open_parts
+from swarmnet.core.network.datapath.egress import EGRESS, open_ranges
 from swarmnet.core.network.datapath.gate import ADMITTED, MARK_MASK
-from swarmnet.core.network.datapath.ports import DAEMONS
+from swarmnet.core.network.datapath.ports import DAEMON_PORTS
 from swarmnet.core.network.firewall.model import SRCNAT, Chain, Not, Rule, RuleSet, SetMark, version_of
 
 _METADATA: Final = (
@@ -48,7 +48,7 @@ def isolation_rules(subnets: Sequence[str]) -> RuleSet:
 
     `subnets` are those of the egress bridge, IPv4 first.
     """
-    exempt = open_parts(subnets)
+    exempt = open_ranges(subnets)
     in_nftables = (
         Rule(_RESTRICTED, "return", direction="reply"),
         *(Rule(_RESTRICTED, "return", source=each) for each in exempt),
@@ -84,7 +84,7 @@ def egress_rules(subnets: Sequence[str], non_forwarding: Sequence[str] = ()) -> 
     requests = [each._replace(direction="original") for each in _FROM_SANDBOX]
     in_iptables = (
         *_NO_VXLAN,
-        *(rule for base in requests for each in open_parts(subnets) for rule in _restrict(base, each)),
+        *(rule for base in requests for each in open_ranges(subnets) for rule in _restrict(base, each)),
         _NO_UNSOLICITED,
         Rule(_FORWARD, "accept", out_link=EGRESS),
         Rule(_FORWARD, "accept", in_link=EGRESS, last=True),
@@ -107,7 +107,7 @@ def _restrict(base: Rule, open_range: str = "") -> Iterator[Rule]:
     yield from (closed._replace(destination=each) for each in _METADATA if version_of(each) in versions)
     if 6 in versions:  # only the host is on this link; neighbour discovery needs ICMPv6
         yield base._replace(destination="fe80::/10", protocol=Not("icmpv6"))
-    yield from (closed._replace(protocol=protocol, port=ports) for protocol, ports in DAEMONS.items())
+    yield from (closed._replace(protocol=protocol, port=ports) for protocol, ports in DAEMON_PORTS.items())
 
 
 def _reversed(rule: Rule) -> Rule:

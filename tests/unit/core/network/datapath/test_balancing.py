@@ -8,11 +8,11 @@ from random import Random
 from swarmnet.core.network.datapath.balancing import (
     Balancer,
     Flow,
-    Published,
-    Virtual,
+    MeshPort,
+    VirtualIp,
     balancer,
-    is_stale_for,
     leaves_stale_flows,
+    stale_flow_test,
 )
 
 SERVICES = ("10.0.0.2", "10.0.0.3")
@@ -32,9 +32,9 @@ def _some(random: Random) -> tuple[str, ...]:
 
 def _made_up(random: Random) -> Balancer:
     return balancer(
-        [Virtual(each, _some(random)) for each in SERVICES if random.random() < 0.8],
+        [VirtualIp(each, _some(random)) for each in SERVICES if random.random() < 0.8],
         [
-            Published(protocol, 53, random.choice((80, 81)), _some(random))
+            MeshPort(protocol, 53, random.choice((80, 81)), _some(random))
             for protocol in ("tcp", "udp")
             if random.random() < 0.5
         ],
@@ -46,7 +46,7 @@ def test_a_flow_has_a_stale_target_only_by_a_change_that_turns_flows_away() -> N
     quiet = turned = 0
     for _ in range(3_000):
         before, after = _made_up(random), _made_up(random)
-        was, is_ = is_stale_for(before), is_stale_for(after)
+        was, is_ = stale_flow_test(before), stale_flow_test(after)
         lost = [flow for flow in FLOWS if not was(flow) and is_(flow)]
         if leaves_stale_flows(before, after):
             turned += 1
@@ -58,9 +58,9 @@ def test_a_flow_has_a_stale_target_only_by_a_change_that_turns_flows_away() -> N
 
 
 def test_one_more_task_turns_nobody_away() -> None:
-    one = balancer([Virtual(SERVICES[0], TASKS[:1])])
-    two = balancer([Virtual(SERVICES[0], TASKS[:2])])
-    none = balancer([Virtual(SERVICES[0], ())])
+    one = balancer([VirtualIp(SERVICES[0], TASKS[:1])])
+    two = balancer([VirtualIp(SERVICES[0], TASKS[:2])])
+    none = balancer([VirtualIp(SERVICES[0], ())])
     assert [leaves_stale_flows(*pair) for pair in ((one, two), (two, one), (none, one), (one, one))] == [
         False, True, True, False
     ]  # fmt: skip

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmnet.core.network.datapath.balancing import Balancer, Published, Virtual
+from swarmnet.core.network.datapath.balancing import Balancer, MeshPort, VirtualIp
 from swarmnet.core.network.firewall import iptables, nftables, quotas
 from swarmnet.core.network.firewall.balancer import balancer_rules
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
@@ -33,16 +33,16 @@ FORWARDS = [
 BALANCER = Balancer(
     "1",
     (
-        Virtual("10.0.1.2", ("10.0.1.3", "10.0.1.4", "10.0.1.5")),
-        Virtual("10.0.1.6", ("10.0.1.7",)),
-        Virtual("10.0.1.8", ()),
-        Virtual("fd00::2", ("fd00::3", "fd00::4")),
-        Virtual("fd00::5", ("fd00::6",)),
-        Virtual("fd00::7", ()),
+        VirtualIp("10.0.1.2", ("10.0.1.3", "10.0.1.4", "10.0.1.5")),
+        VirtualIp("10.0.1.6", ("10.0.1.7",)),
+        VirtualIp("10.0.1.8", ()),
+        VirtualIp("fd00::2", ("fd00::3", "fd00::4")),
+        VirtualIp("fd00::5", ("fd00::6",)),
+        VirtualIp("fd00::7", ()),
     ),
     (
-        Published("tcp", 80, 8080, ("10.0.1.3", "10.0.1.4", "fd00::3", "fd00::4")),
-        Published("udp", 53, 5353, ("10.0.1.3", "fd00::3")),
+        MeshPort("tcp", 80, 8080, ("10.0.1.3", "10.0.1.4", "fd00::3", "fd00::4")),
+        MeshPort("udp", 53, 5353, ("10.0.1.3", "fd00::3")),
     ),
 )
 BOTH = {

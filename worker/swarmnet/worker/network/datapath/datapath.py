@@ -28,8 +28,8 @@ from swarmnet.core.network.datapath.desired import (
     sandbox_name,
     without_stale_peers,
 )
-from swarmnet.core.network.datapath.egress import EGRESS, Exits
-from swarmnet.core.network.datapath.layout import Layout, Layouts, fitted
+from swarmnet.core.network.datapath.egress import EGRESS, EgressPool
+from swarmnet.core.network.datapath.layout import Layout, LayoutCache, fit_mtu
 from swarmnet.core.network.datapath.plan import Step, plan
 from swarmnet.core.network.datapath.repairs import repairs
 from swarmnet.core.network.datapath.xfrm import Sa
@@ -48,7 +48,7 @@ from swarmnet.worker.network.nat.balancers import Balancers
 from swarmnet.worker.network.nat.egress import stop_forwarding
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway, read_host
 from swarmnet.worker.network.nat.host_ports import HostPorts
-from swarmnet.worker.network.netlink.conntrack import forget_half_closed, remember_half_closed
+from swarmnet.worker.network.netlink.conntrack import extend_half_closed_timeout, restore_half_closed_timeout
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay.links import Links
 from swarmnet.worker.network.overlay.namespaces import Namespaces
@@ -102,7 +102,7 @@ class Datapath:
         self.on_applied: Callable[[Desired], None] = lambda _: None
         self._actual: Layout | None = None
         self._desired: Desired | None = None
-        self._layouts = Layouts(release_gil)
+        self._layouts = LayoutCache(release_gil)
 
     async def start(self) -> Capability:
         """Open the kernel, put the second guard in, try an SA. Touches nothing else that works.
@@ -124,7 +124,7 @@ class Datapath:
     async def prepare_egress(self) -> None:
         """What the first task with a way out would wait for: that runs commands."""
         await self._gateway.open(beside=self._guard)
-        await self._run(remember_half_closed, self._half_closed)
+        await self._run(extend_half_closed_timeout, self._half_closed)
 
     async def apply(self, desired: Desired) -> Report:
         """Make the kernel so; whatever of it fails is in the report, and the rest is done all the same."""
@@ -138,10 +138,12 @@ class Datapath:
     def _modest(self, sandbox: DesiredSandbox) -> DesiredSandbox:
         """The task without what others do for it: where they have interfaces the way out is theirs, and so is
         the resolver if there is one."""
-        guest = self._namespaces.guest(sandbox_name(sandbox.id))
-        if guest.is_alone and guest.uses_resolver:
+        adoption = self._namespaces.adoption(sandbox_name(sandbox.id))
+        if adoption.is_alone and adoption.uses_resolver:
             return sandbox
-        return replace(sandbox, egress=sandbox.egress and guest.is_alone, uses_resolver=guest.uses_resolver)
+        return replace(
+            sandbox, egress=sandbox.egress and adoption.is_alone, uses_resolver=adoption.uses_resolver
+        )
 
     async def underlay_mtu(self, address: str) -> int | None:
         """The MTU of the interface that has the address; None if none has it."""
@@ -207,7 +209,7 @@ class Datapath:
             await self._run(self._ledger.erase)
         await self._ports.remove(self._gateway)
         await self._run(lambda: stop_forwarding(self._sockets[0], self._quiet))
-        await self._run(forget_half_closed, self._half_closed)
+        await self._run(restore_half_closed_timeout, self._half_closed)
         for rules in (self._guard, self._accept_ipsec, self._gateway):
             if rules is not None:
                 await rules.remove()
@@ -237,7 +239,7 @@ class Datapath:
 
     def is_adopted(self, sandbox_id: str, pid: int) -> bool:
         """Whether an earlier process of ours did so, and it is still there."""
-        return self._namespaces.lent_to(sandbox_name(sandbox_id), pid)
+        return self._namespaces.resume_adoption(sandbox_name(sandbox_id), pid)
 
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
         """Do something short in a task's network namespace, e.g. open a socket. OSError if it has none."""
@@ -255,11 +257,11 @@ class Datapath:
         return ""
 
     def _tell_worn(self) -> None:
-        self._ipsec.look_again()
+        self._ipsec.invalidate_usage()
         self.on_soft_limit()
 
     def _tell_flushed(self) -> None:
-        self._ipsec.look_again()
+        self._ipsec.invalidate_usage()
         self.on_flush()
 
     async def _install_guard(self) -> str:
@@ -339,12 +341,12 @@ class Datapath:
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
             return all_failed(desired, f"no interface has the data-path address {desired.address}")
-        fitting, too_large = fitted(desired, mtu, self._known().networks)
+        fitting, too_large = fit_mtu(desired, mtu, self._known().networks)
         allowed, refused = self._allowed(fitting, too_large)
-        given = {name: each[0] for name, each in self._egress().items()}
-        exits = Exits(self._gateway.subnets, given, gated=self._gateway.isolation is not None)
+        assigned = {name: each[0] for name, each in self._egress().items()}
+        pool = EgressPool(self._gateway.subnets, assigned, gated=self._gateway.isolation is not None)
         try:
-            wanted, allowed, crowded = self._layouts.with_room(allowed, mtu, exits)
+            wanted, allowed, crowded = self._layouts.fit_egress(allowed, mtu, pool)
         except (FailedPrecondition, ResourceExhausted) as error:
             return all_failed(desired, str(error))
         self._ledger.forget({each.id: frozenset(each.epochs.numbers()) for each in allowed.networks})
@@ -441,7 +443,7 @@ class Datapath:
 
     def _remove_all(self) -> dict[str, str]:
         self._desired = None
-        self._layouts = Layouts(release_gil)
+        self._layouts = LayoutCache(release_gil)
         self._actual = None
         actual = self._kernel.read()
         failures = self._kernel.execute(plan(Layout(), actual), actual, {})

@@ -71,7 +71,7 @@ class Kernel:
                 name: self._links.read_sandbox(name, everywhere) for name in self._links.names(SANDBOX_PREFIX)
             },
             egress=gateway,
-            balancers=self._balancers.see(self._links.names(SANDBOX_PREFIX)),
+            balancers=self._balancers.read(self._links.names(SANDBOX_PREFIX)),
             filters={name: each.filters for name, each in seen.items() if each.filters},
         )
 
@@ -116,7 +116,7 @@ class Kernel:
     def _put_forwards(self, network: str, steps: list[PutForward], outcome: Outcome) -> None:
         if network in outcome.failures:
             return
-        with outcome.blaming(network, "forwarding"):
+        with outcome.recording_errors(network, "forwarding"):
             answers = self._links.put_forwards(network, [step.forward for step in steps])
             for step, answer in zip(steps, answers, strict=True):
                 if answer is None:
@@ -125,7 +125,7 @@ class Kernel:
                     outcome.failed(network, f"forwarding to {step.forward.ip}: {answer.strerror}")
 
     def _drop_forwards(self, network: str, steps: list[DropForward], outcome: Outcome) -> None:
-        with outcome.blaming(network, "forwarding"):
+        with outcome.recording_errors(network, "forwarding"):
             answers = self._links.drop_forwards(network, [step.forward for step in steps])
             for step, answer in zip(steps, answers, strict=True):
                 if answer is None:
@@ -136,13 +136,13 @@ class Kernel:
     def _put_filter(self, step: PutFilter, outcome: Outcome) -> None:
         owner = step.network if step.link == VXLAN else step.link
         if owner not in outcome.failures:
-            with outcome.blaming(owner, "ingress filter"):
+            with outcome.recording_errors(owner, "ingress filter"):
                 self._links.put_filter(step.network, step.link, step.code)
                 outcome.actual.filters.setdefault(step.network, {})[step.link] = step.code
 
     def _network_step(self, step: BuildNetwork | ResizeNetwork | RemoveNetwork, outcome: Outcome) -> None:
         name, actual = step.network, outcome.actual
-        with outcome.blaming(name, "network"):
+        with outcome.recording_errors(name, "network"):
             if isinstance(step, RemoveNetwork):
                 self._links.remove_network(name)
                 actual.networks.pop(name, None)
@@ -157,7 +157,7 @@ class Kernel:
                 actual.forwards[name] = {}
 
     def _egress_step(self, step: BuildEgress | RemoveEgress, outcome: Outcome) -> None:
-        with outcome.blaming(EGRESS, "way out"):
+        with outcome.recording_errors(EGRESS, "way out"):
             if isinstance(step, BuildEgress):
                 self._links.build_egress(step.gateway)
                 outcome.actual.egress = step.gateway
@@ -173,7 +173,7 @@ class Kernel:
             self._balance(step, outcome)
             return
         if isinstance(step, RemoveSandbox):
-            with outcome.blaming(name, "task"):
+            with outcome.recording_errors(name, "task"):
                 self._links.remove_sandbox(name)
                 outcome.actual.sandboxes.pop(name, None)
                 outcome.actual.balancers.pop(name, None)
@@ -184,7 +184,7 @@ class Kernel:
         if down:
             outcome.failed(name, f"its network is not up: {outcome.failures[down[0]]}")
             return
-        with outcome.blaming(name, "task"):
+        with outcome.recording_errors(name, "task"):
             if isinstance(step, ResizeSandbox):
                 self._links.resize_sandbox(name, step.interfaces)
             else:
@@ -193,7 +193,7 @@ class Kernel:
 
     def _balance(self, step: Balance, outcome: Outcome) -> None:
         if step.sandbox not in outcome.failures:
-            with outcome.blaming(step.sandbox, "virtual addresses"):
+            with outcome.recording_errors(step.sandbox, "virtual addresses"):
                 self._balancers.put(step.sandbox, step.balancer)
                 outcome.actual.balancers[step.sandbox] = step.balancer
 

@@ -46,7 +46,7 @@ class Outcome:
         }
 
     @contextmanager
-    def blaming(self, name: str, what: str) -> Iterator[None]:
+    def recording_errors(self, name: str, what: str) -> Iterator[None]:
         """The system's refusal of a step becomes the failure of its network or task."""
         try:
             yield

@@ -35,7 +35,7 @@ from swarmnet.worker.network.netlink.netlink import (
     string,
     text,
 )
-from swarmnet.worker.network.overlay.namespaces import enter_that_of, entered_that_of
+from swarmnet.worker.network.overlay.namespaces import enter_namespace_of, in_namespace_of
 
 _GET_TABLE, _GET_CHAIN, _GET_OBJECT = 10 << 8 | 1, 10 << 8 | 4, 10 << 8 | 19
 _INET: Final = struct.pack("=BBH", 1, 0, 0)
@@ -104,7 +104,7 @@ def run(rules: str) -> None:
 
 def _run(rules: str, asker: int) -> None:
     library = _library()
-    with entered_that_of(asker):
+    with in_namespace_of(asker):
         context = library.nft_ctx_new(0)
         library.nft_ctx_buffer_error(context)
         refused = library.nft_run_cmd_from_buffer(context, rules.encode())
@@ -136,7 +136,7 @@ def _leave_files() -> None:
         if descriptor > 2:
             with suppress(OSError):  # the one that listed them
                 os.close(descriptor)
-    enter_that_of(os.getpid())
+    enter_namespace_of(os.getpid())
 
 
 def balancer_transaction(balancer: Balancer, mark: str) -> str:

@@ -63,7 +63,7 @@ class Ipsec:
             self.sas()
         return self._used_up
 
-    def look_again(self) -> None:
+    def invalidate_usage(self) -> None:
         """The kernel said that one has come to its limit. For any thread."""
         self._look = True
 

@@ -42,7 +42,7 @@ _UDP, _ESP = 17, 50
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class CapturedPacket:
     """One packet on the underlay: ESP with its `spi`, or UDP in clear to `port`; the other is 0."""
 
     outgoing: bool
@@ -52,7 +52,7 @@ class Seen:
 
 
 @dataclass(frozen=True, slots=True)
-class Sightings:
+class PacketCounts:
     """Counts of ESP packets and of those in clear, by the other host's address and whether they went out."""
 
     esp: Counter[tuple[str, bool]]
@@ -81,7 +81,7 @@ Uses = list[tuple[Sa, SaUse]]
 
 
 def peer_probes(
-    desired: Desired, network: DesiredNetwork, seen: list[Seen], before: Uses, after: Uses
+    desired: Desired, network: DesiredNetwork, seen: list[CapturedPacket], before: Uses, after: Uses
 ) -> list[PeerProbes]:
     """What came of the probes, by peer."""
     spis = frozenset(sa.spi for sa, _ in after if sa.reqid == network.index)
@@ -112,7 +112,7 @@ def peer_probes(
     ]
 
 
-def parse(frame: bytes, *, outgoing: bool) -> Seen | None:
+def parse(frame: bytes, *, outgoing: bool) -> CapturedPacket | None:
     """An Ethernet frame with ESP, ESP in UDP, or UDP of IPv4 or IPv6; None for anything else, or damaged."""
     kind = frame[12:14]
     if kind == _IPV4 and len(frame) >= 34:
@@ -126,15 +126,15 @@ def parse(frame: bytes, *, outgoing: bool) -> Seen | None:
     body = frame[start : start + 12]
     other = str(ip_address(destination if outgoing else source))
     if protocol == _ESP and len(body) >= 4:
-        return Seen(outgoing, other, spi=int.from_bytes(body[:4], "big"))
+        return CapturedPacket(outgoing, other, spi=int.from_bytes(body[:4], "big"))
     if protocol == _UDP and len(body) >= 12:
         port = int.from_bytes(body[2:4], "big")
         spi = int.from_bytes(body[8:12], "big") if port == ESP_IN_UDP_PORT else 0
-        return Seen(outgoing, other, spi=spi) if spi else Seen(outgoing, other, port=port)
+        return CapturedPacket(outgoing, other, spi=spi) if spi else CapturedPacket(outgoing, other, port=port)
     return None
 
 
-def count(packets: Iterable[Seen], spis: frozenset[int], port: int) -> Sightings:
+def count(packets: Iterable[CapturedPacket], spis: frozenset[int], port: int) -> PacketCounts:
     """Counts the packets of a network: those with one of its SPIs, and those in clear to its UDP port."""
     esp: Counter[tuple[str, bool]] = Counter()
     clear: Counter[tuple[str, bool]] = Counter()
@@ -143,10 +143,10 @@ def count(packets: Iterable[Seen], spis: frozenset[int], port: int) -> Sightings
             esp[packet.other, packet.outgoing] += 1
         elif not packet.spi and packet.port == port:
             clear[packet.other, packet.outgoing] += 1
-    return Sightings(esp, clear)
+    return PacketCounts(esp, clear)
 
 
-def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Seen]:
+def exchange(network: DesiredNetwork, address: str, interface: str) -> list[CapturedPacket]:
     """Watch the interface for `WATCH_S`, and send probes to every peer meanwhile. Blocks as long. OSError.
 
     It takes longer while probes are still to go, or those of a peer that has much to do still come.
@@ -154,7 +154,7 @@ def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Seen
     began = time.monotonic()
     pending = _probes(network, address)
     due, end = began + _SEND_AFTER_S, began + WATCH_S
-    seen: list[Seen] = []
+    seen: list[CapturedPacket] = []
     came: Counter[str] = Counter()
 
     def settled() -> float:

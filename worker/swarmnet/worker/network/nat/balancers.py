@@ -15,13 +15,13 @@ from typing import Final, Protocol
 
 import structlog
 
-from swarmnet.core.network.datapath.balancing import Balancer, is_stale_for, leaves_stale_flows
+from swarmnet.core.network.datapath.balancing import Balancer, leaves_stale_flows, stale_flow_test
 from swarmnet.core.network.firewall.quotas import UDP_TIMEOUT_TABLE
 from swarmnet.worker.compat import legacy_ipvs
 from swarmnet.worker.network.firewall.libnftables import NftablesNat, has_table
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import dns_redirect
-from swarmnet.worker.network.netlink.conntrack import forget_udp, set_timeouts
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, set_timeouts
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 from swarmnet.worker.network.overlay.namespaces import Namespaces
 
@@ -121,12 +121,12 @@ class Balancers:
         begun = kind.begun(netlink)  # what begins from now on goes by the new rules
         some = any(each.protocol == "udp" for each in balancer.ports)  # flows to these begin elsewhere
         if self._without_udp.pop(sandbox, None) != begun or begun is None or some:
-            some |= forget_udp(netlink, is_stale_for(balancer))
+            some |= delete_udp_flows(netlink, stale_flow_test(balancer))
         if begun is not None and not some:
             self._without_udp[sandbox] = begun
         self._closing.submit(netlink.close)
 
-    def see(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
+    def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
         """The balancers that are there, by task."""
         sandboxes = list(sandboxes)
         self._translated.intersection_update(sandboxes)

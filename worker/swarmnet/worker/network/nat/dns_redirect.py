@@ -14,7 +14,6 @@ from typing import Final
 
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.datapath.ebpf import (
-    ANSWER,
     BEGIN,
     BYTE,
     EQUAL,
@@ -24,11 +23,12 @@ from swarmnet.core.network.datapath.ebpf import (
     HALF,
     OTHER,
     PUT_HALF,
+    RESULT,
     SET,
     WORD,
     Step,
-    assembled,
-    reach,
+    assemble,
+    require_bytes,
 )
 from swarmnet.host.system import bpf
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, string, text, u32
@@ -41,32 +41,32 @@ _IPV4, _NO_OPTIONS, _TCP, _UDP = socket.htons(0x0800), 0x45, 6, 17
 _ADDRESS: Final = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), "little")
 _USUAL, _OWN = socket.htons(53), socket.htons(RESOLVER_PORT)
 
-_PROGRAM: Final = assembled(
+_PROGRAM: Final = assemble(
     (
         *BEGIN,
-        *reach(_TO_PORT + 2),
-        Step(HALF, ANSWER, FRAME, _TYPE),
-        Step(OTHER, ANSWER, 0, "pass", _IPV4),
-        Step(BYTE, ANSWER, FRAME, _VERSION),
-        Step(OTHER, ANSWER, 0, "pass", _NO_OPTIONS),
-        Step(BYTE, ANSWER, FRAME, _PROTOCOL),
-        Step(EQUAL, ANSWER, 0, "ports", _TCP),
-        Step(OTHER, ANSWER, 0, "pass", _UDP),
+        *require_bytes(_TO_PORT + 2),
+        Step(HALF, RESULT, FRAME, _TYPE),
+        Step(OTHER, RESULT, 0, "pass", _IPV4),
+        Step(BYTE, RESULT, FRAME, _VERSION),
+        Step(OTHER, RESULT, 0, "pass", _NO_OPTIONS),
+        Step(BYTE, RESULT, FRAME, _PROTOCOL),
+        Step(EQUAL, RESULT, 0, "ports", _TCP),
+        Step(OTHER, RESULT, 0, "pass", _UDP),
         "ports",
-        Step(WORD, ANSWER, FRAME, _TO),
-        Step(OTHER, ANSWER, 0, "answer", _ADDRESS),
-        Step(HALF, ANSWER, FRAME, _TO_PORT),
-        Step(OTHER, ANSWER, 0, "pass", _USUAL),
+        Step(WORD, RESULT, FRAME, _TO),
+        Step(OTHER, RESULT, 0, "answer", _ADDRESS),
+        Step(HALF, RESULT, FRAME, _TO_PORT),
+        Step(OTHER, RESULT, 0, "pass", _USUAL),
         Step(PUT_HALF, FRAME, 0, _TO_PORT, _OWN),
         Step(GO_TO, at="pass"),
         "answer",
-        Step(WORD, ANSWER, FRAME, _SOURCE),
-        Step(OTHER, ANSWER, 0, "pass", _ADDRESS),
-        Step(HALF, ANSWER, FRAME, _SOURCE_PORT),
-        Step(OTHER, ANSWER, 0, "pass", _OWN),
+        Step(WORD, RESULT, FRAME, _SOURCE),
+        Step(OTHER, RESULT, 0, "pass", _ADDRESS),
+        Step(HALF, RESULT, FRAME, _SOURCE_PORT),
+        Step(OTHER, RESULT, 0, "pass", _OWN),
         Step(PUT_HALF, FRAME, 0, _SOURCE_PORT, _USUAL),
         "pass",
-        Step(SET, ANSWER, value=-1),
+        Step(SET, RESULT, value=-1),
         Step(EXIT),
     )
 )

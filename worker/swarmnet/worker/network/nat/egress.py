@@ -22,7 +22,7 @@ _FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/f
 HAS_IPV6: Final = _SYSCTL / "ipv6"
 _LINK_LOCAL: Final = "fe80::1/64"
 """Without such an address the kernel looks for no neighbour that it forwards others' packets to."""
-_GATE: Final = {Direction.OUT: gate.TO_TASKS, Direction.IN: gate.FROM_TASKS}
+_GATE: Final = {Direction.OUT: gate.TO_SANDBOXES, Direction.IN: gate.FROM_SANDBOXES}
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:
@@ -50,7 +50,7 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
         _forward(6)
 
 
-def quiet_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
+def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
     """The links that this host forwarded no packets between before tasks had a way out. The file remembers
     them for as long as it forwards."""
     if _FORWARD[4].read_text().strip() == "0":
@@ -79,7 +79,7 @@ def remove(underlay: Netlink) -> None:
         underlay.execute(*ports, rt.delete_link(bridge.index))
 
 
-def see(underlay: Netlink) -> Gateway | None:
+def read_gateway(underlay: Netlink) -> Gateway | None:
     """What is there; None if it is not, or does not work."""
     bridge = rt.find_link(underlay, EGRESS)
     if bridge is None or not bridge.up:

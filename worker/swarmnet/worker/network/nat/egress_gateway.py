@@ -12,12 +12,12 @@ import structlog
 
 from swarmnet.core.errors import FailedPrecondition, NotSupportedHere
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.datapath.egress import EGRESS, choose, shadowed
+from swarmnet.core.network.datapath.egress import EGRESS, choose_subnets, shadowed
 from swarmnet.core.network.firewall import quotas
 from swarmnet.core.network.firewall.egress import egress_rules, isolation_rules
 from swarmnet.core.text.cidr import subnet_of
 from swarmnet.worker.network.firewall import firewall
-from swarmnet.worker.network.nat.egress import HAS_IPV6, quiet_links
+from swarmnet.worker.network.nat.egress import HAS_IPV6, non_forwarding_links
 from swarmnet.worker.network.netlink import conntrack
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import Netlink
@@ -26,7 +26,7 @@ from swarmnet.worker.network.netlink.routes import list_destinations
 log = structlog.get_logger()
 
 
-class Host(NamedTuple):
+class HostState(NamedTuple):
     """`now`: subnets that the bridge has; `taken`: those that there are routes to; `quiet`: links between
     which nothing is to be forwarded."""
 
@@ -41,7 +41,7 @@ class EgressGateway:
     `refusal` says why there is no way out for new tasks; it is empty once one was found.
     """
 
-    def __init__(self, configured: Sequence[str], look: Callable[[], Awaitable[Host]]) -> None:
+    def __init__(self, configured: Sequence[str], look: Callable[[], Awaitable[HostState]]) -> None:
         self._configured = configured
         self._look = look
         self._networks: frozenset[str] | None = None
@@ -81,7 +81,7 @@ class EgressGateway:
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
             now, taken = self.subnets or host.now, host.taken | networks
-            subnets = await asyncio.to_thread(choose, self._configured, now, taken, versions)
+            subnets = await asyncio.to_thread(choose_subnets, self._configured, now, taken, versions)
             if subnets != self.subnets or self.firewall is None or self.isolation is None:
                 await self._isolate(subnets, beside)
                 rules = egress_rules(subnets, host.quiet)
@@ -124,13 +124,13 @@ def _reassembly_limits() -> dict[int, quotas.Reassembly]:
     }
 
 
-def read_host(underlay: Netlink, memory: Path) -> Host:
-    quiet = quiet_links(underlay, memory)
+def read_host(underlay: Netlink, memory: Path) -> HostState:
+    quiet = non_forwarding_links(underlay, memory)
     bridge = rt.find_link(underlay, EGRESS)
     if bridge is None:
-        return Host((), list_destinations(underlay), quiet)
+        return HostState((), list_destinations(underlay), quiet)
     own = _subnets(each.address for each in rt.list_addresses(underlay) if each.index == bridge.index)
-    return Host(own, list_destinations(underlay, bridge.index), quiet)
+    return HostState(own, list_destinations(underlay, bridge.index), quiet)
 
 
 def _subnets(addresses: Iterable[str]) -> tuple[str, ...]:

@@ -29,9 +29,9 @@ from swarmnet.core.network.firewall.published_ports import PortForward, port_rul
 from swarmnet.host.system.files import replace_file
 from swarmnet.worker.network.firewall.firewall import CommandFailed, Firewall, foreign_rules, update
 from swarmnet.worker.network.nat.egress_gateway import EgressGateway
-from swarmnet.worker.network.nat.port_owners import is_taken, led_ports
+from swarmnet.worker.network.nat.port_owners import forwarded_ports, is_taken
 from swarmnet.worker.network.nat.relays import Relays
-from swarmnet.worker.network.netlink.conntrack import forget_begun, forget_udp
+from swarmnet.worker.network.netlink.conntrack import delete_udp_flows, delete_udp_flows_from
 from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, Netlink
 
 log = structlog.get_logger()
@@ -111,7 +111,7 @@ class HostPorts:
         again only after the next `look`, or for other ports."""
         new = _ports_of(desired) - set(map(_port, self._known))
         if new and (self._led is None or new != self._led[0]):
-            led = list(led_ports(await foreign_rules("nat")))
+            led = list(forwarded_ports(await foreign_rules("nat")))
             found = {(kind, number) for kind, number in new if any(number in r for k, r in led if k == kind)}
             self._led = new, found
         return self._led[1] if new and self._led is not None else frozenset()
@@ -219,13 +219,15 @@ def _forget_flows(
 
     def is_stale(flow: Flow) -> bool:
         """One that is led elsewhere by nobody here is right, too, if nothing is published there."""
-        answering = flow.answering, flow.target
-        return answering != ends.get((flow.number, ":" in flow.asked), (flow.asked, flow.number))
+        reply_source = flow.reply_source, flow.target
+        return reply_source != ends.get(
+            (flow.number, ":" in flow.destination), (flow.destination, flow.number)
+        )
 
     with closing(Netlink(NETLINK_NETFILTER)) as netlink:
         for number in numbers:
-            forget_udp(netlink, is_stale, number)
-            forget_begun(netlink, is_gone, number)
+            delete_udp_flows(netlink, is_stale, number)
+            delete_udp_flows_from(netlink, is_gone, number)
 
 
 def _let_loopback_pass(yes: bool) -> None:

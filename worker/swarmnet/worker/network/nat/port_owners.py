@@ -45,7 +45,7 @@ def _is_served(protocol: str, number: int) -> bool:
     return False
 
 
-def led_ports(rules: Iterable[str]) -> Iterator[tuple[str, range]]:
+def forwarded_ports(rules: Iterable[str]) -> Iterator[tuple[str, range]]:
     """The ports of this host that rules lead elsewhere, by protocol. `rules` are of iptables' table nat, as
     it lists them: Kubernetes has such for ports of nodes and of pods. Those for one address do not count.
 

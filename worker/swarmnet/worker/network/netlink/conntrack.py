@@ -93,7 +93,7 @@ def set_timeouts() -> None:
             (_SETTINGS / name).write_text(str(value))
 
 
-def remember_half_closed(memory: Path) -> None:
+def extend_half_closed_timeout(memory: Path) -> None:
     """Changes one setting in the host's namespace, whose others are its own: a connection may be silent as
     long when one end has no more to say as before. The file remembers what the host had."""
     with suppress(FileNotFoundError):
@@ -105,7 +105,7 @@ def remember_half_closed(memory: Path) -> None:
             (_SETTINGS / _HALF_CLOSED).write_text(str(for_open))
 
 
-def forget_half_closed(memory: Path) -> None:
+def restore_half_closed_timeout(memory: Path) -> None:
     """Gives the host back the setting that it had."""
     if memory.exists():
         with suppress(FileNotFoundError):
@@ -113,7 +113,7 @@ def forget_half_closed(memory: Path) -> None:
         memory.unlink()
 
 
-def forget_udp(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> bool:
+def delete_udp_flows(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> bool:
     """Forget these flows, of those to the port if one is given; nothing if the kernel cannot tell of any.
     Returns whether there may be any flow but questions for names.
 
@@ -124,16 +124,16 @@ def forget_udp(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0
         return False
     with suppress(NetlinkError):
         found = _forget(netlink, is_stale, ORIGINAL, port)
-        return any(flow.asked != RESOLVER_ADDRESS for flow in found)
+        return any(flow.destination != RESOLVER_ADDRESS for flow in found)
     return True
 
 
-def forget_begun(netlink: Netlink, is_gone: Callable[[str], bool], port: int) -> None:
+def delete_udp_flows_from(netlink: Netlink, is_gone: Callable[[str], bool], port: int) -> None:
     """Forget the flows that such an address began, and whose answers come to this port of the host: else they
     would be led there for as long as they come."""
     if not _has_none():
         with suppress(NetlinkError):
-            _forget(netlink, lambda flow: is_gone(flow.answering), REPLY, port)
+            _forget(netlink, lambda flow: is_gone(flow.reply_source), REPLY, port)
 
 
 def _forget(netlink: Netlink, is_stale: Callable[[Flow], bool], way: int, port: int) -> list[Flow]:

@@ -25,7 +25,7 @@ _KINDS: Final = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
 class Listener(NamedTuple):
     protocol: str
     port: int
-    is_near: bool
+    is_loopback: bool
     """Only the namespace itself reaches it."""
 
 

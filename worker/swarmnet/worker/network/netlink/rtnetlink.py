@@ -254,7 +254,7 @@ def new_route(index: int, subnet: str) -> Message:
 
 
 @lru_cache(_LINKS_KNOWN)
-def new_members_route(index: int, subnet: str) -> Message:
+def new_neighbours_route(index: int, subnet: str) -> Message:
     """In place of the route that the kernel adds for an address, and listed as little as that."""
     to = IPv6Network(subnet)
     way = {"DST": str(to.network_address), "OIF": index}

@@ -61,7 +61,7 @@ class Guard(NamedTuple):
     """What `ebpf.program` takes: subnets that nothing may go to, the one MAC that frames may have, and the
     link that they are handed to."""
 
-    barred: tuple[str, ...] = ()
+    blocked: tuple[str, ...] = ()
     owner: str = ""
     host: int = 0
 
@@ -77,7 +77,7 @@ def guard_port(
     try:
         loaded = _loaded() if guard == _PLAIN else bpf.load(ebpf.program(*guard))
     except OSError:  # slower, and as good but for br_netfilter at the way out
-        _guard_port(netlink, index, direction, _classic(frames.program(guard.barred, guard.owner)), replaced)
+        _guard_port(netlink, index, direction, _classic(frames.program(guard.blocked, guard.owner)), replaced)
         return
     try:
         _guard_port(netlink, index, direction, u32(FD, loaded), replaced)
@@ -109,13 +109,13 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
     """Whether this program stands there, in either language. Those of earlier workers are replaced by it, so
     that an upgrade leaves tasks as they are."""
     current = _programs(guard)
-    former = {frames.program(former=True), bpf.tag(ebpf.former())}
+    legacy = {frames.program(legacy=True), bpf.tag(ebpf.legacy_program())}
     for handle, options in _handled(netlink, index, direction):
         there = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
         if there and there in current:
             return True
         ours = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
-        if there and (there in former or (guard.host and ours)):  # at the way out, each task has another one
+        if there and (there in legacy or (guard.host and ours)):  # at the way out, each task has another one
             guard_port(netlink, index, direction, guard, replaced=handle)
             return True
     return False
@@ -123,7 +123,7 @@ def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: G
 
 def _programs(guard: Guard) -> set[bytes]:
     """As the kernel lists it: in whole, or by its tag."""
-    return {frames.program(guard.barred, guard.owner), bpf.tag(ebpf.program(*guard))}
+    return {frames.program(guard.blocked, guard.owner), bpf.tag(ebpf.program(*guard))}
 
 
 def attach(netlink: Netlink, index: int, direction: Direction, program: bytes, replaced: int = 0) -> None:

@@ -23,8 +23,8 @@ from typing import Final
 
 import structlog
 
-from swarmnet.core.network.datapath.egress import EGRESS, Gateway, barred
-from swarmnet.core.network.datapath.interface import Interface, members_of, on_link
+from swarmnet.core.network.datapath.egress import EGRESS, Gateway, blocked_subnets
+from swarmnet.core.network.datapath.interface import Interface, neighbour_subnets, on_link
 from swarmnet.core.network.datapath.layout import VXLAN, Forward, NetworkLinks
 from swarmnet.worker.network.nat import egress
 from swarmnet.worker.network.netlink import entries
@@ -60,7 +60,7 @@ class Port:
 
 
 @dataclass(frozen=True, slots=True)
-class NetworkFound:
+class NetworkState:
     """A network's namespace as it was read. `links` is None unless bridge and VXLAN device are whole.
 
     `ports`: each task port that is in order, by its task.
@@ -206,13 +206,13 @@ class Links:
     def remove_egress(self) -> None:
         egress.remove(self._underlay)
 
-    def read_egress(self) -> tuple[Gateway | None, NetworkFound]:
+    def read_egress(self) -> tuple[Gateway | None, NetworkState]:
         """The bridge, and its ports as those of a network."""
         present = rt.list_links(self._underlay)
         if (bridge := present.get(EGRESS)) is None:
-            return None, NetworkFound(None, {}, {})
+            return None, NetworkState(None, {}, {})
         macs = _macs_at_ports(entries.list_macs(self._underlay))
-        return egress.see(self._underlay), NetworkFound(None, {}, _ports(present, bridge, macs))
+        return egress.read_gateway(self._underlay), NetworkState(None, {}, _ports(present, bridge, macs))
 
     # Tasks
 
@@ -227,7 +227,7 @@ class Links:
         try:
             for link, interface in named.items():
                 self._attach(name, link, interface, descriptor, interfaces)
-            if not self._namespaces.guest(name).is_alone:
+            if not self._namespaces.adoption(name).is_alone:
                 self._namespaces.disable_ipv6(name, named)
             ipv6 = [link for link, each in named.items() if any(":" in a for a in each.addresses)]
             self._namespaces.enable_ipv6(name, ipv6)
@@ -242,7 +242,7 @@ class Links:
 
     def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
         """The interfaces by the names that they have in the task's namespace."""
-        first = self._namespaces.guest(sandbox).first
+        first = self._namespaces.adoption(sandbox).first
         return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
 
     def _drop_interfaces(self, sandbox: str, netlink: Netlink) -> None:
@@ -267,7 +267,7 @@ class Links:
         )
         port = self._index(interface.network, sandbox)
         if out:
-            guard_port(netlink, port, Direction.IN, Guard(barred(others), interface.mac, bridge))
+            guard_port(netlink, port, Direction.IN, Guard(blocked_subnets(others), interface.mac, bridge))
         else:
             guard_port(netlink, port, Direction.OUT)
             if not self._binds_ports(netlink):
@@ -288,10 +288,10 @@ class Links:
             index = _index(netlink, link)
             members: list[str] = []
             for address in interface.addresses:
-                own = members_of(address, interface.addresses, interface.routes) if narrow else ()
+                own = neighbour_subnets(address, interface.addresses, interface.routes) if narrow else ()
                 messages.append(rt.new_address(index, address, routed=not own))
                 members += own
-            later = [rt.new_members_route(index, each) for each in members]
+            later = [rt.new_neighbours_route(index, each) for each in members]
             messages += [rt.set_up(index), *later]
             messages += [rt.new_route(index, subnet) for subnet in interface.routes]
             messages += [rt.new_default_route(index, each) for each in interface.gateways]
@@ -327,7 +327,7 @@ class Links:
     def names(self, prefix: str) -> list[str]:
         return [name for name in self._namespaces.names() if name.startswith(prefix)]
 
-    def read_network(self, name: str) -> NetworkFound:
+    def read_network(self, name: str) -> NetworkState:
         self._namespaces.bypass_netfilter(name)  # br_netfilter may have been loaded since
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
@@ -335,7 +335,7 @@ class Links:
         macs = entries.list_macs(netlink)
         whole = bridge and vxlan and bridge.up and vxlan.up and vxlan.master == bridge.index
         if not (bridge and vxlan and whole):
-            return NetworkFound(None, {}, {})
+            return NetworkState(None, {}, {})
         links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
         if not vxlan.locked:  # by a hand, or the kernel cannot
             netlink.execute(rt.set_port(vxlan.index))
@@ -349,9 +349,9 @@ class Links:
             each.mac: each.ip for each in macs if each.link == vxlan.index and not each.master and each.ip
         }
         forwards = _forwards(entries.list_arp(netlink), vteps, at_ports[vxlan.index], vxlan.index)
-        return NetworkFound(links, forwards, ports, _read_ingress_filters(netlink, present))
+        return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
 
-    def read_sandbox(self, name: str, networks: dict[str, NetworkFound]) -> tuple[Interface, ...]:
+    def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
         """The task's working interfaces in order; one that lacks anything ends the list."""
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
@@ -359,7 +359,7 @@ class Links:
         routes = rt.list_routes(netlink)
         self._namespaces.release(name)
         interfaces: list[Interface] = []
-        first = self._namespaces.guest(name).first
+        first = self._namespaces.adoption(name).first
         while (link := present.get(f"eth{first + len(interfaces)}")) is not None and link.up:
             network = next((key for key, seen in networks.items() if _joined(seen, name, link)), None)
             if network is None or link.index not in addresses:
@@ -375,7 +375,7 @@ class Links:
         return tuple(interfaces)
 
     def _is_barred(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
-        guard = Guard(barred(others), mac, self._index(EGRESS, EGRESS))
+        guard = Guard(blocked_subnets(others), mac, self._index(EGRESS, EGRESS))
         return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
 
 
@@ -433,7 +433,7 @@ def _by_link(pairs: Iterable[tuple[int, str]]) -> dict[int, list[str]]:
     return texts
 
 
-def _joined(seen: NetworkFound, sandbox: str, link: rt.Link) -> bool:
+def _joined(seen: NetworkState, sandbox: str, link: rt.Link) -> bool:
     port = seen.ports.get(sandbox)
     return port is not None and port.peer == link.index and link.mac in port.macs
 

@@ -32,7 +32,7 @@ def _thread_namespace() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
-class Guest(NamedTuple):
+class Adoption(NamedTuple):
     """What is ours in a namespace that was lent, and what is left to who has it."""
 
     first: int = 0
@@ -43,7 +43,7 @@ class Guest(NamedTuple):
     """Nobody else answers questions for names there."""
 
 
-_OWN: Final = Guest()
+_OWN: Final = Adoption()
 
 
 class Namespaces:
@@ -53,7 +53,9 @@ class Namespaces:
         self._directory = directory
         self._sockets: dict[str, Netlink] = {}
         self._lent: dict[str, int] = {}
-        self._guests = {each.stem: Guest(*json.loads(each.read_text())) for each in directory.glob("*.lent")}
+        self._guests = {
+            each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
+        }
 
     def path(self, name: str) -> Path:
         return self._directory / name
@@ -81,10 +83,10 @@ class Namespaces:
         with _returning():
             if name in self._lent:
                 path.with_suffix(".lent").write_text(json.dumps(self._guests[name]))
-                enter_that_of(self._lent[name])
+                enter_namespace_of(self._lent[name])
             else:
                 check(libc.unshare(_CLONE_NEWNET), "unshare")
-            if self.guest(name).is_alone:
+            if self.adoption(name).is_alone:
                 _disable_ipv6()
                 Path("/proc/sys/net/ipv4/ip_forward").write_text("0")  # the host's is taken over
             source = b"/proc/thread-self/ns/net"
@@ -93,11 +95,11 @@ class Namespaces:
 
     def adopt_namespace(self, name: str, pid: int) -> None:
         """`create` is to take that process's namespace. FailedPrecondition if it is the host's."""
-        reserved = {self.guest(other).first for other, its in self._lent.items() if its == pid}
+        reserved = {self.adoption(other).first for other, its in self._lent.items() if its == pid}
         try:
             with _returning():
                 home = os.stat("/proc/thread-self/ns/net").st_ino
-                enter_that_of(pid)
+                enter_namespace_of(pid)
                 if os.stat("/proc/thread-self/ns/net").st_ino == home:
                     raise FailedPrecondition(
                         f"process {pid} is in the host's own network namespace",
@@ -107,7 +109,7 @@ class Namespaces:
                 links = {link for _, link in socket.if_nameindex()} - {"lo"}
                 taken = links | {f"eth{first + at}" for first in reserved for at in (0, 1)}
                 first = next(number for number in count() if f"eth{number}" not in taken)
-                self._guests[name] = Guest(first, not taken, not _has_resolver())
+                self._guests[name] = Adoption(first, not taken, not _has_resolver())
         except OSError as error:
             raise NotFound(
                 f"process {pid} has no network namespace here: {error.strerror}",
@@ -116,14 +118,14 @@ class Namespaces:
             ) from None
         self._lent[name] = pid
 
-    def guest(self, name: str) -> Guest:
+    def adoption(self, name: str) -> Adoption:
         return self._guests.get(name, _OWN)
 
     def is_adopted(self, name: str) -> bool:
         """Whether there may be interfaces in it that are not ours."""
         return name in self._guests
 
-    def lent_to(self, name: str, pid: int) -> bool:
+    def resume_adoption(self, name: str, pid: int) -> bool:
         """Whether the namespace is that of the process, which is so taken up again."""
         try:
             same = os.stat(self.path(name)).st_ino == os.stat(f"/proc/{pid}/ns/net").st_ino
@@ -198,14 +200,14 @@ class Namespaces:
 
 
 @contextmanager
-def entered_that_of(pid: int) -> Iterator[None]:
+def in_namespace_of(pid: int) -> Iterator[None]:
     """The calling thread is in that process's or thread's namespace meanwhile."""
     with _returning():
-        enter_that_of(pid)
+        enter_namespace_of(pid)
         yield
 
 
-def enter_that_of(pid: int) -> None:
+def enter_namespace_of(pid: int) -> None:
     descriptor = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         check(libc.setns(descriptor, _CLONE_NEWNET), f"setns of process {pid}")

@@ -27,7 +27,7 @@ _LEAST: Final = {4: 576, 6: 1280}
 """Any path carries as much (RFC 791, RFC 8200)."""
 
 
-async def path_bytes(source: str, destination: str, largest: int) -> int:
+async def measure_path_mtu(source: str, destination: str, largest: int) -> int:
     """The largest packet in bytes, of up to `largest`, that is answered; 0 if none is. Takes seconds.
 
     OSError without the privilege for raw sockets.

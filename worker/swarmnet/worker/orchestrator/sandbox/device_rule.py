@@ -10,17 +10,17 @@ from typing import Final
 
 from swarmnet.core.network.datapath.ebpf import (
     AND,
-    ANSWER,
     CONTEXT,
     EQUAL,
     EXIT,
     GO_TO,
     OTHER,
+    RESULT,
     SET,
     WORD,
     Line,
     Step,
-    assembled,
+    assemble,
 )
 from swarmnet.host.system import bpf
 
@@ -39,7 +39,7 @@ def attach(group: Path, allowed: Mapping[int, Collection[int]]) -> None:
     `allowed` maps major numbers to minor numbers; an empty collection allows all minors. Raise OSError if the
     kernel lacks support or denies the call.
     """
-    program = bpf.load(assembled(_lines(allowed)), bpf.FOR_DEVICES)
+    program = bpf.load(assemble(_lines(allowed)), bpf.FOR_DEVICES)
     folder = os.open(group, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         bpf.call(_ATTACH, _ATTACH_ATTRIBUTES.pack(folder, program, _TO_DEVICES, 0))
@@ -60,6 +60,6 @@ def _lines(allowed: Mapping[int, Collection[int]]) -> Iterator[Line]:
         yield Step(GO_TO, at="refuse" if minors else "allow")
         yield f"not {major}"
     yield "refuse"
-    yield from (Step(SET, ANSWER), Step(EXIT))
+    yield from (Step(SET, RESULT), Step(EXIT))
     yield "allow"
-    yield from (Step(SET, ANSWER, value=1), Step(EXIT))
+    yield from (Step(SET, RESULT, value=1), Step(EXIT))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from swarmnet.cli.lab import profiles
-from swarmnet.worker.network.nat.port_owners import led_ports
+from swarmnet.worker.network.nat.port_owners import forwarded_ports
 
 RULES = Path(profiles.__file__).with_name("rules")
 
@@ -19,7 +19,7 @@ RULES = Path(profiles.__file__).with_name("rules")
 def test_ports_of_other_programs(program: str, expected: list[tuple[str, int]]) -> None:
     lines = (RULES / f"{program}.iptables").read_text().partition("*nat")[2].splitlines()
     rules = [each.removeprefix("-A ") for each in lines if each.startswith("-A ")]
-    assert [(protocol, ports[0]) for protocol, ports in led_ports(rules)] == expected
+    assert [(protocol, ports[0]) for protocol, ports in forwarded_ports(rules)] == expected
 
 
 @pytest.mark.parametrize(
@@ -38,4 +38,4 @@ def test_ports_of_other_programs(program: str, expected: list[tuple[str, int]]) 
     ],
 )
 def test_rules_that_lead_ports_elsewhere(rule: str, expected: list[int]) -> None:
-    assert [number for _, ports in led_ports([rule]) for number in ports] == expected
+    assert [number for _, ports in forwarded_ports([rule]) for number in ports] == expected

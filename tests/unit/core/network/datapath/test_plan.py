@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.datapath_cases import ROLES, desired, network, task
 
-from swarmnet.core.network.datapath.balancing import Virtual, balancer
+from swarmnet.core.network.datapath.balancing import VirtualIp, balancer
 from swarmnet.core.network.datapath.desired import Desired, sandbox_name
 from swarmnet.core.network.datapath.layout import Layout, NetworkLinks, layout
 from swarmnet.core.network.datapath.plan import (
@@ -210,7 +210,7 @@ def test_only_tasks_on_a_services_network_are_told_where_its_connections_go() ->
     near, far = network(1), network(2)
     tasks = task(1, near), task(2, far)
     before = layout(desired(near, far, sandboxes=tasks), 1500)
-    balanced = replace(near, virtuals=(Virtual("10.0.1.50", ("10.0.1.101",)),))
+    balanced = replace(near, virtuals=(VirtualIp("10.0.1.50", ("10.0.1.101",)),))
     after = layout(desired(balanced, far, sandboxes=tasks), 1500)
     assert plan(after, before) == [Balance(sandbox_name(tasks[0].id), balancer(balanced.virtuals))]
     assert plan(after, after) == []

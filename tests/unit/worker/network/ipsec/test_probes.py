@@ -15,7 +15,7 @@ from tests.unit.datapath_cases import desired, network
 from swarmnet.core.network.datapath.layout import layout
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.worker.network.ipsec import probes
-from swarmnet.worker.network.ipsec.probes import PROBES, PeerProbes, Seen, parse, peer_probes
+from swarmnet.worker.network.ipsec.probes import PROBES, CapturedPacket, PeerProbes, parse, peer_probes
 from swarmnet.worker.network.ipsec.tunnels import network_tunnels
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 
@@ -55,8 +55,8 @@ def test_packets_are_told_apart(
 ) -> None:
     out = parse(ethernet(here, there, protocol, payload), outgoing=True)
     back = parse(ethernet(there, here, protocol, payload), outgoing=False)
-    assert out == (Seen(True, there, **seen) if seen else None)
-    assert back == (Seen(False, there, **seen) if seen else None)
+    assert out == (CapturedPacket(True, there, **seen) if seen else None)
+    assert back == (CapturedPacket(False, there, **seen) if seen else None)
 
 
 @given(st.binary(max_size=80), st.booleans())
@@ -76,12 +76,12 @@ def test_a_peer_is_counted_over_all_its_sas_and_seen_in_both_directions() -> Non
     after = [(sa, use(9 if sa.outbound else 6)) for sa in sas]
     spi = next(sa.spi for sa in sas if sa.outbound)
     seen = [
-        Seen(True, "10.133.0.2", spi=spi),
-        Seen(False, "10.133.0.2", spi=next(sa.spi for sa in sas if not sa.outbound)),
-        Seen(False, "10.133.0.2", port=20001),
-        Seen(True, "10.133.0.2", port=20002),
-        Seen(True, "10.133.0.9", spi=spi),
-        Seen(True, "10.133.0.2", spi=0x0020_0011),
+        CapturedPacket(True, "10.133.0.2", spi=spi),
+        CapturedPacket(False, "10.133.0.2", spi=next(sa.spi for sa in sas if not sa.outbound)),
+        CapturedPacket(False, "10.133.0.2", port=20001),
+        CapturedPacket(True, "10.133.0.2", port=20002),
+        CapturedPacket(True, "10.133.0.9", spi=spi),
+        CapturedPacket(True, "10.133.0.2", spi=0x0020_0011),
     ]
     assert peer_probes(WISH, NET, seen, before, after) == [
         PeerProbes("node2", PROBES, 9 - 5 + 9, 6 - 5 + 6, 1, 1, 0, 1)

@@ -11,23 +11,23 @@ from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceEx
 from swarmnet.core.network.datapath.desired import sandbox_name
 from swarmnet.core.network.datapath.egress import (
     EGRESS,
-    Exits,
+    EgressPool,
     Gateway,
-    choose,
-    open_parts,
+    choose_subnets,
+    open_ranges,
     parse_subnets,
     shadowed,
 )
-from swarmnet.core.network.datapath.layout import Layout, Layouts, layout
+from swarmnet.core.network.datapath.layout import Layout, LayoutCache, layout
 from swarmnet.core.network.datapath.plan import BuildEgress, BuildSandbox, RemoveEgress, plan
 
-EXITS = Exits(("172.18.0.0/16", "fd73:6e65:1::/64"))
+EXITS = EgressPool(("172.18.0.0/16", "fd73:6e65:1::/64"))
 
 
-def wanted(exits: Exits = EXITS, slots: int = 2) -> Layout:
+def wanted(pool: EgressPool = EXITS, slots: int = 2) -> Layout:
     net = network()
     tasks = tuple(replace(task(slot, net), egress=True) for slot in range(slots))
-    return layout(replace(desired(net), sandboxes=tasks), 1500, exits)
+    return layout(replace(desired(net), sandboxes=tasks), 1500, pool)
 
 
 def addresses(found: Layout) -> list[str]:
@@ -35,19 +35,22 @@ def addresses(found: Layout) -> list[str]:
 
 
 def test_the_subnet_is_free_or_the_configured_one() -> None:
-    assert choose((), (), ["172.18.3.0/24", "172.16.0.0/14"], (4,)) == ("172.20.0.0/16",)
-    assert choose((), ("172.25.0.0/16",), ["172.18.0.0/16"], (4,)) == ("172.25.0.0/16",)
-    assert choose((), ("172.25.0.0/16",), ["172.25.1.0/24"], (4,)) == ("172.18.0.0/16",)
-    assert choose(("10.9.0.0/16",), ("172.18.0.0/16",), [], (4, 6)) == ("10.9.0.0/16", "fd73:6e65:1::/64")
+    assert choose_subnets((), (), ["172.18.3.0/24", "172.16.0.0/14"], (4,)) == ("172.20.0.0/16",)
+    assert choose_subnets((), ("172.25.0.0/16",), ["172.18.0.0/16"], (4,)) == ("172.25.0.0/16",)
+    assert choose_subnets((), ("172.25.0.0/16",), ["172.25.1.0/24"], (4,)) == ("172.18.0.0/16",)
+    assert choose_subnets(("10.9.0.0/16",), ("172.18.0.0/16",), [], (4, 6)) == (
+        "10.9.0.0/16",
+        "fd73:6e65:1::/64",
+    )
     with pytest.raises(FailedPrecondition, match=r"10\.9\.0\.0/16 overlaps 10\.9\.1\.0/24"):
-        choose(("10.9.0.0/16",), (), ["10.9.1.0/24"], (4,))
+        choose_subnets(("10.9.0.0/16",), (), ["10.9.1.0/24"], (4,))
     with pytest.raises(FailedPrecondition, match="no IPv4 subnet is free"):
-        choose((), (), ["172.16.0.0/12", "192.168.0.0/16"], (4,))
+        choose_subnets((), (), ["172.16.0.0/12", "192.168.0.0/16"], (4,))
 
 
 def test_a_vpn_that_takes_all_traffic_leaves_a_way_out() -> None:
     """OpenVPN's redirect-gateway def1 writes its default route as two halves."""
-    assert choose((), (), ["0.0.0.0/1", "128.0.0.0/1", "10.8.0.0/24"], (4,)) == ("172.18.0.0/16",)
+    assert choose_subnets((), (), ["0.0.0.0/1", "128.0.0.0/1", "10.8.0.0/24"], (4,)) == ("172.18.0.0/16",)
 
 
 def test_subnets_that_the_host_has_routes_to_are_found() -> None:
@@ -64,37 +67,39 @@ def test_subnets_that_the_host_has_routes_to_are_found() -> None:
 @pytest.mark.parametrize(
     "given", [["10.1.0.0"], ["x"], ["10.0.1.1/24"], ["10.1.0.0/24", "10.2.0.0/24"], ["fd00::/112"]]
 )
-def test_impossible_subnets_are_refused(given: list[str]) -> None:
+def test_impossible_subnets_are_refused(assigned: list[str]) -> None:
     with pytest.raises(InvalidArgument, match="egress subnet"):
-        parse_subnets(given)
+        parse_subnets(assigned)
 
 
 def test_tasks_keep_the_addresses_that_they_have() -> None:
     assert addresses(wanted()) == ["172.18.0.2/32", "172.18.0.3/32"]
     second = list(wanted().sandboxes)[1]
-    assert addresses(wanted(replace(EXITS, given={second: "172.18.0.2"}))) == [
+    assert addresses(wanted(replace(EXITS, assigned={second: "172.18.0.2"}))) == [
         "172.18.0.3/32",
         "172.18.0.2/32",
     ]
-    assert addresses(wanted(replace(EXITS, given={second: "172.19.0.9"}))) == [
+    assert addresses(wanted(replace(EXITS, assigned={second: "172.19.0.9"}))) == [
         "172.18.0.2/32",
         "172.18.0.3/32",
     ]
     with pytest.raises(ResourceExhausted, match="no free address"):
-        wanted(Exits(("172.18.0.0/28",)), slots=20)
+        wanted(EgressPool(("172.18.0.0/28",)), slots=20)
 
 
 def test_a_task_that_may_reach_everything_has_its_address_where_the_firewall_knows_it() -> None:
     net = network()
     closed, opened = (replace(task(slot, net), egress=True, open_egress=slot == 1) for slot in range(2))
     names = [sandbox_name(each.id) for each in (closed, opened)]
-    for given in (
+    for assigned in (
         {},
         dict(zip(names, ("172.18.224.5", "172.18.0.2"), strict=True)),
     ):  # as a task before had it
-        objects = layout(replace(desired(net), sandboxes=(closed, opened)), 1500, replace(EXITS, given=given))
+        objects = layout(
+            replace(desired(net), sandboxes=(closed, opened)), 1500, replace(EXITS, assigned=assigned)
+        )
         assert addresses(objects) == ["172.18.0.2/32", "172.18.224.0/32"]
-    assert open_parts(["172.18.0.0/28"]) == ("172.18.0.14/31",)
+    assert open_ranges(["172.18.0.0/28"]) == ("172.18.0.14/31",)
 
 
 def test_only_those_wait_for_whom_there_is_no_address() -> None:
@@ -104,8 +109,8 @@ def test_only_those_wait_for_whom_there_is_no_address() -> None:
     opened = replace(task(24, net), egress=True, open_egress=True)
     wish = replace(desired(net), sandboxes=(*closed, opened))
     last = sandbox_name(closed[-1].id)
-    exits = Exits(("172.18.0.0/28",), {last: "172.18.0.9"})
-    objects, allowed, waiting = Layouts().with_room(wish, 1500, exits)
+    pool = EgressPool(("172.18.0.0/28",), {last: "172.18.0.9"})
+    objects, allowed, waiting = LayoutCache().fit_egress(wish, 1500, pool)
     assert list(waiting) == [sandbox_name(each.id) for each in closed[11:-1]]
     assert set(objects.sandboxes) == {sandbox_name(each.id) for each in (*closed[:11], closed[-1], opened)}
     assert len(allowed.sandboxes) == len(objects.sandboxes)

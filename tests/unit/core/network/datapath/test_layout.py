@@ -12,7 +12,7 @@ from tests.unit.datapath_cases import SELF, desired, network, peer, remote, task
 from swarmnet.core.errors import FailedPrecondition
 from swarmnet.core.limits import MIN_TASK_MTU
 from swarmnet.core.network.datapath.desired import Peer, network_name, without_stale_peers
-from swarmnet.core.network.datapath.layout import Forward, Layouts, endpoint_mtu, fitted, layout
+from swarmnet.core.network.datapath.layout import Forward, LayoutCache, endpoint_mtu, fit_mtu, layout
 from swarmnet.core.network.datapath.xfrm import Action, Direction, guards
 from swarmnet.core.network.endpoints import mac_of
 from swarmnet.core.network.keys.derivation import EpochSecret, esp_key, split_spi
@@ -112,11 +112,11 @@ def test_a_network_with_ipv6_is_refused_alone_where_the_kernel_would_take_that_o
     plain, dual = network(1), replace(network(2), subnets=("10.0.2.0/24", "fd00:2::/64"))
     wish = desired(plain, dual)
     for built in ((), (network_name(plain.id), network_name(dual.id))):
-        fitting, refused = fitted(wish, 1280, built)
+        fitting, refused = fit_mtu(wish, 1280, built)
         assert fitting.networks == (plain,)
         assert "leaves 1196 to tasks; 1280 are needed" in refused[network_name(dual.id)]
         assert "to 1364 or more" in refused[network_name(dual.id)]
-    assert fitted(wish, 1364, ()) == (wish, {})
+    assert fit_mtu(wish, 1364, ()) == (wish, {})
 
 
 def test_each_peer_and_epoch_has_one_sa_in_and_one_out_with_their_own_keys() -> None:
@@ -216,7 +216,7 @@ def test_one_layout_after_the_other_is_what_each_would_be_by_itself() -> None:
         desired(replace(net, endpoints=(remote("10.0.1.101", "node2"),))),
         desired(net),
     ]
-    one_after_the_other = Layouts()
+    one_after_the_other = LayoutCache()
     for wish in (each for each in story for _ in range(2)):
         in_turn, alone = one_after_the_other.of(wish, 1500), layout(wish, 1500)
         assert in_turn == alone
@@ -224,6 +224,6 @@ def test_one_layout_after_the_other_is_what_each_would_be_by_itself() -> None:
 
 
 def test_a_rotation_derives_no_key_twice() -> None:
-    made = Layouts()
+    made = LayoutCache()
     before, after = (made.of(desired(network(phase=phase)), 1500).sas for phase in ("prepared", "switched"))
     assert all(after[id_] is sa for id_, sa in before.items())
