@@ -22,7 +22,7 @@ MANAGERS = (dispatcher.ManagerAddress(node_id="m1", address="192.0.2.100:2377"),
 
 
 def new_worker(name: str, index: int) -> types.Node:
-    """As the CA makes it: never heard of yet."""
+    """Return a worker as the CA creates it, before its first registration."""
     return types.Node(meta=types.Meta(id=f"node-{name}"), role=types.ROLE_WORKER, index=index)
 
 
@@ -37,7 +37,7 @@ def assigned(name: str, node_id: str, *networks: str) -> types.Task:
 
 
 class Bench:
-    """A dispatcher whose loops run, with a hand-driven clock."""
+    """A running dispatcher with a manual clock."""
 
     def __init__(self) -> None:
         self.store = Store(new_state(), lambda: local.NOW)

@@ -1,4 +1,4 @@
-"""A worker's end of a session, in memory: it keeps what it was told, and says what the test lets it say."""
+"""An in-memory worker session that records its assignments and sends what the test asks for."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from swarmnet.manager.server.identity import Caller, CallerRole, set_caller
 
 
 class ObedientWorker:
-    """With `obeys`, it acknowledges every assignment: all keys installed, all tasks running or stopped.
+    """A fake worker. With `obeys`, it acknowledges every assignment: all keys installed, all tasks running or
+    stopped.
 
-    `described`: what it says of itself in its hello, rather than the usual.
+    `described` overrides fields of its hello.
     """
 
     def __init__(
@@ -51,20 +52,20 @@ class ObedientWorker:
         self.say(tasks=dispatcher.TaskReport(statuses=[status]))
 
     def acknowledge(self) -> None:
-        """The keys of the latest assignment are installed and used."""
+        """Report that the keys of the latest assignment are installed and in use."""
         self.say(keys=dispatcher.KeyReport(scopes=map(_installed, self.latest.keys)))
 
     def hang_up(self) -> None:
         self._outgoing.put_nowait(None)
 
     async def until(self, holds: Callable[[dispatcher.Assignment], bool]) -> dispatcher.Assignment:
-        """Wait for an assignment of which that holds."""
+        """Wait for an assignment that satisfies the predicate."""
         async with asyncio.timeout(TIMEOUT_S), self._changed:
             await self._changed.wait_for(lambda: self.received and holds(self.latest))
         return self.latest
 
     async def question(self) -> dispatcher.Question:
-        """The next one that is asked."""
+        """Wait for the manager's next question."""
         async with asyncio.timeout(TIMEOUT_S):
             return await self._questions.get()
 
@@ -73,7 +74,7 @@ class ObedientWorker:
         return self._questions.qsize()
 
     async def ended(self) -> None:
-        """Wait for the session's end; raises what it was ended with."""
+        """Wait for the session to end, and raise its error, if any."""
         async with asyncio.timeout(TIMEOUT_S):
             await self.session
 

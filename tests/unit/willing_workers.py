@@ -1,4 +1,4 @@
-"""Workers that do at once what the state asks of them, and a service that is updated over them."""
+"""Simulated workers that immediately do what the state asks, and helpers to update a service on them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LOOPS = (Orchestrator().plan, allocator.Allocator().plan, scheduler.Scheduler().
 BAD = "X=bad"
 """Tasks with this in their environment fail as soon as they run."""
 HOPELESS = "X=hopeless"
-"""With this they never run."""
+"""Tasks with this in their environment never start."""
 
 
 def policy(**fields: object) -> types.UpdatePolicy:
@@ -27,16 +27,16 @@ def policy(**fields: object) -> types.UpdatePolicy:
 
 
 def work(state: State, now: float) -> bool:
-    """Each task takes its next step. Whether there was one."""
+    """Move each task to its next state. Report whether any task changed."""
     moved = False
     for task in local.tasks(state):
-        if is_on_node(task) and (to := _next(task)) != task.state:
-            local.edit(state, types.Task, task.meta.id, lambda t, to=to: _reach(t, to, now))  # type: ignore[misc]
+        if is_on_node(task) and (to := _next_state(task)) != task.state:
+            local.edit(state, types.Task, task.meta.id, lambda t, to=to: _set_state(t, to, now))  # type: ignore[misc]
             moved = True
     return moved
 
 
-def _next(task: types.Task) -> types.TaskState.ValueType:
+def _next_state(task: types.Task) -> types.TaskState.ValueType:
     if task.desired_state > types.TASK_STATE_RUNNING:
         return types.TASK_STATE_SHUTDOWN
     if task.state == types.TASK_STATE_RUNNING:
@@ -44,7 +44,7 @@ def _next(task: types.Task) -> types.TaskState.ValueType:
     return types.TASK_STATE_REJECTED if HOPELESS in task.spec.env else types.TASK_STATE_RUNNING
 
 
-def _reach(task: types.Task, to: types.TaskState.ValueType, now: float) -> None:
+def _set_state(task: types.Task, to: types.TaskState.ValueType, now: float) -> None:
     task.state = to
     task.state_at.CopyFrom(stamp(now))
     if to == types.TASK_STATE_RUNNING:
@@ -52,7 +52,7 @@ def _reach(task: types.Task, to: types.TaskState.ValueType, now: float) -> None:
 
 
 def rest(state: State, now: float) -> float | None:
-    """Loops and workers go on until nothing moves. Returns when a loop wants to run again."""
+    """Run the loops and workers until nothing changes. Return when a loop wants to run again."""
     while True:
         due = local.settle(state, *LOOPS, now=now)
         if not work(state, now):
@@ -60,7 +60,7 @@ def rest(state: State, now: float) -> float | None:
 
 
 def finish(state: State, now: float) -> float:
-    """Until the update is over or paused. Returns when that was."""
+    """Run until the update completes or pauses, and return that time."""
     while updates.is_in_progress(web(state)):
         due = rest(state, now)
         if due is None:
@@ -85,7 +85,7 @@ def web(state: State) -> types.Service:
 
 
 def running(state: State) -> dict[int, list[str]]:
-    """What runs in each slot: its first environment setting."""
+    """Return the first environment variable of each running task, by slot."""
     slots: dict[int, list[str]] = {}
     for task in local.tasks(state):
         if task.state == types.TASK_STATE_RUNNING and task.desired_state == types.TASK_STATE_RUNNING:

@@ -1,4 +1,4 @@
-"""What all workers are to have, kept up with changes: always what a new one would be."""
+"""The assignment cache: after any changes, it equals one that is built from scratch."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def all_of(assignments: Assignments, state: State) -> dict[str, NodeAssignment]:
 
 
 def change(state: State, rng: random.Random, nodes: int) -> None:
-    """Something that happens in a swarm."""
+    """Make one random change to the swarm."""
     node_id, network_id = f"node-w{rng.randrange(1, nodes)}", f"net-n{rng.randrange(1, NETWORKS)}"
     task_id = f"t{rng.randrange(TASKS)}"
     node, task = state.get(types.Node, node_id), state.get(types.Task, task_id)
@@ -110,7 +110,7 @@ def _change_service(state: State, network_id: str, rng: random.Random) -> None:
 
 @pytest.mark.parametrize(("seed", "nodes"), [(seed, (6, 12, 20)[seed % 3]) for seed in range(24)])
 @pytest.mark.slow
-def test_what_is_kept_up_is_what_a_new_one_would_be(
+def test_incremental_assignments_equal_fresh_ones(
     seed: int, nodes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
@@ -122,11 +122,11 @@ def test_what_is_kept_up_is_what_a_new_one_would_be(
         known = all_of(assignments, state)
         apply = local.apply
 
-        def apply_and_tell(*command: Any) -> None:
+        def apply_and_notify(*command: Any) -> None:
             for event in apply(*command).events:
                 changes.add(event, 0)
 
-        monkeypatch.setattr(local, "apply", apply_and_tell)
+        monkeypatch.setattr(local, "apply", apply_and_notify)
         for _ in range(60):
             for _ in range(rng.randrange(1, 4)):
                 change(state, rng, nodes)
@@ -136,11 +136,11 @@ def test_what_is_kept_up_is_what_a_new_one_would_be(
             assert now == all_of(Assignments(state, ()), state)
             if concerned is not None:
                 others = {each for each in now if now[each] != known.get(each)} - concerned
-                assert not others, "changed, and not named"
+                assert not others, "an assignment changed without being reported"
             known = now
 
 
-def test_a_rotation_concerns_its_holders_only() -> None:
+def test_rotation_affects_only_its_holders() -> None:
     store_ = world()
     local.put(
         store_.state,
@@ -156,7 +156,7 @@ def test_a_rotation_concerns_its_holders_only() -> None:
     assert assignments.note([Event(types.KeyScope, scope, scope)]) == {"node-w2"}
 
 
-def test_a_step_of_a_rotation_that_changes_no_key_concerns_nobody() -> None:
+def test_rotation_step_that_changes_no_key_affects_no_node() -> None:
     state = world().state
     assignments, concerned = Assignments(state, ()), []
     all_of(assignments, state)
@@ -173,7 +173,7 @@ def test_a_step_of_a_rotation_that_changes_no_key_concerns_nobody() -> None:
     assert concerned == [set(), {f"node-w{n}" for n in range(1, 6)}, set()]
 
 
-def test_of_an_assignment_another_key_makes_only_the_keys_anew() -> None:
+def test_key_change_rebuilds_only_the_keys() -> None:
     store_ = world()
     assignments = Assignments(store_.state, ())
     node = store_.state.get(types.Node, "node-w2")
@@ -187,7 +187,7 @@ def test_of_an_assignment_another_key_makes_only_the_keys_anew() -> None:
     assert after.base is before.base
 
 
-def test_another_service_on_a_network_makes_only_the_network_anew() -> None:
+def test_new_service_rebuilds_only_its_network() -> None:
     state = world().state
     spec = types.ServiceSpec(networks=["net-n1"])
     task = types.Task(meta=types.Meta(id="t"), node_id="node-w2", state=types.TASK_STATE_RUNNING, spec=spec)
@@ -201,7 +201,7 @@ def test_another_service_on_a_network_makes_only_the_network_anew() -> None:
     assert after.base is before.base
 
 
-def test_one_more_task_on_a_node_is_the_only_one_that_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_task_is_the_only_one_encoded(monkeypatch: pytest.MonkeyPatch) -> None:
     state, made = world().state, []
     tasks = [
         types.Task(meta=types.Meta(id=id_), node_id="node-w2", state=types.TASK_STATE_ASSIGNED)
@@ -222,7 +222,7 @@ def test_one_more_task_on_a_node_is_the_only_one_that_is_made(monkeypatch: pytes
     assert not assignments._tasks._made["node-w2"]
 
 
-def test_a_node_that_comes_or_goes_concerns_itself_and_those_who_would_begin_to_gossip_with_it() -> None:
+def test_node_change_affects_only_itself_and_nodes_that_use_it_as_seed() -> None:
     store_ = world(101)
     assignments = Assignments(store_.state, ())
     for state in (types.NODE_STATE_DOWN, types.NODE_STATE_READY):
@@ -232,7 +232,7 @@ def test_a_node_that_comes_or_goes_concerns_itself_and_those_who_would_begin_to_
         assert assignments.note([Event(types.Node, old, new)]) == {f"node-w{n}" for n in range(45, 51)}
 
 
-def test_no_voucher_is_kept_of_a_node_that_is_gone() -> None:
+def test_voucher_of_a_removed_node_is_dropped() -> None:
     store_ = world()
     (kept,) = store_.state.all(store.ClusterSecrets)
     key = b"k" * 32
@@ -248,7 +248,7 @@ def test_no_voucher_is_kept_of_a_node_that_is_gone() -> None:
     assert not known._vouchers._cached
 
 
-def test_what_a_node_can_do_concerns_nobody_else() -> None:
+def test_capability_change_affects_no_other_node() -> None:
     store_ = world(101)
     assignments = Assignments(store_.state, ())
     old = store_.state.get(types.Node, "node-w50")
@@ -258,7 +258,7 @@ def test_what_a_node_can_do_concerns_nobody_else() -> None:
     }
 
 
-def test_that_the_cluster_counts_its_nodes_concerns_nobody() -> None:
+def test_index_allocation_in_the_cluster_affects_no_node() -> None:
     store_ = world()
     assignments = Assignments(store_.state, ())
     old = store_.state.cluster()

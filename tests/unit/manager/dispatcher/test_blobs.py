@@ -1,4 +1,5 @@
-"""What secrets and configs hold, on its way to the nodes that run their tasks: sealed, once, nowhere else."""
+"""Delivery of secrets and configs: encrypted, once per session, and only to the nodes that run
+their tasks."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ def assignment(**blobs: bytes) -> NodeAssignment:
 async def received(
     opener: Opener, messages: AsyncGenerator[dispatcher.ManagerMessage, None]
 ) -> tuple[int, dispatcher.Assignment]:
-    """The next assignment, and how many blobs came before it."""
+    """Return the number of blobs that precede the next assignment, and that assignment."""
     ahead = 0
     async for message in messages:
         assert PASSWORD not in message.SerializeToString()
@@ -42,7 +43,7 @@ async def received(
     raise AssertionError("the session ended")
 
 
-async def test_each_goes_once_and_before_who_needs_it() -> None:
+async def test_blob_is_sent_once_before_the_assignment_that_needs_it() -> None:
     opener = Opener(bytes(32))
     session = WorkerSession("w1", opener.public)
     messages = session.messages()
@@ -58,11 +59,11 @@ async def test_each_goes_once_and_before_who_needs_it() -> None:
     assert opener._blobs == {}
 
 
-async def test_a_network_is_told_again_only_when_it_has_changed() -> None:
+async def test_network_is_sent_again_only_after_a_change() -> None:
     opener, session = Opener(bytes(32)), WorkerSession("w2")
     messages = session.messages()
     known = ""
-    for name, told in (("a", True), ("a", False), ("b", True), ("b", False)):
+    for name, is_sent in (("a", True), ("a", False), ("b", True), ("b", False)):
         network = types.Network(meta=types.Meta(id="n"), name=name)
         peers = [dispatcher.NetworkPeer(node_index=index) for index in (1, 2, 3)]
         own = dispatcher.Assignment(node_index=2, node_id=known)  # something else that changes each time
@@ -70,14 +71,14 @@ async def test_a_network_is_told_again_only_when_it_has_changed() -> None:
         session.offer(NodeAssignment(NO_KEYS, own, networks))
         known += "x"
         assignment = (await anext(messages)).assignment
-        assert bool(assignment.networks[0].network.name) == told
+        assert bool(assignment.networks[0].network.name) == is_sent
         (assigned,) = opener.opened(assignment).networks
         assert (assigned.network.name, [each.node_index for each in assigned.peers]) == (name, [1, 3])
     with pytest.raises(Internal, match="was never sent"):
         Opener(bytes(32)).recall([dispatcher.AssignedNetwork(network=network, unchanged=True)])
 
 
-async def test_a_worker_that_cannot_open_them_gets_none() -> None:
+async def test_worker_without_a_key_offer_gets_no_blobs() -> None:
     session = WorkerSession("w1")
     session.offer(assignment(s=PASSWORD))
     message = await anext(session.messages())
@@ -86,7 +87,7 @@ async def test_a_worker_that_cannot_open_them_gets_none() -> None:
         Opener(bytes(32)).take(dispatcher.SealedBlob(sealed=b"junk"))
 
 
-def test_a_node_gets_those_of_its_tasks_until_they_are_to_stop() -> None:
+def test_node_gets_a_tasks_blobs_until_the_task_is_stopped() -> None:
     state = new_state()
     secrets = [types.FileReference(id="s", name="password", target="/run/secrets/password")]
     data = [store.SecretData(meta=types.Meta(id=id_), data=PASSWORD) for id_ in ("s", "unused")]

@@ -1,4 +1,4 @@
-"""Sessions: what a worker is told, what is believed of what it says, and how a session ends."""
+"""Dispatcher sessions: what a worker is sent, which of its reports are accepted, and how a session ends."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def fails(awaitable: Awaitable[object], kind: type[SwarmnetError]) -> str:
     return raised.value.message
 
 
-async def test_a_hello_makes_a_node_ready_as_it_describes_itself(bench: Bench) -> None:
+async def test_hello_registers_the_node_as_ready(bench: Bench) -> None:
     worker = bench.worker(1)
     first = await worker.until(lambda a: True)
     node = bench.node(1)
@@ -53,7 +53,7 @@ async def test_a_hello_makes_a_node_ready_as_it_describes_itself(bench: Bench) -
     assert list(first.tasks) == list(first.networks) == []
 
 
-async def test_an_assignment_has_all_of_the_nodes_own_and_nothing_of_others(bench: Bench) -> None:
+async def test_assignment_has_only_the_nodes_own_tasks_and_keys(bench: Bench) -> None:
     workers = [bench.worker(n) for n in (1, 2, 3)]
     for worker in workers:
         await worker.until(lambda a: len(a.gossip_peers) == 2)
@@ -67,32 +67,32 @@ async def test_an_assignment_has_all_of_the_nodes_own_and_nothing_of_others(benc
     assert [keys.scope for keys in workers[2].latest.keys] == [GOSSIP_SCOPE]
 
 
-async def test_a_report_moves_a_task_on_and_causes_no_new_assignment(bench: Bench) -> None:
+async def test_status_report_updates_the_task_without_a_new_assignment(bench: Bench) -> None:
     worker, other = bench.worker(1), bench.worker(2)
     await bench.put(assigned("t1", "node-w1"))
     await worker.until(lambda a: len(a.tasks) == 1 and len(a.gossip_peers) == 1)
-    told = len(worker.received)
+    sent = len(worker.received)
     worker.report("t1", types.TASK_STATE_PREPARING)
     worker.report("t1", types.TASK_STATE_RUNNING, "ready")
     await bench.until(lambda: bench.task("t1").message == "ready")
     await bench.put(assigned("t2", "node-w2"))
     await other.until(lambda a: len(a.tasks) == 1)
-    assert len(worker.received) == told
+    assert len(worker.received) == sent
 
 
 @pytest.mark.slow
-async def test_changes_close_together_are_one_assignment(
+async def test_changes_in_quick_succession_are_coalesced(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatcher_pusher, "COALESCE_S", 1.0)  # a busy machine takes its time to make 20
+    monkeypatch.setattr(dispatcher_pusher, "COALESCE_S", 1.0)  # a busy machine is slow to make 20 changes
     worker = bench.worker(1)
     await worker.until(lambda a: True)
-    told = len(worker.received)
+    sent = len(worker.received)
     for number in range(20):
         await bench.put(assigned(f"t{number}", "node-w1"))
         await asyncio.sleep(0)
     await worker.until(lambda a: len(a.tasks) == 20)
-    assert len(worker.received) <= told + 2
+    assert len(worker.received) <= sent + 2
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ async def test_a_second_session_ends_the_first(bench: Bench) -> None:
     await second.until(lambda a: len(a.tasks) == 1)
 
 
-async def test_leaving_is_down_at_once_and_rekeys_gossip(bench: Bench) -> None:
+async def test_leave_marks_the_node_down_and_rotates_the_gossip_key(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     worker.say(leave=dispatcher.Leave())
@@ -117,7 +117,7 @@ async def test_leaving_is_down_at_once_and_rekeys_gossip(bench: Bench) -> None:
     assert (scope.again, scope.reason) == (True, "node left")
 
 
-async def test_a_removed_node_is_told_so_during_its_session_and_after(bench: Bench) -> None:
+async def test_removed_node_is_notified_in_its_session_and_on_reconnect(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     await bench.change(lambda t: t.remove(bench.node(1)))
@@ -129,8 +129,8 @@ async def test_a_removed_node_is_told_so_during_its_session_and_after(bench: Ben
     assert again.received == []
 
 
-async def test_what_a_removed_node_had_of_the_keys_is_forgotten(bench: Bench) -> None:
-    """Also if its session had ended before, as that of a node that is down."""
+async def test_key_reports_of_a_removed_node_are_dropped(bench: Bench) -> None:
+    """This also holds if its session ended earlier, as it has for a node that is down."""
     worker, _ = (bench.worker(number, obeys=True) for number in (1, 2))
     reports = partial(bench.service.acks.of, GOSSIP_SCOPE)
     await until(lambda: reports().keys() == {"node-w1", "node-w2"})
@@ -167,7 +167,7 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
     assert "marked down" in await fails(silent.ended(), Unavailable)
 
 
-async def test_when_another_manager_leads_sessions_end_with_the_reason(bench: Bench) -> None:
+async def test_leader_change_ends_sessions_with_the_reason(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     bench.service.close_sessions(NotLeader("m2 leads"))
@@ -188,7 +188,7 @@ async def test_data_path_addresses_are_of_one_ip_version(bench: Bench) -> None:
     assert "is of another IP version than 192.0.2.1 of node w1" in await fails(other.ended(), InvalidArgument)
 
 
-async def test_peers_know_whose_esp_goes_in_udp(bench: Bench) -> None:
+async def test_peers_learn_which_nodes_use_udp_encapsulation(bench: Bench) -> None:
     mine = bench.worker(1)
     await bench.worker(2, data_path_udp=True).until(lambda a: True)
     await bench.put(assigned("t1", "node-w1", "net-net"), assigned("t2", "node-w2", "net-net"))
@@ -196,7 +196,7 @@ async def test_peers_know_whose_esp_goes_in_udp(bench: Bench) -> None:
     assert [peer.node_id for peer in assignment.networks[0].peers] == ["node-w2"]
 
 
-async def test_questions_reach_their_nodes_and_answers_whoever_asked(bench: Bench) -> None:
+async def test_answers_are_matched_to_their_questions(bench: Bench) -> None:
     one, two = bench.worker(1), bench.worker(2)
     for worker in (one, two):
         await worker.until(lambda a: True)
@@ -215,9 +215,7 @@ async def test_questions_reach_their_nodes_and_answers_whoever_asked(bench: Benc
     }
 
 
-async def test_a_node_that_does_not_answer_is_not_waited_for(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_unanswered_question_times_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher_inquiries, "QUESTION_TIMEOUT_S", 0.05)
     await bench.worker(1).until(lambda a: True)
     answers = await bench.service.inquiries.ask(["node-w1"], dispatcher.Question())
@@ -250,31 +248,31 @@ def hello(**changed: object) -> dispatcher.WorkerMessage:
         [hello(), dispatcher.WorkerMessage()],
     ],
 )
-async def test_a_session_that_makes_no_sense_is_refused(
-    bench: Bench, messages: list[dispatcher.WorkerMessage]
-) -> None:
-    async def said() -> AsyncIterator[dispatcher.WorkerMessage]:
+async def test_invalid_session_is_refused(bench: Bench, messages: list[dispatcher.WorkerMessage]) -> None:
+    async def outgoing() -> AsyncIterator[dispatcher.WorkerMessage]:
         for message in messages:
             yield message
 
     set_caller(Caller("node-w1", CallerRole.WORKER))
     with pytest.raises(InvalidArgument):
-        async for _ in bench.service.Session(said(), None):
+        async for _ in bench.service.Session(outgoing(), None):
             pass
 
 
-def test_a_session_that_opens_while_a_new_leader_takes_stock_ends_ready() -> None:
-    """It finds its node ready and changes nothing; the stock-taking that did not hear of it commits after."""
+def test_node_that_reconnects_while_being_marked_unknown_ends_up_ready() -> None:
+    """The registration finds the node ready and changes nothing. The liveness pass that missed it commits
+    later.
+    """
     hello = dispatcher.Hello(hostname="w1", gossip_address="192.0.2.1:7946", data_path_address="192.0.2.1")
     state, liveness = new_state(), Liveness()
     local.fill(state, new_worker("w1", 1))
     _commit(state, lambda transaction: register(transaction, "node-w1", hello))
     _commit(state, lambda transaction: liveness.plan(transaction, 0.0))
-    stock = Transaction(state)
-    liveness.plan(stock, 5.0)
+    liveness_pass = Transaction(state)
+    liveness.plan(liveness_pass, 5.0)
     assert _commit(state, lambda transaction: register(transaction, "node-w1", hello)) is None
     liveness.heard("node-w1", 5.0)
-    state.apply(state.index + 1, _encoded(stock))
+    state.apply(state.index + 1, _encoded(liveness_pass))
     assert [node.state for node in state.all(types.Node)] == [types.NODE_STATE_UNKNOWN]
     _commit(state, lambda transaction: liveness.plan(transaction, 5.0))
     assert [(node.state, node.message) for node in state.all(types.Node)] == [(types.NODE_STATE_READY, "")]
@@ -286,14 +284,14 @@ def _encoded(transaction: Transaction) -> bytes:
 
 
 def _commit(state: State, decide: Callable[[Transaction], object]) -> object:
-    """What applying it said; None when it changes nothing."""
+    """Apply the transaction and return the outcome, or None if it changes nothing."""
     transaction = Transaction(state)
     decide(transaction)
     raw = _encoded(transaction)
     return state.apply(state.index + 1, raw) if raw else None
 
 
-def test_gossip_seeds_are_the_next_few_ready_nodes_around() -> None:
+def test_gossip_seeds_are_the_next_ready_nodes_on_the_ring() -> None:
     state = new_state()
     local.fill(state, *(local.node(f"w{n}", n) for n in range(8, 0, -1)))
     local.edit(state, types.Node, "node-w8", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
@@ -307,7 +305,7 @@ def status(task_id: str, state: types.TaskState.ValueType, message: str = "") ->
     return dispatcher.TaskStatus(task_id=task_id, state=state, message=message, exit_code=3)
 
 
-def test_a_status_is_believed_of_the_tasks_own_node_and_only_forward() -> None:
+def test_status_is_accepted_only_from_the_tasks_node_and_only_forward() -> None:
     state = new_state()
     local.fill(state, assigned("t", "node-w1"))
     statuses = Statuses(state)
@@ -323,7 +321,7 @@ def test_a_status_is_believed_of_the_tasks_own_node_and_only_forward() -> None:
     assert not statuses.offer("node-w1", [status("t", types.TASK_STATE_REJECTED)])
 
 
-def test_a_long_message_is_cut() -> None:
+def test_long_status_message_is_truncated() -> None:
     state = new_state()
     local.fill(state, assigned("t", "node-w1"))
     statuses = Statuses(state)
@@ -333,7 +331,7 @@ def test_a_long_message_is_cut() -> None:
     assert len(task.message) == 1000
 
 
-async def test_a_node_is_told_to_become_a_manager_when_its_last_task_has_ended(bench: Bench) -> None:
+async def test_promotion_starts_when_the_nodes_last_task_has_ended(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     await bench.put(assigned("t1", "node-w1"))
@@ -344,7 +342,7 @@ async def test_a_node_is_told_to_become_a_manager_when_its_last_task_has_ended(b
     await worker.until(lambda a: a.become_manager)
 
 
-async def test_a_node_that_has_become_a_manager_is_told_so_during_its_session_and_after(bench: Bench) -> None:
+async def test_promoted_node_is_notified_in_its_session_and_on_reconnect(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "role", types.ROLE_MANAGER))
@@ -355,7 +353,7 @@ async def test_a_node_that_has_become_a_manager_is_told_so_during_its_session_an
     assert again.removed == "this node is a manager now"
 
 
-async def test_what_a_node_can_do_may_change_during_its_session(bench: Bench) -> None:
+async def test_capabilities_can_change_during_a_session(bench: Bench) -> None:
     worker = bench.worker(1)
     await worker.until(lambda a: True)
     fresh = types.NodeCapabilities(esp=True, images=["host"], manager=True)
@@ -366,7 +364,7 @@ async def test_what_a_node_can_do_may_change_during_its_session(bench: Bench) ->
         await worker.ended()
 
 
-async def test_a_demoted_manager_is_done_with_it_when_its_worker_registers(bench: Bench) -> None:
+async def test_demotion_completes_when_the_worker_registers(bench: Bench) -> None:
     await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "demoted", True))
     await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "state", types.NODE_STATE_DOWN))
     await bench.worker(1).until(lambda a: True)

@@ -1,4 +1,4 @@
-"""Keys in sessions: who is sent which, how they are sealed, and what is believed of reports on them."""
+"""Keys in dispatcher sessions: which node gets which, how they are encrypted, and which reports count."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def bench() -> AsyncIterator[Bench]:
         yield made
 
 
-async def test_what_is_said_while_a_node_registers_is_of_the_session_before(
+async def test_key_report_during_registration_is_discarded(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, installed=[1], sending=1)
@@ -37,7 +37,7 @@ async def test_what_is_said_while_a_node_registers_is_of_the_session_before(
     assert bench.service.acks.of(GOSSIP_SCOPE) == {}
 
 
-async def test_who_offers_a_key_gets_keys_sealed_and_none_in_clear(bench: Bench) -> None:
+async def test_worker_with_a_key_offer_gets_keys_only_encrypted(bench: Bench) -> None:
     mine = KeyOffer(b"w" * 32)
     worker = bench.worker(1, key_offer=mine.public)
     first = await worker.until(lambda a: bool(a.sealed_keys))
@@ -50,28 +50,28 @@ async def test_who_offers_a_key_gets_keys_sealed_and_none_in_clear(bench: Bench)
         [GOSSIP_SCOPE, "net-net"],
     ]
     secrets = [epoch.secret for keys in opened for scope in keys.scopes for epoch in scope.epochs]
-    for told in worker.received:
-        assert not told.keys
-        assert not any(secret in told.SerializeToString() for secret in secrets)
+    for sent in worker.received:
+        assert not sent.keys
+        assert not any(secret in sent.SerializeToString() for secret in secrets)
 
 
-async def test_a_node_drained_by_force_is_told_to_have_nothing(bench: Bench) -> None:
-    """Its tasks are not orphans yet, and its worker may be slow: the keys are withdrawn first."""
+async def test_node_drained_by_force_gets_no_tasks_or_network_keys(bench: Bench) -> None:
+    """The keys are withdrawn before its tasks are orphaned, however slow its worker is."""
     await bench.put(assigned("a", "node-w1", "net-net"))
     worker = bench.worker(1)
     await worker.until(lambda a: len(a.keys) == 2)
     await bench.edit(types.Node, "node-w1", lambda n: setattr(n, "drained_by_force", True))
-    told = await worker.until(lambda a: len(a.keys) == 1)
-    assert [each.scope for each in told.keys] == [GOSSIP_SCOPE]
-    assert (list(told.tasks), list(told.networks)) == ([], [])
+    sent = await worker.until(lambda a: len(a.keys) == 1)
+    assert [each.scope for each in sent.keys] == [GOSSIP_SCOPE]
+    assert (list(sent.tasks), list(sent.networks)) == ([], [])
 
 
-async def test_what_an_older_session_still_says_of_keys_does_not_count(bench: Bench) -> None:
-    """Its report may have been under way for long."""
+async def test_key_report_of_a_replaced_session_is_ignored(bench: Bench) -> None:
+    """The report may have been in flight for a long time."""
     first = bench.worker(1, life=b"one life")
     await first.until(lambda a: bool(a.keys))
     second = bench.worker(1, life=b"one life")  # without proof, it could not replace a session that answers
-    first.acknowledge()  # handed to the manager at the same moment as the second's hello
+    first.acknowledge()  # reaches the manager together with the second hello
     await second.until(lambda a: bool(a.keys))
     with pytest.raises(Unavailable):
         await first.ended()

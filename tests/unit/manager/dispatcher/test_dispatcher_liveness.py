@@ -1,4 +1,4 @@
-"""Who is given up, and when: the silent in time, and nobody for a delay that is not its own."""
+"""Failure detection: silent workers are marked down in time, and none for a delay that is not its fault."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.manager.network.acks import up
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN
 PERIOD_S, LIMIT_S = 5.0, 15.0
 FIRST_S = LIMIT_S + FINDING_S
-"""For a worker that a new leader never heard."""
+"""The timeout of a worker that has not contacted a new leader."""
 
 
 def swarm(workers: int, *, period_s: float = PERIOD_S, **described: object) -> State:
@@ -42,7 +42,7 @@ def in_state(state: State, wanted: types.NodeState.ValueType) -> set[str]:
 def replay(
     state: State, liveness: Liveness, heard: Iterable[tuple[float, str]], until: float
 ) -> dict[str, float]:
-    """Let nodes speak at those times, and plan whenever that is due. Returns when each was down first."""
+    """Replay the nodes' heartbeats and plan whenever that is due. Return when each node was first down."""
     down: dict[str, float] = {}
     due = 0.0
     for at, node_id in [*sorted(heard), (until, "")]:
@@ -57,24 +57,24 @@ def replay(
 
 
 @pytest.mark.parametrize(("before_s", "after_s"), [(60, 5), (20, 5), (10, 1)])
-def test_a_shorter_heartbeat_is_no_matter_of_the_past(before_s: float, after_s: float) -> None:
-    """All speak in time: by the old period until they hear of the new one, which takes up to one old
-    period."""
+def test_shorter_heartbeat_period_is_not_retroactive(before_s: float, after_s: float) -> None:
+    """All workers keep to the old period until they learn of the new one, up to one old period later."""
     state, liveness = swarm(100, period_s=before_s), Liveness()
-    said = {f"node-w{n}": before_s * n / 100 for n in range(1, 101)}
-    replay(state, liveness, ((at, node_id) for node_id, at in said.items()), before_s)
+    last_heartbeat = {f"node-w{n}": before_s * n / 100 for n in range(1, 101)}
+    replay(state, liveness, ((at, node_id) for node_id, at in last_heartbeat.items()), before_s)
     set_period(state, after_s)
     for now in (before_s + 0.01, before_s + after_s, 2 * before_s - 0.01):
         local.settle(state, liveness.plan, now=now)
         assert in_state(state, DOWN) == set()
-    for node_id, at in said.items():
+    for node_id, at in last_heartbeat.items():
         liveness.heard(node_id, at + before_s)
     local.settle(state, liveness.plan, now=2 * before_s + 0.01)
     assert in_state(state, DOWN) == set()
 
 
-def test_after_a_shorter_heartbeat_the_dead_are_given_up_by_it() -> None:
-    """One old period and the new limit from the change on; who dies later, by the new limit alone."""
+def test_dead_workers_time_out_by_the_shorter_period() -> None:
+    """A dead worker gets one old period plus the new timeout; one that dies later gets only the
+    new timeout."""
     state, liveness = swarm(2, period_s=60), Liveness()
     talking = [(float(at), "node-w2") for at in range(10, 101, 5)]
     replay(state, liveness, [(0.0, "node-w1"), (0.0, "node-w2")], 10.0)
@@ -93,7 +93,7 @@ def test_after_a_shorter_heartbeat_the_dead_are_given_up_by_it() -> None:
     assert in_state(state, DOWN) == {"node-w1", "node-w2"}
 
 
-def test_a_period_that_goes_up_and_down_harms_nobody() -> None:
+def test_alternating_heartbeat_period_marks_no_live_worker_down() -> None:
     state, liveness = swarm(1), Liveness()
     liveness.heard("node-w1", 0.0)
     for now, period_s in ((1.0, 60), (2.0, 5), (3.0, 60), (4.0, 1)):
@@ -103,7 +103,7 @@ def test_a_period_that_goes_up_and_down_harms_nobody() -> None:
     assert local.settle(state, liveness.plan, now=60.0) == 2.0 + 60 + 15
 
 
-def test_a_new_leader_leaves_nodes_as_they_are_for_a_heartbeat_and_gives_them_time_to_find_it() -> None:
+def test_new_leader_gives_workers_time_to_find_it() -> None:
     state, liveness = swarm(3), Liveness()
     liveness.heard("node-w1", 99.0)
     liveness.begin()
@@ -124,9 +124,8 @@ def test_a_new_leader_leaves_nodes_as_they_are_for_a_heartbeat_and_gives_them_ti
 
 
 @pytest.mark.parametrize(("workers", "images"), [(240, 60), (900, 0)])
-def test_all_that_die_together_are_given_up_together(workers: int, images: int) -> None:
-    """In commands that Raft takes, which local.apply checks, and not in the time that one command each
-    takes."""
+def test_workers_that_die_together_are_marked_down_in_batches(workers: int, images: int) -> None:
+    """Each command must fit Raft's size limit, which local.apply checks, and must cover many nodes."""
     described = types.NodeCapabilities(
         images=[f"registry.example.com/team/app-{n}:1.0.0" for n in range(images)]
     )
@@ -139,13 +138,12 @@ def test_all_that_die_together_are_given_up_together(workers: int, images: int) 
     assert state.index - before <= workers / 5
 
 
-@pytest.mark.parametrize("a_second", [100.0, 20.0, 8.0])
-def test_nobody_is_given_up_who_waits_at_a_new_leaders_door(a_second: float) -> None:
-    """360 workers come back as fast as the leader can take them in; 40 others are dead, and given up in
-    time."""
+@pytest.mark.parametrize("per_second", [100.0, 20.0, 8.0])
+def test_reconnect_storm_marks_no_queued_worker_down(per_second: float) -> None:
+    """360 workers reconnect as fast as the leader accepts them. 40 others are dead, and time out."""
     state, liveness = swarm(400), Liveness()
     alive = [f"node-w{n}" for n in range(41, 401)]
-    back = [(0.2 + n / a_second, node_id) for n, node_id in enumerate(alive)]
+    back = [(0.2 + n / per_second, node_id) for n, node_id in enumerate(alive)]
     last = back[-1][0]
     beats = [
         (at + PERIOD_S * n, node_id) for at, node_id in back for n in range(int((last + 35 - at) / PERIOD_S))
@@ -156,7 +154,7 @@ def test_nobody_is_given_up_who_waits_at_a_new_leaders_door(a_second: float) -> 
     assert max(down.values()) <= max(FIRST_S, last + 2 * PERIOD_S) + 0.1
 
 
-def test_a_crowd_without_end_postpones_nothing_for_ever() -> None:
+def test_endless_reconnect_storm_delays_timeouts_only_by_a_bound() -> None:
     state, liveness = swarm(100), Liveness()
     numbers = count(1)
     flapping = [(at / 2, f"node-w{2 + next(numbers) % 98}") for at in range(200)]
@@ -164,7 +162,7 @@ def test_a_crowd_without_end_postpones_nothing_for_ever() -> None:
     assert down["node-w1"] <= FIRST_S + 100 * CROWD_S_PER_WORKER + 0.1
 
 
-def test_a_few_who_come_and_go_postpone_nothing() -> None:
+def test_few_flapping_workers_delay_no_timeout() -> None:
     state, liveness = swarm(20), Liveness()
     steady = [(at + n / 100, f"node-w{n}") for at in range(0, 40, 4) for n in range(CROWD + 1, 21)]
     restless = [(at + 0.5, f"node-w{n}") for at in (0, 12, 24, 36) for n in range(2, CROWD)]
@@ -172,7 +170,7 @@ def test_a_few_who_come_and_go_postpone_nothing() -> None:
     assert down == {"node-w1": FIRST_S, f"node-w{CROWD}": FIRST_S}
 
 
-def test_a_node_is_not_silent_while_its_word_is_worked_on() -> None:
+def test_node_does_not_time_out_while_its_message_is_processed() -> None:
     state, liveness = swarm(1), Liveness()
     liveness.heard("node-w1", 0.0)
     with liveness.attending("node-w1"):
@@ -191,8 +189,8 @@ def strand(state: State, limit_s: float) -> None:
     local.edit(state, types.Cluster, "cluster", change)
 
 
-def test_workers_that_must_be_told_where_managers_are_have_time_for_it() -> None:
-    """Also under the next leader. One that has come back is silent like any other."""
+def test_stranded_workers_get_the_reconnect_limit() -> None:
+    """The limit also applies under the next leader. After reconnecting, a worker has the normal timeout."""
     state, liveness = swarm(3), Liveness()
     strand(state, 600)
     for now in (0.0, PERIOD_S, FIRST_S + 1):
@@ -215,7 +213,7 @@ def test_workers_that_must_be_told_where_managers_are_have_time_for_it() -> None
     assert (in_state(state, READY), in_state(state, DOWN)) == ({"node-w2"}, {"node-w1", "node-w3"})
 
 
-def test_a_shorter_limit_for_them_counts_from_then_on() -> None:
+def test_shorter_reconnect_limit_counts_from_the_change() -> None:
     state, liveness = swarm(2), Liveness()
     strand(state, 3600)
     for now in (0.0, PERIOD_S, 1800.0):
@@ -227,7 +225,7 @@ def test_a_shorter_limit_for_them_counts_from_then_on() -> None:
     assert in_state(state, DOWN) == {"node-w1", "node-w2"}
 
 
-def test_only_who_is_silent_when_managers_moved_has_that_time() -> None:
+def test_workers_that_reconnect_promptly_are_not_stranded() -> None:
     state, liveness = swarm(2), Liveness()
     strand(state, 600)
     local.settle(state, liveness.plan, now=0.0)
@@ -239,7 +237,7 @@ def test_only_who_is_silent_when_managers_moved_has_that_time() -> None:
     assert replay(state, liveness, [], 60.0) == {"node-w1": FIRST_S, "node-w2": FIRST_S}
 
 
-def test_who_is_let_in_later_after_a_restore_has_that_time_too() -> None:
+def test_worker_confirmed_after_a_restore_gets_the_reconnect_limit() -> None:
     state, liveness = swarm(1, unconfirmed=True, stranded=True), Liveness()
     strand(state, 600)
     for now in (0.0, FIRST_S, 100.0):

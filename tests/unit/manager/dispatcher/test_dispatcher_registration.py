@@ -1,4 +1,4 @@
-"""Workers that come to a leader's door: alone, in crowds, and twice with one identity."""
+"""Worker registration: single workers, reconnect storms, and two hosts with one identity."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.N
 
 
 class LateRaft(local.LocalRaft):
-    """Answers who proposed some time after it has applied the command: all that this woke has run by then."""
+    """A Raft that returns some time after applying a command, when everything that the command
+    woke has run."""
 
     def __init__(self, store: Store) -> None:
         super().__init__(store)
@@ -51,7 +52,7 @@ def raft(bench: Bench) -> LateRaft:
 
 
 class States:
-    """Each state that a node had since then, in order."""
+    """The sequence of states that a node has had since this object was created."""
 
     def __init__(self, bench: Bench, number: int) -> None:
         self._node_id = f"node-w{number}"
@@ -67,7 +68,7 @@ class States:
         return [state for n, state in enumerate(states) if n == 0 or states[n - 1] != state]
 
 
-async def test_a_node_that_joins_is_ready_and_nothing_else_meanwhile(bench: Bench, raft: LateRaft) -> None:
+async def test_joining_node_becomes_ready_in_one_commit(bench: Bench, raft: LateRaft) -> None:
     states, commands = States(bench, 1), raft.commands
     await bench.worker(1).until(lambda a: True)
     assert states.seen() == [READY]
@@ -75,23 +76,25 @@ async def test_a_node_that_joins_is_ready_and_nothing_else_meanwhile(bench: Benc
 
 
 @pytest.mark.slow
-async def test_a_worker_of_a_restored_swarm_waits_for_an_operators_word(bench: Bench) -> None:
+async def test_unconfirmed_worker_is_refused_until_an_operator_confirms_it(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
 
-    def doubt(node: types.Node, *, doubted: bool = True) -> None:
-        node.unconfirmed = doubted
+    def set_unconfirmed(node: types.Node, *, unconfirmed: bool = True) -> None:
+        node.unconfirmed = unconfirmed
 
-    local.edit(bench.store.state, types.Node, "node-w1", doubt)
+    local.edit(bench.store.state, types.Node, "node-w1", set_unconfirmed)
     with pytest.raises(FailedPrecondition, match="restored from a backup"):
         await bench.worker(1).ended()
-    local.edit(bench.store.state, types.Node, "node-w1", lambda node: doubt(node, doubted=False))
+    local.edit(
+        bench.store.state, types.Node, "node-w1", lambda node: set_unconfirmed(node, unconfirmed=False)
+    )
     await bench.worker(1).until(lambda a: True)
 
 
-async def test_a_node_that_comes_back_is_not_declared_down_again(bench: Bench, raft: LateRaft) -> None:
+async def test_returning_node_is_not_marked_down_again(bench: Bench, raft: LateRaft) -> None:
     first = bench.worker(1)
     await first.until(lambda a: True)
-    bench.now += 31  # nor is anybody else waited for any longer
+    bench.now += 31  # long enough for the other nodes to time out, too
     bench.service._watch.wake()
     with pytest.raises(Unavailable, match="marked down"):
         await first.ended()
@@ -101,7 +104,7 @@ async def test_a_node_that_comes_back_is_not_declared_down_again(bench: Bench, r
     await again.until(lambda a: True)
     again.acknowledge()
     bench.service._watch.wake()
-    await bench.put(local.network("other"))  # what was woken has run by then
+    await bench.put(local.network("other"))  # the woken loop has run after this
     assert states.seen() == [READY]
     assert raft.commands == commands + 2
     assert not again.session.done()
@@ -130,7 +133,7 @@ async def test_registrations_that_come_together_are_committed_together(bench: Be
     assert raft.commands - commands <= 4
 
 
-async def test_of_a_crowd_one_that_is_refused_keeps_nobody_else_out(bench: Bench) -> None:
+async def test_refused_registration_does_not_fail_its_batch(bench: Bench) -> None:
     others = [bench.worker(1), bench.worker(2)]
     thief = bench.worker(3, data_path_address="192.0.2.1")
     for worker in others:
@@ -140,14 +143,14 @@ async def test_of_a_crowd_one_that_is_refused_keeps_nobody_else_out(bench: Bench
     assert bench.node(3).state == UNKNOWN
 
 
-async def test_of_a_crowd_all_have_addresses_of_one_ip_version(bench: Bench) -> None:
+async def test_batched_registrations_must_use_one_ip_version(bench: Bench) -> None:
     first, other = bench.worker(1), bench.worker(2, data_path_address="fd00::2")
     await first.until(lambda a: True)
     with pytest.raises(InvalidArgument, match="another IP version"):
         await other.ended()
 
 
-async def test_operators_see_why_a_node_is_not_let_in_until_it_is(bench: Bench) -> None:
+async def test_node_shows_its_refusal_reason_until_it_registers(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
     with pytest.raises(InvalidArgument, match="another IP version"):
         await bench.worker(2, data_path_address="fd00::2").ended()
@@ -164,7 +167,7 @@ async def test_operators_see_why_a_node_is_not_let_in_until_it_is(bench: Bench) 
 
 
 @pytest.mark.parametrize("address", ["here:7946", "192.0.2.2", "[192.0.2.2]:7946", "192.0.2.2:0"])
-async def test_an_address_that_gossip_does_not_take_is_refused(bench: Bench, address: str) -> None:
+async def test_invalid_gossip_address_is_refused(bench: Bench, address: str) -> None:
     with pytest.raises(InvalidArgument, match="bad addresses"):
         await bench.worker(2, gossip_address=address).ended()
 
@@ -174,8 +177,8 @@ async def test_a_data_path_address_with_an_ipv6_zone_is_refused(bench: Bench) ->
         await bench.worker(2, data_path_address="fe80::1%any text").ended()
 
 
-async def test_the_state_keeps_little_of_what_a_refused_node_said(bench: Bench) -> None:
-    """Else the command that tells of it would be too large, and no silent node would be marked any more."""
+async def test_stored_refusal_reason_is_truncated(bench: Bench) -> None:
+    """Otherwise the command would be too large, and no silent node could be marked down."""
     await bench.worker(2).until(lambda a: True)
     await bench.edit(types.Node, "node-w2", lambda n: setattr(n, "state", DOWN))
     with pytest.raises(InvalidArgument, match="invalid host name"):
@@ -184,7 +187,7 @@ async def test_the_state_keeps_little_of_what_a_refused_node_said(bench: Bench) 
     assert len(bench.node(2).message) < 1000
 
 
-async def test_a_connection_that_breaks_before_its_hello_is_no_refusal(bench: Bench) -> None:
+async def test_connection_that_breaks_before_its_hello_records_no_refusal(bench: Bench) -> None:
     for number in (1, 2):
         await bench.worker(number).until(lambda a: True)
         await bench.edit(types.Node, f"node-w{number}", lambda n: setattr(n, "state", DOWN))
@@ -206,7 +209,7 @@ async def test_a_connection_that_breaks_before_its_hello_is_no_refusal(bench: Be
     assert "hello" not in bench.node(1).message
 
 
-async def test_an_address_is_the_same_however_it_is_spelled(bench: Bench) -> None:
+async def test_addresses_are_compared_in_canonical_form(bench: Bench) -> None:
     await bench.worker(1, data_path_address="fd00::1").until(lambda a: True)
     with pytest.raises(AlreadyExists, match="is that of node w1"):
         await bench.worker(2, data_path_address="fd00:0:0::01").ended()
@@ -221,7 +224,7 @@ async def test_the_address_of_a_node_that_is_down_or_has_moved_is_free(bench: Be
 
 
 @pytest.mark.parametrize("swarm", [10, 1000])
-async def test_a_registration_reads_as_many_addresses_in_a_large_swarm(
+async def test_registration_cost_does_not_grow_with_the_swarm(
     bench: Bench, swarm: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for first in range(10, swarm, 100):
@@ -241,7 +244,7 @@ async def test_a_registration_reads_as_many_addresses_in_a_large_swarm(
     assert len(read) <= 4
 
 
-async def test_changes_of_nodes_do_not_pile_up_while_nobody_registers(
+async def test_node_changes_are_consumed_without_registrations(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken = asyncio.Event()
@@ -258,7 +261,7 @@ async def test_changes_of_nodes_do_not_pile_up_while_nobody_registers(
 
 
 def clone(bench: Bench, number: int) -> ObedientWorker:
-    """Another host with the identity of that node."""
+    """Connect a second host with this node's identity."""
     return bench.worker(number, data_path_address="192.0.2.77", gossip_address="192.0.2.77:7946")
 
 
@@ -266,7 +269,7 @@ async def events_of(bench: Bench, action: str) -> list[types.Event]:
     return [each for each in bench.store.state.all(types.Event) if each.action == action]
 
 
-async def test_a_node_that_changes_its_name_to_another_ones_has_it_in_name_only(bench: Bench) -> None:
+async def test_node_that_takes_another_nodes_hostname_is_flagged(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
     await bench.worker(2, hostname="w1").until(lambda a: True)
     assert (bench.node(1).name_taken, bench.node(2).name_taken) == (False, True)
@@ -279,7 +282,7 @@ async def test_a_node_that_changes_its_name_to_another_ones_has_it_in_name_only(
     assert (bench.node(2).hostname, bench.node(2).name_taken) == ("w2", False)
 
 
-async def test_of_two_hosts_with_one_identity_the_living_session_stays(bench: Bench) -> None:
+async def test_duplicate_node_is_refused_while_the_original_answers(bench: Bench) -> None:
     original = bench.worker(1)
     await original.until(lambda a: True)
     for _ in range(3):
@@ -295,12 +298,12 @@ async def test_of_two_hosts_with_one_identity_the_living_session_stays(bench: Be
     await bench.until(lambda: "192.0.2.77" in bench.node(1).message)
     assert (bench.node(1).state, bench.node(1).data_path_address) == (READY, "192.0.2.1")
     assert "swarm leave --force" in bench.node(1).message
-    (told,) = await events_of(bench, "duplicate")
-    assert (list(told.nodes), told.subjects[0].name) == (["node-w1"], "w1")
-    assert told.attributes["address"] == "192.0.2.77"
+    (event,) = await events_of(bench, "duplicate")
+    assert (list(event.nodes), event.subjects[0].name) == (["node-w1"], "w1")
+    assert event.attributes["address"] == "192.0.2.77"
 
 
-async def test_when_the_other_host_has_gone_the_node_says_nothing_of_it_any_more(bench: Bench) -> None:
+async def test_duplicate_warning_is_cleared_when_the_duplicate_is_gone(bench: Bench) -> None:
     original = bench.worker(1)
     await original.until(lambda a: True)
     with pytest.raises(FailedPrecondition):
@@ -317,7 +320,7 @@ async def test_when_the_other_host_has_gone_the_node_says_nothing_of_it_any_more
     assert len(await events_of(bench, "duplicate")) == 1
 
 
-async def test_whoever_is_contested_is_asked_for_a_word(bench: Bench) -> None:
+async def test_original_is_probed_when_a_duplicate_connects(bench: Bench) -> None:
     original = bench.worker(1)
     await original.until(lambda a: True)
     with pytest.raises(FailedPrecondition):
@@ -326,7 +329,7 @@ async def test_whoever_is_contested_is_asked_for_a_word(bench: Bench) -> None:
     assert question.WhichOneof("question") is None
 
 
-async def test_a_copy_that_comes_to_a_new_leader_first_does_not_get_the_place(bench: Bench) -> None:
+async def test_duplicate_that_reaches_a_new_leader_first_is_refused(bench: Bench) -> None:
     await bench.worker(1).until(lambda a: True)
     bench.service.close_sessions(FailedPrecondition("another leads"))
     bench.service.begin()
@@ -337,10 +340,10 @@ async def test_a_copy_that_comes_to_a_new_leader_first_does_not_get_the_place(be
 
 @pytest.mark.parametrize("orderly", [True, False])
 @pytest.mark.slow
-async def test_a_host_that_got_another_address_is_let_in_before_its_node_is_given_up(
+async def test_host_with_a_new_address_is_admitted_before_it_times_out(
     bench: Bench, *, orderly: bool
 ) -> None:
-    """Also if its old stream is open yet, as when the address that it came from is gone."""
+    """This also holds while its old stream is still open, as it is when the old address has disappeared."""
     first = bench.worker(1)
     await first.until(lambda a: True)
     if orderly:

@@ -1,4 +1,4 @@
-"""A program that an operator talks with: both streams as gRPC has them, and one when the other ends."""
+"""Exec sessions over real gRPC streams, and what happens to one stream when the other ends."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ __all__ = ["pair"]
 
 @dataclass
 class Echo:
-    """A program that writes what it is given, and ends when its input does."""
+    """A program that echoes its input and exits at its end."""
 
     hangs_up: bool = False
     given: asyncio.Queue[ExecInput] = field(default_factory=asyncio.Queue)
@@ -58,7 +58,7 @@ class Echo:
 
 
 class Swarm:
-    """A leading manager, and a worker that is asked in this process; both come by another manager."""
+    """A leader and an in-process worker. The worker and the operator connect through a follower."""
 
     def __init__(self, pair: Pair) -> None:
         self.pair = pair
@@ -128,7 +128,7 @@ async def test_input_output_and_status_go_through(swarm: Swarm) -> None:
 
 
 @pytest.mark.parametrize("hangs_up", [False, True])
-async def test_an_operator_who_vanishes_ends_the_programs_input(swarm: Swarm, *, hangs_up: bool) -> None:
+async def test_operator_disconnect_ends_the_programs_input(swarm: Swarm, *, hangs_up: bool) -> None:
     swarm.program.hangs_up = hangs_up
     async with asyncio.timeout(TIMEOUT_S):
         async with swarm.operator() as channel:
@@ -150,17 +150,17 @@ async def test_a_worker_that_dies_ends_the_call(swarm: Swarm) -> None:
             assert "lost the connection to the task's node" in await call.details()
 
 
-@pytest.mark.parametrize("said", [b"one", b"flood"])
-async def test_nothing_goes_to_or_comes_from_a_node_that_is_no_worker_any_more(
-    swarm: Swarm, said: bytes, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("text", [b"one", b"flood"])
+async def test_forwarding_stops_when_the_node_is_no_longer_a_worker(
+    swarm: Swarm, text: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     swarm.program.hangs_up = True
     async with swarm.operator() as channel:
         call = await begin(channel)
-        await call.write(ExecInput(data=said))
+        await call.write(ExecInput(data=text))
         await call.read()
         swarm.workers.clear()
-        if said == b"one":
+        if text == b"one":
             await call.write(ExecInput(data=b"two"))
         async with asyncio.timeout(TIMEOUT_S):
             with suppress(grpc.aio.AioRpcError):
@@ -168,10 +168,10 @@ async def test_nothing_goes_to_or_comes_from_a_node_that_is_no_worker_any_more(
                     assert output.out != b"two"
             assert "lost the connection to the task's node" in await call.details()
             await swarm.program.closed.wait()
-    assert "Unexpected" not in caplog.text  # as gRPC says it of a call that fails by another's error
+    assert "Unexpected" not in caplog.text  # gRPC logs this for a call that fails with another call's error
 
 
-async def test_a_worker_may_have_its_session_with_a_manager_of_the_release_before() -> None:
+async def test_exec_through_a_0_1_0_manager_reports_the_needed_upgrade() -> None:
     earlier = grpc.aio.server()
     address = f"127.0.0.1:{earlier.add_insecure_port('127.0.0.1:0')}"
     await earlier.start()
@@ -182,23 +182,23 @@ async def test_a_worker_may_have_its_session_with_a_manager_of_the_release_befor
             await worker.begin(question.exec)
         return {node_id: dispatcher.Answer(error=str(refused.value)) for node_id in node_ids}
 
-    with pytest.raises(NotSupportedHere, match=f"the manager at {address} is of an earlier") as told:
+    with pytest.raises(NotSupportedHere, match=f"the manager at {address} is of an earlier") as raised:
         await anext(ExecSessions(ask, lambda _: True).talk(WORKER, ExecSpec(), nothing()))
-    assert told.value.hint == "Upgrade all managers."
+    assert raised.value.hint == "Upgrade all managers."
     await earlier.stop(None)
 
 
-async def test_a_manager_has_its_workers_for_as_long_as_it_leads() -> None:
+async def test_nodes_count_as_workers_only_while_this_manager_leads() -> None:
     async with running() as bench:
-        has = bench.service.exec_sessions._is_worker
-        assert has("node-w1")
-        assert not has("node-w9")
+        is_worker = bench.service.exec_sessions._is_worker
+        assert is_worker("node-w1")
+        assert not is_worker("node-w9")
         bench.service.close_sessions(Unavailable("another one leads"))
-        assert not has("node-w1")
+        assert not is_worker("node-w1")
 
 
 @pytest.mark.slow
-async def test_a_program_that_nobody_reads_from_has_to_wait(swarm: Swarm) -> None:
+async def test_unread_output_blocks_the_program(swarm: Swarm) -> None:
     async with swarm.operator() as channel:
         call = await begin(channel)
         await call.write(ExecInput(data=b"flood"))
@@ -213,13 +213,13 @@ async def test_a_program_that_nobody_reads_from_has_to_wait(swarm: Swarm) -> Non
 
 
 @pytest.mark.parametrize(
-    ("said", "error"),
+    ("text", "error"),
     [
         ("no such user", FailedPrecondition),
         ("this node's swarmnet-worker does not know that question", NotSupportedHere),
     ],
 )
-async def test_a_worker_that_refuses_says_why(swarm: Swarm, said: str, error: type[Exception]) -> None:
-    swarm.refusal = said
+async def test_workers_refusal_reaches_the_operator(swarm: Swarm, text: str, error: type[Exception]) -> None:
+    swarm.refusal = text
     with pytest.raises(error):
         await anext(swarm.sessions.talk("w1", ExecSpec(), nothing()))

@@ -1,4 +1,4 @@
-"""Hints of nodes about their tasks: as long as both are there, and about no others."""
+"""Workers' hints about their own tasks, which last as long as the task and the session."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ def task(id_: str, node_id: str) -> types.Task:
     return types.Task(meta=types.Meta(id=id_), node_id=node_id, state=types.TASK_STATE_RUNNING)
 
 
-def said(id_: str, hint: str = "") -> dispatcher.TaskStatus:
+def status(id_: str, hint: str = "") -> dispatcher.TaskStatus:
     return dispatcher.TaskStatus(task_id=id_, state=types.TASK_STATE_RUNNING, hint=hint)
 
 
-def test_a_hint_lasts_until_the_node_says_otherwise_or_goes() -> None:
+def test_hint_lasts_until_it_is_replaced_or_the_session_ends() -> None:
     state = new_state()
     first, second = task("t1", "node-w1"), task("t2", "node-w2")
     local.fill(state, first, second)
     hints = Hints(state)
-    hints.hear("node-w1", [said("t1", "deaf"), said("t2", "not mine"), said("t3", "nobody's")])
+    hints.hear("node-w1", [status("t1", "deaf"), status("t2", "not mine"), status("t3", "nobody's")])
     assert (hints.of(first), hints.of(second)) == ("deaf", "")
-    hints.hear("node-w1", [said("t9")])
+    hints.hear("node-w1", [status("t9")])
     assert hints.of(first) == "deaf"
-    hints.hear("node-w1", [said("t1")])
+    hints.hear("node-w1", [status("t1")])
     assert hints.of(first) == ""
-    hints.hear("node-w1", [said("t1", "x" * 1000)])
+    hints.hear("node-w1", [status("t1", "x" * 1000)])
     assert len(hints.of(first)) == 300
     ended = types.Task()
     ended.CopyFrom(first)
@@ -40,7 +40,7 @@ def test_a_hint_lasts_until_the_node_says_otherwise_or_goes() -> None:
     assert hints.of(first) == ""
 
 
-async def test_hints_come_and_go_without_a_commit() -> None:
+async def test_hints_change_without_a_commit() -> None:
     async with running() as bench:
         await bench.put(assigned("t1", "node-w1"), assigned("t2", "node-w1"))
         worker = bench.worker(1)
@@ -49,7 +49,7 @@ async def test_hints_come_and_go_without_a_commit() -> None:
         await bench.until(lambda: bench.task("t1").state == types.TASK_STATE_RUNNING)
         before = bench.task("t1")
         for hint in ("deaf", "", "deaf"):
-            worker.say(tasks=dispatcher.TaskReport(statuses=[said("t1", hint)]))
+            worker.say(tasks=dispatcher.TaskReport(statuses=[status("t1", hint)]))
         worker.report("t2", types.TASK_STATE_RUNNING)
         await bench.until(lambda: bench.task("t2").state == types.TASK_STATE_RUNNING)
         assert bench.service.hints.of(bench.task("t1")) == "deaf"

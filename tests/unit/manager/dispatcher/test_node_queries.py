@@ -1,4 +1,4 @@
-"""Questions to many workers: each is asked, and few of them in one turn of the event loop."""
+"""Queries to many workers: all are asked, a few per event loop iteration."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NODES = [f"node{number}" for number in range(200)]
 
 
 class Swarm:
-    """Workers that answer at once. `asked`: how many of them in each turn."""
+    """Workers that answer immediately. `asked` counts the questions of each event loop iteration."""
 
     def __init__(self) -> None:
         self.inquiries = Inquiries({each: Worker(self, each) for each in NODES})
@@ -39,7 +39,7 @@ class Worker:
 
 
 @pytest.mark.parametrize("calls", [[NODES], [[each] for each in NODES]], ids=["together", "one by one"])
-async def test_workers_are_asked_in_portions(calls: list[list[str]]) -> None:
+async def test_workers_are_asked_in_batches(calls: list[list[str]]) -> None:
     swarm = Swarm()
     asking = asyncio.gather(*(swarm.inquiries.ask(each, dispatcher.Question()) for each in calls))
     await swarm.count_turns_of(asking)
@@ -49,10 +49,10 @@ async def test_workers_are_asked_in_portions(calls: list[list[str]]) -> None:
     assert max(swarm.asked.values()) <= 16
 
 
-async def test_a_call_that_is_given_up_keeps_nobody_waiting() -> None:
+async def test_cancelled_query_does_not_delay_others() -> None:
     swarm = Swarm()
-    given_up = asyncio.create_task(swarm.inquiries.ask(NODES, dispatcher.Question()))
+    cancelled = asyncio.create_task(swarm.inquiries.ask(NODES, dispatcher.Question()))
     await swarm.begun.wait()
-    given_up.cancel()
+    cancelled.cancel()
     assert len(await swarm.inquiries.ask(NODES, dispatcher.Question())) == len(NODES)
     assert swarm.asked.total() < 2 * len(NODES)

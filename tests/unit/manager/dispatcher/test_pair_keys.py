@@ -1,4 +1,4 @@
-"""Workers' own keys: told by each, passed on to those that it shares networks with."""
+"""Workers' public keys: reported by each worker, and forwarded to its peers on shared networks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def peers(assignment: dispatcher.Assignment) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-async def test_peers_are_told_the_public_half_and_whenever_it_is_another(bench: Bench) -> None:
+async def test_peers_get_the_public_key_and_each_replacement(bench: Bench) -> None:
     second = bench.worker(2, pair_key=public(2))
     await second.until(lambda a: "node-w1" in peers(a))
     await bench.worker(1, pair_key=public(1)).until(lambda a: peers(a) == {"node-w2": public(2)})
@@ -45,13 +45,13 @@ async def test_peers_are_told_the_public_half_and_whenever_it_is_another(bench: 
     assert bench.node(1).pair_key == public(3)
 
 
-async def test_a_0_1_0_worker_has_none(bench: Bench) -> None:
+async def test_0_1_0_worker_has_no_pair_key(bench: Bench) -> None:
     assignment = await bench.worker(1).until(lambda a: peers(a) == {"node-w2": b""})
     assert bench.node(1).pair_key == assignment.voucher == b""
 
 
 @pytest.mark.parametrize("key", [bytes(31), bytes(32)])
-async def test_what_is_no_key_is_refused(bench: Bench, key: bytes) -> None:
+async def test_invalid_pair_key_is_refused(bench: Bench, key: bytes) -> None:
     with pytest.raises(InvalidArgument, match="bad pair key"):
         await bench.worker(1, pair_key=key).ended()
     assert bench.node(1).pair_key == b""
@@ -112,7 +112,7 @@ async def test_a_session_cannot_lower_the_version_that_it_registered_with(bench:
 
 
 def epochs(assignment: dispatcher.Assignment) -> list[tuple[int, list[str]]]:
-    """Of the network: what its keys are made of, and for whom that does not count."""
+    """Return the derivation and the unpaired nodes of each epoch of the network."""
     return [
         (epoch.derivation, list(epoch.unpaired))
         for keys in assignment.keys
@@ -122,36 +122,36 @@ def epochs(assignment: dispatcher.Assignment) -> list[tuple[int, list[str]]]:
 
 
 @pytest.mark.slow
-async def test_an_epoch_comes_with_its_derivation_and_who_got_a_key_under_way(bench: Bench) -> None:
-    def name_it(transaction: Transaction) -> None:
+async def test_epoch_carries_its_derivation_and_unpaired_nodes(bench: Bench) -> None:
+    def use_pair_keys(transaction: Transaction) -> None:
         scope = transaction.get(types.KeyScope, "net-net")
         assert scope is not None
         changed = transaction.edit(scope)
         changed.epochs[0].derivation = types.KEY_DERIVATION_PAIRS
         transaction.put(changed)
 
-    await bench.change(name_it)
+    await bench.change(use_pair_keys)
     second = bench.worker(2, pair_key=public(2))
     await second.until(lambda a: epochs(a) == [(types.KEY_DERIVATION_PAIRS, [])])
     await bench.worker(1).until(lambda a: epochs(a) == [(types.KEY_DERIVATION_PAIRS, [])])
     await bench.worker(1, pair_key=public(1)).until(lambda a: bool(peers(a)))
-    told = await second.until(lambda a: peers(a) == {"node-w1": public(1)})
-    assert epochs(told) == [(types.KEY_DERIVATION_PAIRS, ["node-w1"])]
+    sent = await second.until(lambda a: peers(a) == {"node-w1": public(1)})
+    assert epochs(sent) == [(types.KEY_DERIVATION_PAIRS, ["node-w1"])]
 
 
 @pytest.mark.slow
-async def test_a_worker_gets_the_managers_word_on_its_keys_and_its_seeds_pair_keys(bench: Bench) -> None:
+async def test_worker_gets_its_voucher_and_its_seeds_pair_keys(bench: Bench) -> None:
     keys = [PairKey(SecretBytes(bytes([seed]) * 32)) for seed in (1, 2)]
     for number, key in enumerate(keys, 1):
         bench.worker(number, pair_key=key.public, signing_key=key.signing_key)
     second = bench.worker(2, pair_key=keys[1].public, signing_key=keys[1].signing_key)
-    told = await second.until(lambda a: [each.pair_key for each in a.gossip_peers] == [keys[0].public])
+    sent = await second.until(lambda a: [each.pair_key for each in a.gossip_peers] == [keys[0].public])
     verifier = Verifier()
     verifier.set_key(public_key(SecretBytes(bytes(range(32)))))
-    assert verifier.vouched("node-w2", told.voucher)
-    assert told.voucher[:64] == keys[1].public + keys[1].signing_key
+    assert verifier.vouched("node-w2", sent.voucher)
+    assert sent.voucher[:64] == keys[1].public + keys[1].signing_key
 
 
-async def test_what_cannot_sign_is_refused(bench: Bench) -> None:
+async def test_invalid_signing_key_is_refused(bench: Bench) -> None:
     with pytest.raises(InvalidArgument, match="signing key of 32 and 31 bytes"):
         await bench.worker(1, pair_key=public(1), signing_key=bytes(31)).ended()

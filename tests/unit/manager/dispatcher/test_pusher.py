@@ -1,4 +1,4 @@
-"""Who is given its assignment when: everybody in turn, but not when few tasks come or go."""
+"""The order in which assignments are sent: in rounds, except that small task changes go first."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NODES = [f"node-w{n}" for n in range(1, 101)]
 
 @pytest.fixture(autouse=True)
 def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node takes one turn also on a machine that keeps the test waiting."""
+    """Prepare each node in one event loop iteration, however slow the machine is."""
     monkeypatch.setattr(dispatcher_pusher, "_PREPARING_S", TIMEOUT_S)
 
 
@@ -40,7 +40,8 @@ class _Session(WorkerSession):
 
 
 class Bench:
-    """A network with a task on each node. `when` has what to do once so many assignments were given."""
+    """A network with a task on each node. `when` maps a count of sent assignments to an action to
+    run then."""
 
     def __init__(self) -> None:
         self.store = Store(new_state(), lambda: local.NOW)
@@ -69,10 +70,10 @@ def _remove_the_last(transaction: Transaction) -> None:
     transaction.remove(last)
 
 
-async def test_a_task_does_not_wait_until_all_have_heard_of_new_peers(
+async def test_new_task_overtakes_a_round_of_peer_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(dispatcher_pusher, "SLICE_S", 0.0)  # a turn is one of each kind
+    monkeypatch.setattr(dispatcher_pusher, "SLICE_S", 0.0)  # one urgent and one other node per iteration
     bench, over = Bench(), asyncio.Event()
     count = len(NODES)
     bench.when = {
@@ -90,7 +91,7 @@ async def test_a_task_does_not_wait_until_all_have_heard_of_new_peers(
 
 
 @pytest.mark.parametrize(("parts", "sessions"), [(1000, 8), (6, 3)])  # each has a task and a network
-async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
+async def test_few_sessions_get_an_assignment_per_iteration(
     parts: int, sessions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher_pusher, "_PUSHED_PARTS", parts)
@@ -113,7 +114,7 @@ async def test_few_sessions_at_a_time_have_something_to_seal_and_send(
 
 
 async def test_assignments_wait_while_a_control_loop_has_the_turn() -> None:
-    """Together they held up a new leader for longer than any of them does."""
+    """Together they would block a new leader's event loop for too long."""
     bench, over = Bench(), asyncio.Event()
     bench.when = {len(NODES): over.set}
     async with asyncio.timeout(TIMEOUT_S):
@@ -148,7 +149,7 @@ async def test_a_node_on_many_networks_takes_many_turns(monkeypatch: pytest.Monk
     assert len(given[0].networks) == 20
 
 
-def test_its_turns_end_though_all_its_networks_change_in_each() -> None:
+def test_preparation_ends_even_if_all_networks_keep_changing() -> None:
     state = _on_twenty_networks().state
     assignments, turns = Assignments(state, ()), 1
     while not assignments.prepare(NODES[0], lambda: False) and turns < 1000:
@@ -159,11 +160,11 @@ def test_its_turns_end_though_all_its_networks_change_in_each() -> None:
             )
             assignments.note([Event(types.Network, network, state.get(types.Network, network.meta.id))])
     assert turns == 40  # each network has a task
-    told = assignments.of(assignments.node(NODES[0])).networks.values()
-    assert [each.network.labels["n"] for each in told] == [str(turns)] * 20
+    sent = assignments.of(assignments.node(NODES[0])).networks.values()
+    assert [each.network.labels["n"] for each in sent] == [str(turns)] * 20
 
 
-def test_nothing_is_left_to_prepare_for_a_node_that_is_gone() -> None:
+def test_preparation_of_a_removed_node_is_dropped() -> None:
     state = _on_twenty_networks().state
     assignments, node = Assignments(state, ()), state.get(types.Node, NODES[0])
     assert not assignments.prepare(NODES[0], lambda: False)

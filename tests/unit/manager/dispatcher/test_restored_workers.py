@@ -1,4 +1,4 @@
-"""A host that was put back to an earlier moment: who finds it out, and what follows."""
+"""Detection of workers whose host was restored from a snapshot, and the rekeying that follows."""
 
 from __future__ import annotations
 
@@ -20,47 +20,47 @@ def hello(life: bytes = b"one", spoken: int = 0, ledger: int = 0) -> dispatcher.
     return dispatcher.Hello(life=life, spoken=spoken, ledger=ledger)
 
 
-def heard(moments: RestoredWorkers, *ledgers: int) -> None:
+def heard(workers: RestoredWorkers, *ledgers: int) -> None:
     for ledger in ledgers:
         keys = dispatcher.KeyReport(ledger=ledger)
-        moments.heard("w1", 1, dispatcher.WorkerMessage(keys=keys))
+        workers.heard("w1", 1, dispatcher.WorkerMessage(keys=keys))
 
 
-def test_who_goes_on_was_not_put_back() -> None:
-    moments = RestoredWorkers()
-    assert not moments.meet("w1", 1, hello())
-    heard(moments, 3, 4)
-    assert not moments.meet("w1", 1, hello(spoken=2, ledger=4))
-    assert not moments.meet("w1", 1, hello(b"another process", ledger=4))
-    assert not moments.meet("w1", 1, dispatcher.Hello())
+def test_worker_with_advancing_counters_is_not_restored() -> None:
+    workers = RestoredWorkers()
+    assert not workers.meet("w1", 1, hello())
+    heard(workers, 3, 4)
+    assert not workers.meet("w1", 1, hello(spoken=2, ledger=4))
+    assert not workers.meet("w1", 1, hello(b"another process", ledger=4))
+    assert not workers.meet("w1", 1, dispatcher.Hello())
 
 
-def test_what_is_under_way_when_a_new_session_begins_is_not_counted_twice() -> None:
-    moments = RestoredWorkers()
-    moments.meet("w1", 1, hello())
-    assert not moments.meet("w1", 2, hello(spoken=3))
-    heard(moments, 0, 0, 0)
-    assert not moments.meet("w1", 3, hello(spoken=3))
+def test_messages_in_flight_at_a_new_session_are_not_counted_twice() -> None:
+    workers = RestoredWorkers()
+    workers.meet("w1", 1, hello())
+    assert not workers.meet("w1", 2, hello(spoken=3))
+    heard(workers, 0, 0, 0)
+    assert not workers.meet("w1", 3, hello(spoken=3))
 
 
-def test_a_process_that_has_said_less_than_was_heard_was_put_back_with_its_memory() -> None:
-    moments = RestoredWorkers()
-    moments.meet("w1", 1, hello(ledger=4))
-    heard(moments, 0, 0, 0)
-    assert moments.meet("w1", 1, hello(spoken=2, ledger=4)) > 4
-    number = moments.meet("w1", 1, hello(spoken=2, ledger=5))
+def test_lower_message_count_shows_a_memory_restore() -> None:
+    workers = RestoredWorkers()
+    workers.meet("w1", 1, hello(ledger=4))
+    heard(workers, 0, 0, 0)
+    assert workers.meet("w1", 1, hello(spoken=2, ledger=4)) > 4
+    number = workers.meet("w1", 1, hello(spoken=2, ledger=5))
     assert number > 5, "the session before may have failed"
-    assert not moments.meet("w1", 1, hello(spoken=2, ledger=number))
+    assert not workers.meet("w1", 1, hello(spoken=2, ledger=number))
 
 
-def test_a_ledger_that_is_behind_was_put_back_with_its_disk_and_hears_so_until_it_goes_on() -> None:
-    moments = RestoredWorkers()
-    moments.meet("w1", 1, hello())
-    heard(moments, 9)
-    assert moments.meet("w1", 1, hello(b"two", ledger=6)) > 9
-    number = moments.meet("w1", 1, hello(b"three", ledger=10))
-    assert number > 10, "what it changed before it heard so does not count"
-    assert not moments.meet("w1", 1, hello(b"three", ledger=number))
+def test_lower_ledger_shows_a_disk_restore_until_the_worker_applies_it() -> None:
+    workers = RestoredWorkers()
+    workers.meet("w1", 1, hello())
+    heard(workers, 9)
+    assert workers.meet("w1", 1, hello(b"two", ledger=6)) > 9
+    number = workers.meet("w1", 1, hello(b"three", ledger=10))
+    assert number > 10, "changes made before it learned of the restore do not count"
+    assert not workers.meet("w1", 1, hello(b"three", ledger=number))
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def bench() -> AsyncIterator[Bench]:
 
 
 @pytest.mark.slow
-async def test_its_networks_are_rekeyed_and_it_hears_why(bench: Bench) -> None:
+async def test_restored_worker_is_notified_and_its_networks_are_rekeyed(bench: Bench) -> None:
     def phases() -> set[int]:
         scopes = [bench.store.state.get(types.KeyScope, each) for each in ("gossip", "net-net")]
         return {each.again for each in scopes if each is not None}
@@ -84,7 +84,7 @@ async def test_its_networks_are_rekeyed_and_it_hears_why(bench: Bench) -> None:
     assert phases() == {True}
 
 
-async def test_nothing_of_a_session_that_is_over_is_kept_as_it_holds_keys(bench: Bench) -> None:
+async def test_ended_session_is_freed_because_it_holds_keys(bench: Bench) -> None:
     worker = bench.worker(1, life=b"one", ledger=9)
     await worker.until(lambda a: bool(a.keys))
     kept = weakref.ref(bench.service._sessions["node-w1"])
@@ -94,7 +94,7 @@ async def test_nothing_of_a_session_that_is_over_is_kept_as_it_holds_keys(bench:
     assert kept() is None
 
 
-async def test_what_is_known_of_a_node_goes_with_it_also_if_it_was_silent(
+async def test_counters_of_a_removed_node_are_dropped_without_a_session(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gone, forget = asyncio.Event(), RestoredWorkers.forget

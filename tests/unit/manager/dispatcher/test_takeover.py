@@ -1,4 +1,4 @@
-"""A copy of a running worker's certificate gets no secrets; the worker itself always gets back in."""
+"""A copy of a running worker's certificate gets no secrets; the worker itself can always reconnect."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_a_copy_does_not_win_the_race_when_the_worker_reconnects(
 
 
 @pytest.mark.parametrize("claims", [hello(REAL), {"life": b"8 random"}], ids=["by its proof", "of 0.2.0"])
-async def test_the_worker_replaces_its_own_session_unasked(bench: Bench, claims: dict[str, Any]) -> None:
+async def test_worker_replaces_its_own_session_without_a_probe(bench: Bench, claims: dict[str, Any]) -> None:
     first = await admitted(bench, **claims)
     await admitted(bench, **claims)
     with pytest.raises(Unavailable, match="opened another session"):
@@ -105,7 +105,7 @@ async def test_after_a_power_cut_the_worker_replaces_its_silent_session(bench: B
     assert bench.node(1).pair_key == rebooted.public
 
 
-async def test_a_rebooted_worker_gets_in_at_a_new_leader_before_it_is_down(bench: Bench) -> None:
+async def test_rebooted_worker_is_admitted_by_a_new_leader_before_it_times_out(bench: Bench) -> None:
     first = await admitted(bench, **hello(REAL))
     first.hang_up()
     await first.ended()

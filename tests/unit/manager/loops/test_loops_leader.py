@@ -1,4 +1,4 @@
-"""Loops as they run: woken by changes and by time, hard to kill, and all of them together."""
+"""Running control loops: wake-ups by changes and by time, recovery from errors, and all loops together."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def make_store() -> tuple[Store, local.LocalRaft]:
 
 
 class Passes:
-    """A plan that counts its passes, does what it is told in each, and lets a test wait for them."""
+    """A plan that counts its passes, raises or returns what the test sets, and can be awaited."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -96,7 +96,7 @@ async def test_a_loop_plans_at_start_on_a_change_and_when_woken(running: Run) ->
     assert passes.count == 3
 
 
-async def test_loops_that_start_together_let_the_event_loop_turn_between_their_plans(running: Run) -> None:
+async def test_loops_that_start_together_plan_in_separate_iterations(running: Run) -> None:
     store, _ = make_store()
     turns: list[int] = [0]
     planned: list[int] = []
@@ -113,7 +113,7 @@ async def test_loops_that_start_together_let_the_event_loop_turn_between_their_p
     assert len(set(planned)) == 5
 
 
-async def test_a_loop_plans_when_the_plan_said_it_is_due(running: Run) -> None:
+async def test_loop_plans_again_at_the_returned_time(running: Run) -> None:
     store, _ = make_store()
     passes = Passes()
     passes.due = local.NOW - 1
@@ -133,7 +133,7 @@ async def test_a_clock_that_is_set_back_while_a_loop_waits_does_not_keep_it_wait
         await passes.reach(2)
 
 
-async def test_a_loop_goes_on_with_a_plan_that_has_more_to_look_at_and_misses_no_change(running: Run) -> None:
+async def test_loop_continues_after_again_and_misses_no_change(running: Run) -> None:
     store, _ = make_store()
     passes = Passes()
     passes.due = AGAIN
@@ -173,8 +173,8 @@ async def test_a_loop_ends_when_another_manager_leads(running: Run) -> None:
     assert passes.count == 1
 
 
-class Mortal:
-    """Dies at each run, in another way."""
+class FailingRunner:
+    """A runner that raises in its first run, returns in its second, and keeps running in its third."""
 
     name = "mortal"
 
@@ -191,18 +191,18 @@ class Mortal:
             await asyncio.Event().wait()
 
 
-async def test_what_dies_is_started_again() -> None:
-    mortal = Mortal()
-    keeper = asyncio.create_task(keep_running(mortal, pause_s=0))
+async def test_runner_that_ends_is_restarted() -> None:
+    runner = FailingRunner()
+    keeper = asyncio.create_task(keep_running(runner, pause_s=0))
     async with asyncio.timeout(TIMEOUT_S):
-        await mortal.third.wait()
+        await runner.third.wait()
     keeper.cancel()
     await asyncio.gather(keeper, return_exceptions=True)
-    assert mortal.runs == 3
+    assert runner.runs == 3
 
 
 class NoManagers:
-    """No node of this swarm is to change its role."""
+    """A Raft membership for a swarm in which no node changes its role."""
 
     def members(self) -> dict[str, Member]:
         return {}
@@ -215,7 +215,7 @@ class NoManagers:
 
 
 class Swarm:
-    """A leader with all its loops, and workers that do as they are told."""
+    """A leader with all its loops, and obedient workers."""
 
     def __init__(self) -> None:
         self.store, self.raft = make_store()
@@ -308,7 +308,7 @@ async def test_a_worker_that_leaves_is_replaced_and_its_networks_rekeyed(swarm: 
     assert {t.node_id for t in swarm.running()} == {"node-w2", "node-w3"}
 
 
-async def test_when_it_no_longer_leads_nothing_runs_and_sessions_end(swarm: Swarm) -> None:
+async def test_stepping_down_stops_all_loops_and_sessions(swarm: Swarm) -> None:
     await swarm.start()
     before = len(asyncio.all_tasks())
     await swarm.leader.stop()

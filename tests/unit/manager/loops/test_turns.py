@@ -1,4 +1,4 @@
-"""Work that holds up the event loop leaves turns of it to callers."""
+"""Blocking work leaves event loop iterations free for gRPC to accept calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reports of many workers at once: a few in each turn of the event loop, and only the latest of a node."""
+"""Key reports of many workers: a few per event loop iteration, and only the latest of each node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from swarmnet.manager.network.acks import Acknowledgements
 
 
 class Slow(Acknowledgements):
-    """Each report takes all the time that there is in a turn."""
+    """Acknowledgements for which each report takes a whole time slice."""
 
     def put(self, node_id: str, report: dispatcher.KeyReport) -> None:
         super().put(node_id, report)
@@ -44,7 +44,7 @@ def exhausted(epoch: int) -> dispatcher.KeyReport:
     return report
 
 
-async def test_each_turn_takes_in_what_there_is_time_for() -> None:
+async def test_each_iteration_processes_one_time_slice_of_reports() -> None:
     acks = slow()
     for name in ("a", "b", "c"):
         acks.offer(name, sending(1))
@@ -56,7 +56,7 @@ async def test_each_turn_takes_in_what_there_is_time_for() -> None:
     assert taken == [{"a": 1}, {"a": 1, "b": 2}, *[{"a": 1, "b": 2, "c": 1}] * 2]
 
 
-async def test_what_a_node_said_before_its_session_is_forgotten() -> None:
+async def test_reports_from_before_a_new_session_are_dropped() -> None:
     acks = slow()
     acks.offer("a", sending(1))
     await asyncio.sleep(0)
@@ -72,23 +72,23 @@ async def test_what_a_node_said_before_its_session_is_forgotten() -> None:
     assert acks.of(GOSSIP_SCOPE) == {}
 
 
-def test_a_scope_counts_as_changed_once_for_each_time_that_a_node_says_something_else() -> None:
+def test_scope_changes_once_for_each_different_report() -> None:
     state = new_state()
     local.fill(state)
-    acks, told = Acknowledgements(state), []
-    for say in (
+    acks, changes = Acknowledgements(state), []
+    for send in (
         lambda: acks.put("a", sending(1)),
         lambda: acks.put("a", sending(1)),
         lambda: acks.put("a", sending(2)),
         lambda: acks.forget("a"),
         lambda: acks.forget("a"),
     ):
-        say()
-        told.append(acks.changed())
-    assert told == [{GOSSIP_SCOPE}, set(), {GOSSIP_SCOPE}, {GOSSIP_SCOPE}, set()]
+        send()
+        changes.append(acks.changed())
+    assert changes == [{GOSSIP_SCOPE}, set(), {GOSSIP_SCOPE}, {GOSSIP_SCOPE}, set()]
 
 
-def test_a_report_that_leads_to_nothing_is_no_change() -> None:
+def test_report_that_cannot_allow_a_step_is_no_change() -> None:
     state = new_state()
     local.fill(state)
     acks, woken = Acknowledgements(state), []
@@ -105,7 +105,7 @@ def test_a_report_that_leads_to_nothing_is_no_change() -> None:
     assert acks.of(GOSSIP_SCOPE).keys() == {"a", "c"}
 
 
-def test_what_the_leader_keeps_of_a_report_is_bounded() -> None:
+def test_stored_report_is_bounded() -> None:
     acks = slow()
     long_error = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, error="x" * 100_000)
     acks.put("a", dispatcher.KeyReport(scopes=[long_error, dispatcher.ScopeReport(scope="no such scope")]))

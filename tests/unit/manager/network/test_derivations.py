@@ -1,4 +1,4 @@
-"""What the keys of an epoch are made of: which is the first with pair secrets, and that it stays so."""
+"""The key derivation of each epoch: when a scope starts to use pair secrets, and that it never goes back."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def task(number: int) -> types.Task:
 
 
 def swarm(*managers: types.Node, keys: tuple[bytes, ...]) -> State:
-    """Workers with these pair keys, each with a task of the network."""
+    """Return a swarm whose workers have these pair keys and one task each on the network."""
     state, numbered = new_state(), list(enumerate(keys, 1))
     nodes = [local.node(f"w{n}", n, pair_key=key, state=types.NODE_STATE_DOWN) for n, key in numbered]
     local.fill(state, *managers, *nodes, local.network("net"), *(task(n) for n, _ in numbered))
@@ -47,7 +47,7 @@ def derivations(state: State, scope_id: str = "net-net") -> list[int]:
 
 
 def rotate(state: State, *scopes: str) -> None:
-    """All nodes are down: nobody is waited for."""
+    """Rotate the scopes. All nodes are down, so the rotation completes immediately."""
     local.commit(state, lambda t: request_rotation(t, scopes or ("net-net",), "requested"))
     local.settle(state, KeyManager(Acknowledgements(state)).plan)
 
@@ -71,7 +71,7 @@ def test_the_first_epoch_has_pair_secrets_when_all_are_ready(
     assert derivations(state) == [derivation]
 
 
-def test_an_epoch_keeps_its_derivation_and_the_next_one_has_the_new() -> None:
+def test_epoch_keeps_its_derivation_and_the_next_one_upgrades() -> None:
     state = swarm(manager("m1"), keys=(KEY, b""))
     local.edit(state, types.Node, "node-w2", lambda n: setattr(n, "pair_key", KEY))
     local.settle(state, KeyManager(Acknowledgements(state)).plan)
@@ -80,8 +80,8 @@ def test_an_epoch_keeps_its_derivation_and_the_next_one_has_the_new() -> None:
     assert derivations(state) == [PAIRS]
 
 
-def test_nobody_who_comes_later_takes_it_back() -> None:
-    """Else one bad worker could have all others go back to keys that it can derive."""
+def test_older_node_cannot_downgrade_the_derivation() -> None:
+    """Otherwise one hostile worker could force all others back to keys that it can derive."""
     state = swarm(manager("m1"), keys=(KEY, KEY))
     local.edit(state, types.Node, "node-w2", lambda n: n.ClearField("pair_key"))
     local.put(state, manager("m2", EPOCH))
@@ -93,7 +93,7 @@ def test_nobody_who_comes_later_takes_it_back() -> None:
     assert derivations(state) == [PAIRS]
 
 
-def test_a_network_made_later_has_them_whoever_else_is_in_the_swarm() -> None:
+def test_new_network_uses_pair_secrets_despite_an_old_worker() -> None:
     state = swarm(manager("m1"), keys=(KEY, b""))
     local.commit(state, lambda t: create_scope(t, "other", local.NOW, local.PERIOD_S))
     assert derivations(state, "other") == [PAIRS]
@@ -105,8 +105,8 @@ def gossip(state: State) -> list[tuple[int, list[str]]]:
     return [(each.derivation, list(each.unpaired)) for each in scope.epochs]
 
 
-def speaks(state: State, name: str, key: bytes) -> None:
-    """That worker registers with this key to sign with."""
+def set_signing_key(state: State, name: str, key: bytes) -> None:
+    """Register the worker with this signing key."""
 
     def register(node: types.Node) -> None:
         node.address, node.signing_key = "192.0.2.1:7946", key
@@ -120,13 +120,13 @@ def speaks(state: State, name: str, key: bytes) -> None:
     local.commit(state, note)
 
 
-def test_gossip_has_pairs_from_the_first_epoch_on_in_which_all_workers_and_managers_know_them() -> None:
+def test_gossip_uses_pair_keys_once_all_workers_and_managers_support_them() -> None:
     state = swarm(manager("m1"), manager("m2", PAIRS), keys=(KEY, KEY))
-    speaks(state, "w1", KEY)
-    speaks(state, "w2", b"")
+    set_signing_key(state, "w1", KEY)
+    set_signing_key(state, "w2", b"")
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(EPOCH, [])]
-    speaks(state, "w2", KEY)
+    set_signing_key(state, "w2", KEY)
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(EPOCH, [])]
     local.edit(state, types.Node, "node-m2", lambda n: setattr(n, "key_derivation", GOSSIP))
@@ -134,16 +134,16 @@ def test_gossip_has_pairs_from_the_first_epoch_on_in_which_all_workers_and_manag
     assert gossip(state) == [(PAIRS, [])]
 
 
-def test_a_worker_that_cannot_sign_is_named_and_weakens_nobody_else() -> None:
+def test_worker_without_a_signing_key_is_listed_and_weakens_no_other() -> None:
     state = swarm(manager("m1"), keys=(KEY, KEY))
-    speaks(state, "w1", KEY)
-    speaks(state, "w2", KEY)
+    set_signing_key(state, "w1", KEY)
+    set_signing_key(state, "w2", KEY)
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(PAIRS, [])]
-    speaks(state, "w2", b"")
-    speaks(state, "w2", b"")
+    set_signing_key(state, "w2", b"")
+    set_signing_key(state, "w2", b"")
     assert gossip(state) == [(PAIRS, ["node-w2"])]
-    speaks(state, "w2", KEY)
+    set_signing_key(state, "w2", KEY)
     assert gossip(state) == [(PAIRS, ["node-w2"])]
     rotate(state, GOSSIP_SCOPE)
     assert gossip(state) == [(PAIRS, [])]
@@ -151,7 +151,7 @@ def test_a_worker_that_cannot_sign_is_named_and_weakens_nobody_else() -> None:
 
 def test_gossip_keeps_pairs_while_a_promoted_manager_has_not_reported() -> None:
     state = swarm(manager("m1"), keys=(KEY,))
-    speaks(state, "w1", KEY)
+    set_signing_key(state, "w1", KEY)
     rotate(state, GOSSIP_SCOPE)
     local.put(state, manager("m2", EPOCH))
     rotate(state, GOSSIP_SCOPE)

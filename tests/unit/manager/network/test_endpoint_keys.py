@@ -1,5 +1,4 @@
-"""The key that signs endpoints is replaced: told first, then used, and what the former one signed is signed
-anew."""
+"""Replacement of the endpoint signing key: it is announced, then used, and all endpoints are signed again."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ MANAGER = types.Node(meta=types.Meta(id="node-m2"), role=types.ROLE_MANAGER, hos
 
 
 def swarm(count: int = 3) -> State:
-    """Tasks of a service on a network, on a node."""
+    """Return a swarm with one worker, which runs `count` tasks on a network."""
     state = new_state()
     objects = local.node("w1", 1), local.network("net"), local.service("web", count, ["net-net"])
     local.fill(state, MANAGER, *objects)
@@ -42,21 +41,21 @@ def swarm(count: int = 3) -> State:
     return state
 
 
-def believed(state: State) -> list[bytes]:
-    """The keys that workers are told, the one that signs first."""
+def trusted_keys(state: State) -> list[bytes]:
+    """Return the keys that workers are sent, the signing one first."""
     common = _common(state.cluster())
     return [common.endpoint_public_key, *common.more_endpoint_public_keys]
 
 
 def signers(state: State) -> set[bytes]:
-    """Of the keys that are believed, those that signed the endpoints there are."""
+    """Return the trusted keys that signed the existing endpoints."""
     signers = set()
     for task in local.tasks(state):
         (attachment,) = task.attachments
         ip = ip_address(attachment.address.split("/")[0])
         endpoint = Endpoint(attachment.network_id, task.meta.id, ip, attachment.mac, task.node_id)
         signers.add(
-            next((key for key in believed(state) if verify(key, endpoint, attachment.signature)), b"")
+            next((key for key in trusted_keys(state) if verify(key, endpoint, attachment.signature)), b"")
         )
     return signers
 
@@ -71,37 +70,37 @@ def private(state: State) -> store.ClusterSecrets:
     return secrets
 
 
-def test_workers_hear_of_the_next_key_before_it_signs_and_of_the_former_one_until_nothing_is_its() -> None:
+def test_next_key_is_announced_first_and_former_key_is_trusted_until_replaced() -> None:
     state, keys, now = swarm(), EndpointKeys(), local.NOW
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
     assert local.settle(state, keys.plan, now=now) == now + TOLD_S
-    old, new = believed(state)
+    old, new = trusted_keys(state)
     assert (old, signers(state)) == (public_key(OLD), {old})
     now += TOLD_S
     assert local.settle(state, keys.plan, now=now) == now + BELIEVED_S
-    assert (believed(state), signers(state)) == ([new, old], {new})
+    assert (trusted_keys(state), signers(state)) == ([new, old], {new})
     assert OLD.reveal() not in private(state).SerializeToString()
     now += BELIEVED_S
     assert local.settle(state, keys.plan, now=now) is None
-    assert believed(state) == [new]
+    assert trusted_keys(state) == [new]
 
 
 @pytest.mark.parametrize("set_by_s", [-3600.0, 3600.0])
-def test_a_clock_that_is_set_makes_no_step_shorter_or_longer(set_by_s: float) -> None:
+def test_stepping_the_clock_changes_no_steps_duration(set_by_s: float) -> None:
     state, keys = swarm(), EndpointKeys()
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW))
     for passed_s, is_replaced in ((0.0, False), (TOLD_S - 1, False), (TOLD_S, True)):
         now = Moment(local.NOW + passed_s + (set_by_s if passed_s else 0), passed_s)
         local.settle(state, keys.plan, now=now)
-        assert (believed(state)[0] != public_key(OLD)) is is_replaced
+        assert (trusted_keys(state)[0] != public_key(OLD)) is is_replaced
 
 
-def test_a_key_that_was_to_be_the_next_one_is_replaced_with_the_rest() -> None:
-    """Whoever went meanwhile knew it, too."""
+def test_second_replacement_also_replaces_the_announced_key() -> None:
+    """A manager that was removed meanwhile knew that key, too."""
     state, now = swarm(), local.NOW
     for later in (0.0, 5.0):
         local.commit(state, lambda t, later=later: replace_endpoint_key(t, now + later))  # type: ignore[misc]
-    assert len(believed(state)) == 2
+    assert len(trusted_keys(state)) == 2
     assert local.settle(state, EndpointKeys().plan, now=now + TOLD_S) == now + 5 + TOLD_S
 
 
@@ -125,7 +124,7 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
         due = local.settle(state, keys.plan, now=due)
     id_key = private(state).id_key
     assert len(id_key) == 32
-    assert public_key(OLD) not in believed(state)
+    assert public_key(OLD) not in trusted_keys(state)
     assert {task.meta.id for task in local.tasks(state) if task.attachments[0].signature} == {genuine.meta.id}
     assert local.settle(state, EndpointKeys().plan) is None
     assert private(state).id_key == id_key
@@ -145,7 +144,7 @@ def test_numbers_grow_with_each_assignment_of_an_address() -> None:
     assert seen[0][1] > 0
 
 
-def test_what_the_release_before_has_signed_is_signed_anew_with_a_number() -> None:
+def test_signatures_of_0_1_0_are_renewed_with_a_number() -> None:
     state = swarm(230)
     for task in local.tasks(state):
         (attachment,) = task.attachments
@@ -168,22 +167,22 @@ def _replace(task: types.Task, by: types.Attachment) -> None:
     task.attachments[0].signature, task.attachments[0].signed_by = by.signature, 0
 
 
-async def test_it_is_replaced_when_a_manager_is_removed() -> None:
+async def test_key_is_replaced_when_a_manager_is_removed() -> None:
     made = Store(new_state(), lambda: local.NOW)
     made.state = swarm()
     made.attach(local.LocalRaft(made))
     api = make_api(made, MadeUpManagers())
     for ref, count in (("node-w1", 1), ("node-m2", 2)):
         await api.RemoveNode(control.RemoveNodeRequest(ref=ref, force=True), NO_CONTEXT)
-        assert len(believed(made.state)) == count
+        assert len(trusted_keys(made.state)) == count
 
 
-def test_it_is_replaced_when_a_manager_becomes_the_only_one_and_numbers_go_on_above() -> None:
+def test_recovery_replaces_the_key_and_raises_endpoint_numbers() -> None:
     state = swarm()
     before = max(numbers(state))
     become_only_manager(state, MANAGER, local.NOW, state.index + 2)
     local.settle(state, EndpointKeys().plan, now=local.NOW + TOLD_S)
-    assert signers(state) == {believed(state)[0]} != {public_key(OLD)}
+    assert signers(state) == {trusted_keys(state)[0]} != {public_key(OLD)}
     assert min(numbers(state)) > before + (1 << 39)
 
 
@@ -197,7 +196,7 @@ def test_endpoints_whose_signing_was_not_committed_are_signed_the_next_time() ->
         keys.plan(transaction, now)  # and is thrown away
         local.commit(state, lambda transaction: keys.plan(transaction, now))
     local.settle(state, keys.plan, now=now + BELIEVED_S)
-    (new,) = believed(state)
+    (new,) = trusted_keys(state)
     assert signers(state) == {new}
 
 
@@ -215,7 +214,7 @@ class _NoWholeTable:
         return self._transaction.scan(kind)
 
 
-def test_a_new_leader_looks_at_the_signatures_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_checks_signatures_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint_keys, "_TASKS_AT_ONCE", 10)
     state, plan = swarm(25), EndpointKeys().plan
     dues = [plan(cast("Transaction", _NoWholeTable(state)), local.NOW) for _ in range(3)]

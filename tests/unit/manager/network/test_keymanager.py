@@ -1,4 +1,4 @@
-"""The key manager on the state: who is waited for, what is kept secret, whose keys are replaced."""
+"""The key manager: which nodes it waits for, which secrets it keeps, and which keys it replaces."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_a_rotation_waits_for_the_holders_only_and_erases_the_old_secret() -> No
     assert swarm.scope(GOSSIP_SCOPE).epochs[0].number == 1
 
 
-def test_a_request_during_a_rotation_leaves_its_reason() -> None:
+def test_request_during_a_rotation_keeps_the_current_reason() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
@@ -137,7 +137,7 @@ def test_the_due_time_starts_a_rotation_and_is_what_the_loop_waits_for() -> None
     assert swarm.scope(NET).reason == "scheduled"
 
 
-def test_a_step_is_not_looked_at_for_each_of_many_acks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_is_not_reevaluated_for_every_ack(monkeypatch: pytest.MonkeyPatch) -> None:
     state = new_state()
     nodes = [f"node-w{n}" for n in range(101, 201)]
     local.fill(state, *(local.node(node_id.removeprefix("node-"), n) for n, node_id in enumerate(nodes, 1)))
@@ -172,7 +172,7 @@ def test_a_node_that_is_down_is_not_waited_for() -> None:
     assert (swarm.scope(NET).phase, list(swarm.secrets(NET))) == (rotation.STABLE, [2])
 
 
-def test_a_silent_node_is_fenced_and_all_that_it_held_is_rekeyed() -> None:
+def test_silent_node_is_fenced_and_all_its_scopes_are_rekeyed() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     assert swarm.settle() == local.NOW + 240
@@ -213,7 +213,7 @@ def test_any_number_of_scopes_can_fall_due_together() -> None:
     assert {scope.epochs[0].number for scope in state.all(types.KeyScope)} == {2}
 
 
-def test_a_pass_looks_at_few_of_many_scopes_and_a_round_at_all(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pass_examines_a_bounded_number_of_scopes(monkeypatch: pytest.MonkeyPatch) -> None:
     state = new_state()
     local.fill(state, *(local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 600)))
     keys, looked_at = KeyManager(Acknowledgements(state)), [0]
@@ -229,7 +229,7 @@ def test_a_pass_looks_at_few_of_many_scopes_and_a_round_at_all(monkeypatch: pyte
     assert (sum(looked_at), max(looked_at) <= 200) == (600, True)
 
 
-def test_what_a_round_planned_and_could_not_commit_is_planned_again() -> None:
+def test_uncommitted_step_is_planned_again() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     assert swarm.keys.plan(Transaction(swarm.state), swarm.now) == swarm.now
@@ -237,7 +237,7 @@ def test_what_a_round_planned_and_could_not_commit_is_planned_again() -> None:
     assert swarm.scope(NET).phase == rotation.PREPARE
 
 
-def test_removing_a_node_rekeys_what_it_held_and_nothing_else() -> None:
+def test_removing_a_node_rekeys_only_its_scopes() -> None:
     swarm = Swarm()
     asked = local.commit(swarm.state, lambda t: rekey_without(t, "node-w2", "node removed"))
     assert asked == (GOSSIP_SCOPE,)
@@ -245,7 +245,7 @@ def test_removing_a_node_rekeys_what_it_held_and_nothing_else() -> None:
     assert asked == (GOSSIP_SCOPE, NET)
 
 
-def test_what_other_nodes_do_meanwhile_keeps_nobody_from_removing_one() -> None:
+def test_changes_on_other_nodes_do_not_conflict_with_a_removal() -> None:
     swarm = Swarm()
     removing, placing = Transaction(swarm.state), Transaction(swarm.state)
     rekey_without(removing, "node-w1", "node removed")
@@ -257,7 +257,7 @@ def test_what_other_nodes_do_meanwhile_keeps_nobody_from_removing_one() -> None:
         assert isinstance(swarm.state.apply(swarm.state.index + 1, command.SerializeToString()), outcome)
 
 
-def test_a_task_that_comes_meanwhile_brings_a_key_that_has_to_go_too() -> None:
+def test_task_placed_during_a_removal_makes_it_retry_with_that_key() -> None:
     swarm = Swarm()
     removing = Transaction(swarm.state)
     assert rekey_without(removing, "node-w2", "node removed") == (GOSSIP_SCOPE,)
@@ -299,8 +299,8 @@ def test_a_node_that_has_very_many_keys_can_be_removed() -> None:
     assert (asked, {len(each.epochs) for each in state.all(types.KeyScope)}) == ((), {2})
 
 
-def test_a_manager_that_goes_has_every_scope_rekeyed_a_few_at_a_time() -> None:
-    """It knew all of them; together they would be too much for one change."""
+def test_removing_a_manager_rekeys_every_scope_in_batches() -> None:
+    """The manager knew all keys, and all scopes together would not fit into one command."""
     state = new_state()
     manager = local.node("m1", 1, role=types.ROLE_MANAGER)
     local.fill(state, manager, *(local.network(f"n{n}", "10.0.0.0/24", n) for n in range(1, 600)))
@@ -334,7 +334,7 @@ def test_a_manager_drained_by_force_keeps_only_gossip() -> None:
     assert {scope.epochs[0].number for scope in state.all(types.KeyScope)} == {2, 3}
 
 
-def test_a_new_leader_goes_on_where_the_old_one_stopped() -> None:
+def test_new_leader_continues_a_rotation() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
@@ -353,7 +353,7 @@ def test_a_new_leader_goes_on_where_the_old_one_stopped() -> None:
     assert (swarm.scope(NET).phase, list(swarm.secrets(NET))) == (rotation.STABLE, [2])
 
 
-def test_a_cluster_that_is_being_made_has_nothing_to_rotate() -> None:
+def test_state_without_a_cluster_has_nothing_to_rotate() -> None:
     assert local.settle(new_state(), KeyManager(Acknowledgements(new_state())).plan) is None
 
 
@@ -361,7 +361,7 @@ def is_down(node: types.Node) -> None:
     node.state = types.NODE_STATE_DOWN
 
 
-def test_a_scope_that_nothing_happened_to_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_scope_is_not_examined_again(monkeypatch: pytest.MonkeyPatch) -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
@@ -375,11 +375,11 @@ def test_a_scope_that_nothing_happened_to_is_not_looked_at_again(monkeypatch: py
     monkeypatch.setattr(rotation, "advance", advance)
     due = swarm.settle(after_s=1)
     assert (due, looked_at) == (local.NOW + 240, [])
-    swarm.acks.forget("node-w2")  # of gossip's holders, which nobody waits for
+    swarm.acks.forget("node-w2")  # a holder of gossip, which is not rotating
     swarm.settle()
     assert looked_at == []
-    worn_out = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, installed=[1, 2], sending=1, exhausted=True)
-    swarm.acks.put("node-w2", dispatcher.KeyReport(scopes=[worn_out]))
+    exhausted = dispatcher.ScopeReport(scope=GOSSIP_SCOPE, installed=[1, 2], sending=1, exhausted=True)
+    swarm.acks.put("node-w2", dispatcher.KeyReport(scopes=[exhausted]))
     swarm.settle()
     assert looked_at == [GOSSIP_SCOPE]
     swarm.settle(after_s=-2)  # the clock was set back
@@ -390,7 +390,7 @@ def test_a_scope_that_nothing_happened_to_is_not_looked_at_again(monkeypatch: py
     assert sorted(set(looked_at)) == sorted((GOSSIP_SCOPE, NET))
 
 
-def test_nothing_is_remembered_of_a_network_that_is_gone() -> None:
+def test_removed_network_leaves_the_queue() -> None:
     swarm = Swarm()
     local.put(swarm.state, local.network("short", "10.0.9.0/24", 9))
     local.commit(swarm.state, lambda t: create_scope(t, scope_id="net-short", now=swarm.now, period_s=43200))
@@ -427,7 +427,7 @@ def test_a_worker_cannot_force_rotations_but_its_removal_does() -> None:
     assert rotates()
 
 
-def test_a_fence_that_fails_to_commit_does_not_restart_the_hearing() -> None:
+def test_failed_fence_commit_does_not_restart_the_final_wait() -> None:
     swarm = Swarm()
     swarm.ask(NET)
     swarm.settle()
