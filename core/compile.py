@@ -22,8 +22,9 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 CORE: Final = (
     "audit",
-    *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "gossip/*", "keys/replay")),
-    *(f"orchestrator/{each}" for each in ("placement", "references")),
+    *(f"network/{each}" for each in ("addresses", "endpoints", "entitlement", "index", "gossip/*")),
+    "network/keys/replay",
+    *(f"orchestrator/{each}" for each in ("placement", "references", "task_endpoints")),
     *(f"store/{each}" for each in ("conflicts", "events", "history", "requests", "snapshot", "state")),
 )
 RAFT: Final = (

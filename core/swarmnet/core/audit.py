@@ -13,19 +13,17 @@ of new tokens and roots.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.entitlement import entitled, scopes_of
+from swarmnet.core.network.entitlement import entitled, may_hold_networks, scopes_of
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.orchestrator.placement import is_on_node
 from swarmnet.core.store.events import CollectedEvents, Facts, Subject
-
-if TYPE_CHECKING:
-    from swarmnet.core.store.state import Event, State, Written
+from swarmnet.core.store.state import Event, State, Written
 
 _KEY: Final = types.EVENT_TYPE_KEY
 _UNNAMED: Final = "requested"
@@ -37,11 +35,9 @@ class Audit:
 
     def __init__(self, state: State, written: Sequence[Written]) -> None:
         self._state = state
-        self._nodes = _nodes_concerned(state, written)
-        self._before = self._held()
-
-    def _held(self) -> Mapping[str, frozenset[str]]:
-        return {node_id: scopes_of(self._state, node_id) for node_id in self._nodes}
+        state.get_index(EndpointIndex).take_moves()  # those of a restored snapshot are not events
+        node_ids = [each.object.meta.id for each in written if each.table == "node"]
+        self._before = {node_id: scopes_of(state, node_id) for node_id in node_ids}
 
     def facts(self, changes: Sequence[Event]) -> list[Facts]:
         """The facts of all events that these changes cause."""
@@ -57,15 +53,18 @@ class Audit:
 
     def _tell_entitlement(self, events: CollectedEvents, nodes: Mapping[str, Event]) -> set[tuple[str, str]]:
         """Adds the events of keys that nodes gain and lose. Returns the (scope, node) pairs that are new."""
-        after, gained = self._held(), set()
-        for node_id in sorted(self._nodes):
-            change = nodes.get(node_id)
-            for scope_id in sorted(after[node_id] - self._before[node_id]):
+        moves, gained = self._state.get_index(EndpointIndex).take_moves(), set()
+        for node_id in sorted(self._before.keys() | moves.keys()):
+            change, after = nodes.get(node_id), scopes_of(self._state, node_id)
+            if (before := self._before.get(node_id)) is None:  # only its endpoints changed
+                node = self._state.get(types.Node, node_id)
+                before = after ^ moves[node_id] if node is not None and may_hold_networks(node) else after
+            for scope_id in sorted(after - before):
                 gained.add((scope_id, node_id))
                 for subject in self._live(scope_id):
                     events.add(_KEY, "issue", subject, (node_id,), _why_gained(change, scope_id))
             action, why = _why_lost(change)
-            for scope_id in sorted(self._before[node_id] - after[node_id]):
+            for scope_id in sorted(before - after):
                 for subject in self._live(scope_id):
                     events.add(_KEY, action, subject, (node_id,), why)
         return gained
@@ -74,22 +73,6 @@ class Audit:
         scope = self._state.get(types.KeyScope, scope_id)
         name = _name_of(self._state, scope_id)
         return ((scope_id, name, epoch.number) for epoch in (scope.epochs if scope is not None else ()))
-
-
-def _nodes_concerned(state: State, written: Sequence[Written]) -> set[str]:
-    """Ids of the nodes whose entitlement may change. A task that only goes on to its next state changes
-    none."""
-    nodes = set()
-    for _, row, remove in written:
-        if isinstance(row, types.Node):
-            nodes.add(row.meta.id)
-        elif isinstance(row, types.Task):
-            old = state.get(types.Task, row.meta.id)
-            was = old.node_id if old is not None and is_on_node(old) else ""
-            will_be = row.node_id if not remove and is_on_node(row) else ""
-            if was != will_be:
-                nodes |= {was, will_be} - {""}
-    return nodes
 
 
 def _id_of(change: Event) -> str:

@@ -8,12 +8,20 @@ from __future__ import annotations
 
 from typing import Final
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.audit import Audit
 from swarmnet.core.identity.clients import client_conflict_keys
 from swarmnet.core.network.addresses import TakenAddresses
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.numbering import Numbering
-from swarmnet.core.orchestrator.placement import Placement, task_conflict_keys
+from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
+from swarmnet.core.orchestrator.task_endpoints import (
+    index_task,
+    lease_task_addresses,
+    lease_virtual_addresses,
+    task_conflict_keys,
+)
 from swarmnet.core.store.state import Schema, State
 
 SCHEMA: Final = Schema(
@@ -21,7 +29,8 @@ SCHEMA: Final = Schema(
         Numbering: {"network": Numbering.replace_network, "node": Numbering.replace_node},
         References: {"service": References.replace},
         Placement: {"task": Placement.replace},
-        TakenAddresses: {"service": TakenAddresses.replace, "task": TakenAddresses.replace},
+        EndpointIndex: {"network": EndpointIndex.replace_network, "task": index_task},
+        TakenAddresses: {"service": lease_virtual_addresses, "task": lease_task_addresses},
     },
     conflict_keys={
         "service": service_conflict_keys,
@@ -31,6 +40,8 @@ SCHEMA: Final = Schema(
     },
     audit=Audit,
 )
+ENDPOINT_KINDS: Final = (types.Task,)
+"""The kinds of objects that have endpoints. A loop that follows the endpoint index subscribes to them."""
 
 
 def new_state() -> State:

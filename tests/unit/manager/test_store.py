@@ -12,7 +12,7 @@ from swarmnet.core.errors import NotFound, OutcomeUnknown
 from swarmnet.core.schema import new_state
 from swarmnet.core.store import events
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.orchestrator.allocator import allocate_network
+from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.store import Store
 
 

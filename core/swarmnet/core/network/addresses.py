@@ -132,11 +132,12 @@ def by_version(subnets: Iterable[types.Subnet]) -> list[list[types.Subnet]]:
 
 _BLOCK_BITS: Final = 8
 _BLOCK: Final = 1 << _BLOCK_BITS
-Holder: TypeAlias = types.Task | types.Service
+Lease: TypeAlias = tuple[str, str, bool]
+"""A network id, an address with its prefix length, and whether the address's user has ended."""
 
 
 class TakenAddresses:
-    """The taken addresses of each network, updated with each change of a task or a service."""
+    """The taken addresses of each network, updated while a command is applied."""
 
     def __init__(self) -> None:
         self._networks: dict[str, Taken] = defaultdict(Taken)
@@ -144,36 +145,17 @@ class TakenAddresses:
     def on(self, network_id: str) -> Taken:
         return self._networks.get(network_id) or Taken()
 
-    def replace(self, old: Holder | None, new: Holder | None) -> None:
-        """Updates the addresses after a task or a service was created, changed or removed."""
-        if old is not None and new is not None and _has_the_same(old, new):
-            return
-        before, after = _places(old), _places(new)
+    def replace(self, before: list[Lease], after: list[Lease]) -> None:
+        """Replace the leases of one object."""
         for network_id, address, ended in after:
-            self._networks[network_id].count(address, 1, ended=ended)
+            if address:
+                self._networks[network_id].count(bare(address), 1, ended=ended)
         for network_id, address, ended in before:
-            taken = self._networks[network_id]
-            taken.count(address, -1, ended=ended)
-            if taken.is_empty():
-                del self._networks[network_id]
-
-
-def _has_the_same(old: Holder, new: Holder) -> bool:
-    """Whether the addresses are the same, as after most changes. To read them takes ten times as long."""
-    if isinstance(old, types.Service) or isinstance(new, types.Service):
-        return _places(old) == _places(new)
-    ended = types.TASK_STATE_COMPLETE
-    return (old.state >= ended) == (new.state >= ended) and old.attachments == new.attachments
-
-
-def _places(holder: Holder | None) -> list[tuple[str, str, bool]]:
-    """The network, the address there, and whether it belongs to a task that has ended."""
-    if holder is None:
-        return []
-    # Slices: protobuf's own iterators end with an exception each, whose text is made for nobody.
-    places = holder.virtual_addresses[:] if isinstance(holder, types.Service) else holder.attachments[:]
-    ended = not isinstance(holder, types.Service) and holder.state >= types.TASK_STATE_COMPLETE
-    return [(each.network_id, bare(address), ended) for each in places if (address := each.address)]
+            if address:
+                taken = self._networks[network_id]
+                taken.count(bare(address), -1, ended=ended)
+                if taken.is_empty():
+                    del self._networks[network_id]
 
 
 class Taken:

@@ -1,45 +1,59 @@
-"""Who holds which keys: a network's the nodes with a task of it, gossip's every worker. Nobody else, ever.
+"""Key entitlement: which nodes hold the keys of which scope.
 
-A node is entitled from a task's assignment until the task has really ended, so that one that is being stopped
-can still answer.
+Every worker holds the gossip keys, and the keys of each network on which it has an endpoint. A worker that is
+fenced or unconfirmed holds none; one that was drained by force holds only the gossip keys.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import Protocol, TypeVar
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.orchestrator.placement import Placement
 
-if TYPE_CHECKING:
-    from swarmnet.core.store.state import State
+T = TypeVar("T")
+
+
+class View(Protocol):
+    """The endpoint index and a node lookup, as a `State` or a `Transaction` provides them."""
+
+    def get_index(self, kind: type[T]) -> T: ...
+    def ids(self, kind: type[types.Node]) -> Iterable[str]: ...
+    def peek(self, kind: type[types.Node], id_: str) -> types.Node | None: ...
 
 
 def may_gossip(node: types.Node) -> bool:
-    """Whether the node holds the keys of gossip. A node that is fenced, or not confirmed after a restore, is
-    entitled to nothing."""
+    """Report whether the node may hold the gossip keys."""
     return node.role == types.ROLE_WORKER and not node.fenced and not node.unconfirmed
 
 
 def may_hold_networks(node: types.Node) -> bool:
-    """Whether the node holds the keys of the networks that it has tasks of. A node that was drained by force
-    does not."""
+    """Report whether the node may hold the keys of the networks on which it has endpoints."""
     return may_gossip(node) and not node.drained_by_force
 
 
-def entitled(state: State, scope_id: str) -> frozenset[str]:
-    """Ids of the nodes that hold the scope's keys now."""
+def holders(view: View, scope_id: str) -> list[types.Node]:
+    """Return the nodes that are entitled to the scope's keys."""
     if scope_id == GOSSIP_SCOPE:
-        return frozenset(node.meta.id for node in state.all(types.Node) if may_gossip(node))
-    found = (state.get(types.Node, node_id) for node_id in state.get_index(Placement).nodes_on(scope_id))
-    return frozenset(node.meta.id for node in found if node is not None and may_hold_networks(node))
+        node_ids, may_hold = view.ids(types.Node), may_gossip
+    else:
+        node_ids, may_hold = view.get_index(EndpointIndex).nodes_on(scope_id), may_hold_networks
+    nodes = [view.peek(types.Node, node_id) for node_id in node_ids]
+    return [node for node in nodes if node is not None and may_hold(node)]
 
 
-def scopes_of(state: State, node_id: str) -> frozenset[str]:
-    """Ids of the scopes whose keys the node holds now."""
-    node = state.get(types.Node, node_id)
+def entitled(view: View, scope_id: str) -> frozenset[str]:
+    """Return the ids of the nodes that are entitled to the scope's keys."""
+    return frozenset([node.meta.id for node in holders(view, scope_id)])
+
+
+def scopes_of(view: View, node_id: str) -> frozenset[str]:
+    """Return the ids of the scopes whose keys the node is entitled to: the inverse of `entitled`."""
+    node = view.peek(types.Node, node_id)
     if node is None or not may_gossip(node):
         return frozenset()
-    networks = state.get_index(Placement).networks_on(node_id) if may_hold_networks(node) else set()
-    return frozenset({GOSSIP_SCOPE} | networks)
+    if not may_hold_networks(node):
+        return frozenset({GOSSIP_SCOPE})
+    return view.get_index(EndpointIndex).networks_on(node_id) | {GOSSIP_SCOPE}

@@ -119,11 +119,8 @@ def _parse_host_address(text: str, network: Network, what: str) -> Address:
 def _parse_range(text: str, network: Network) -> Network:
     try:
         part = ip_network(text)
-        if (
-            part.version == network.version
-            and part.subnet_of(network)
-            and part.num_addresses >= _MIN_RANGE_SIZE
-        ):  # type: ignore[arg-type]
+        inside = part.version == network.version and part.subnet_of(network)  # type: ignore[arg-type]
+        if inside and part.num_addresses >= _MIN_RANGE_SIZE:
             return part
     except ValueError:
         pass

@@ -1,6 +1,4 @@
-"""Where the tasks are: which nodes have tasks of which networks and what these take up there, which tasks are
-a service's, and which wait for a node. It is updated with each change, so that nobody has to look at all
-tasks."""
+"""The task index: tasks by node and by service, the load of each node, and the tasks without a node."""
 
 from __future__ import annotations
 
@@ -17,22 +15,10 @@ def is_on_node(task: types.Task) -> bool:
     return bool(task.node_id) and types.TASK_STATE_ASSIGNED <= task.state <= types.TASK_STATE_RUNNING
 
 
-def task_conflict_keys(old: types.Task | None, new: types.Task) -> Iterable[tuple[str, ...]]:
-    """Return ("keys", NODE) if the write assigns a task with networks, which may entitle the node to keys."""
-    was_assigned = old is not None and is_on_node(old)
-    return (("keys", new.node_id),) if not was_assigned and is_on_node(new) and new.spec.networks else ()
-
-
 def host_ports(task: types.Task) -> set[tuple[int, int]]:
     """The protocols and numbers of the ports that the task publishes on its node alone."""
     ports = task.spec.endpoint.ports
     return {(port.protocol, port.published) for port in ports if port.mode == types.PUBLISH_MODE_HOST}
-
-
-def _add(counts: dict[str, int], id_: str, step: int) -> None:
-    counts[id_] = counts.get(id_, 0) + step
-    if not counts[id_]:
-        del counts[id_]
 
 
 class Load:
@@ -56,11 +42,9 @@ class Load:
 
 
 class Placement:
-    """Counts of the tasks that nodes have, by network and by node."""
+    """Tasks by node and by service, updated while a command is applied."""
 
     def __init__(self) -> None:
-        self._nodes: dict[str, dict[str, int]] = defaultdict(dict)
-        self._networks: dict[str, dict[str, int]] = defaultdict(dict)
         self._tasks: dict[str, dict[str, types.Task]] = defaultdict(dict)
         self._loads: dict[str, Load] = defaultdict(Load)
         self._ended: dict[str, dict[str, None]] = defaultdict(dict)
@@ -77,12 +61,12 @@ class Placement:
             return
         if old is not None and is_on_node(old):
             del self._tasks[old.node_id][old.meta.id]
-            self._count(old, -1)
+            self._loads[old.node_id].count(old, -1)
         elif old is not None and old.node_id:
             self._ended[old.node_id].pop(old.meta.id, None)
         if new is not None and is_on_node(new):
             self._tasks[new.node_id][new.meta.id] = new
-            self._count(new, 1)
+            self._loads[new.node_id].count(new, 1)
         elif new is not None and new.node_id and new.state > types.TASK_STATE_RUNNING:
             self._ended[new.node_id][new.meta.id] = None
 
@@ -104,13 +88,6 @@ class Placement:
             del waiting[old.meta.id]
             if not waiting:
                 del self._unplaced[old.service_id]
-
-    def _count(self, task: types.Task, step: int) -> None:
-        node_id, spec = task.node_id, task.spec
-        self._loads[node_id].count(task, step)
-        for network_id in spec.networks[:]:
-            _add(self._nodes[network_id], node_id, step)
-            _add(self._networks[node_id], network_id, step)
 
     def unplaced(self) -> Iterable[types.Task]:
         """The tasks that have no node yet, service by service, the oldest of each service first."""
@@ -137,14 +114,6 @@ class Placement:
         no tasks."""
         return self._editions.get(service_id)
 
-    def nodes_on(self, network_id: str) -> Iterable[str]:
-        """Ids of the nodes that have a task of the network."""
-        return self._nodes.get(network_id, {}).keys()
-
-    def networks(self) -> Iterable[str]:
-        """Ids of the networks that some node has a task of."""
-        return (network_id for network_id, counts in self._nodes.items() if counts)
-
     def tasks_on(self, node_id: str) -> Mapping[str, types.Task]:
         """The tasks that the node has, by id."""
         return self._tasks.get(node_id, {})
@@ -161,7 +130,3 @@ class Placement:
     def ended_on(self, node_id: str) -> Iterable[str]:
         """Ids of the tasks that ended there and are remembered, in the order of their ends."""
         return self._ended.get(node_id, {}).keys()
-
-    def networks_on(self, node_id: str) -> set[str]:
-        """Ids of the networks that the node has tasks of."""
-        return set(self._networks.get(node_id, ()))

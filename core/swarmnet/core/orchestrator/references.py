@@ -41,9 +41,12 @@ def references(service: types.Service) -> set[Reference]:
 
 
 def service_conflict_keys(old: types.Service | None, new: types.Service) -> Iterable[tuple[str, ...]]:
-    """Return ("uses", WHAT, ID) for each reference that the write adds to a service."""
+    """Return the conflict keys of the references and virtual addresses that a write adds to a service."""
     before = references(old) if old is not None else set()
-    return [("uses", *each) for each in references(new) - before]
+    keys: list[tuple[str, ...]] = [("uses", *each) for each in references(new) - before]
+    if old is None or old.virtual_addresses != new.virtual_addresses:
+        keys += [("addresses", each.network_id) for each in new.virtual_addresses]
+    return keys
 
 
 def services_using(transaction: Transaction, what: ReferenceKind, id_: str) -> list[types.Service]:

@@ -35,8 +35,8 @@ from swarmnet.core.text.timestamps import duration, seconds
 from swarmnet.manager.ca.authority import Authority
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
 from swarmnet.manager.control import cluster_settings
+from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.keymanager import create_scope
-from swarmnet.manager.orchestrator.allocator import next_node_index
 
 FIRST_LOCK: Final = 1
 """The lock's generation in a swarm that is autolocked from the start."""

@@ -35,9 +35,9 @@ from swarmnet.manager.ca.roots import issuing
 from swarmnet.manager.ca.tokens import TOKEN_BYTES
 from swarmnet.manager.cluster.init_and_join import FIRST_LEAD_S, own_credentials
 from swarmnet.manager.cluster.stranded_workers import strand_workers
+from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.network.endpoint_keys import replace_endpoint_key
 from swarmnet.manager.network.keymanager import replace_keys, terms_of
-from swarmnet.manager.orchestrator.allocator import next_node_index
 from swarmnet.manager.raft import entries
 from swarmnet.manager.raft.status import RaftStatus
 from swarmnet.manager.raft.storage import directory

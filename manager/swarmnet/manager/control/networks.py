@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import chain
 from typing import Final, Protocol
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_request, is_as_requested, is_encrypted, requested
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.calls import call_of
@@ -21,8 +21,8 @@ from swarmnet.manager.control.specs.references import check_unused
 from swarmnet.manager.control.specs.releases import check_managers_of_network
 from swarmnet.manager.control.specs.sent_specs import note_network, tell_network
 from swarmnet.manager.dispatcher.attachments import not_attachable
+from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
-from swarmnet.manager.orchestrator.allocator import allocate_network
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
 from swarmnet.manager.orchestrator.updates import is_paused
 
@@ -141,7 +141,7 @@ def put_network(transaction: Transaction, network: types.Network, now: float) ->
 
 def _check_unused(transaction: Transaction, network: types.Network) -> None:
     check_unused(transaction, network, "network", lambda spec: spec.networks)
-    tasks = _tasks_on(transaction.get_index(Placement), network.meta.id)
+    tasks = _tasks_on(transaction, network.meta.id)
     where = f"network {network.name} is in use by task"
     for task in tasks:
         if is_attachment(task) and task.desired_state == types.TASK_STATE_RUNNING:
@@ -174,9 +174,9 @@ def _why_it_stays(transaction: Transaction, task: types.Task) -> tuple[str, str]
     return None
 
 
-def _tasks_on(placement: Placement, network_id: str) -> list[types.Task]:
-    """The network's tasks that have not ended. Who waits for them looks four times a second, so not at all
-    tasks of the swarm."""
-    placed = (placement.tasks_on(node_id).values() for node_id in placement.nodes_on(network_id))
-    not_ended = chain(chain.from_iterable(placed), placement.unplaced())
-    return [task for task in not_ended if network_id in task.spec.networks]
+def _tasks_on(transaction: Transaction, network_id: str) -> list[types.Task]:
+    """Return the tasks that have an endpoint on the network, or are waiting for a node to get one."""
+    ids = transaction.get_index(EndpointIndex).objects_on(network_id)
+    placed = [task for id_ in ids if (task := transaction.peek(types.Task, id_)) is not None]
+    unplaced = transaction.get_index(Placement).unplaced()
+    return placed + [task for task in unplaced if network_id in task.spec.networks]

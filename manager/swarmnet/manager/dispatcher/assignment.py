@@ -16,7 +16,8 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S
-from swarmnet.core.network.entitlement import may_hold_networks
+from swarmnet.core.network.entitlement import entitled, holders, may_hold_networks, scopes_of
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
@@ -91,14 +92,15 @@ class Assignments:
         """By node, what `prepare` has not come to."""
         self._tasks = AssignedTasks(state)
         self._names = ServiceNames(state.get_index(References))
-        self._workers = Workers(state.all(types.Node), state.get_index(Placement))
+        self._workers = Workers(state.all(types.Node))
+        self._endpoints_version = state.get_index(EndpointIndex).version
         self._seeds: dict[str, list[dispatcher.GossipPeer]] = {}
         self._vouchers = Vouchers(state)
         self._common = _common(state.cluster())
 
     def note(self, events: Iterable[Event]) -> set[str] | None:
         """Take changes in. Returns ids of the nodes whose assignment may be another one now; None: any."""
-        node_ids: set[str] = set()
+        node_ids = self._note_endpoints()
         everybody = False
         for event in events:
             if event.kind is types.Cluster:
@@ -112,14 +114,25 @@ class Assignments:
                 node_ids.update(concerned)
         return None if everybody else node_ids
 
-    def _note_key(self, event: Event) -> set[str]:
+    def _note_endpoints(self) -> set[str]:
+        """Invalidate the networks that a node joined or left, and return the nodes on them."""
+        endpoints = self._state.get_index(EndpointIndex)
+        node_ids: set[str] = set()
+        for network_id in endpoints.changed_since(self._endpoints_version):
+            node_ids |= self._renew_network(network_id)
+        self._endpoints_version = endpoints.version
+        for node_id in node_ids:
+            self._cached.pop(node_id, None)
+        return node_ids
+
+    def _note_key(self, event: Event) -> frozenset[str]:
         """Returns the scope's holders, or nobody if the keys are as they were: that a rotation was asked for,
         or that all send with the new key, is for managers alone."""
         scope_id = _changed(event).meta.id
         before = self._keys.pop(scope_id, None)
         if before is not None and event.new is not None and self._keys_of(scope_id) == before:
-            return set()
-        return self._workers.holders(scope_id)
+            return frozenset()
+        return entitled(self._state, scope_id)
 
     def _note(self, event: Event) -> Collection[str]:
         changed = _changed(event)
@@ -142,9 +155,9 @@ class Assignments:
         return True
 
     def _renew_network(self, network_id: str) -> set[str]:
-        """Called when something on the network has changed. Returns the ids of its holders."""
+        """Called when something on the network has changed. Returns the ids of the nodes on it."""
         self._networks.pop(network_id, None)
-        return self._workers.holders(network_id)
+        return set(self._state.get_index(EndpointIndex).nodes_on(network_id))
 
     def _renew_bases(self, node_ids: Iterable[str]) -> None:
         for node_id in node_ids:
@@ -165,7 +178,7 @@ class Assignments:
         self._renew_bases(node_ids)
         now = self._workers.get(node_id)
         if _as_peer(before) != _as_peer(now):
-            for network_id in self._state.get_index(Placement).networks_on(node_id):
+            for network_id in self._state.get_index(EndpointIndex).networks_on(node_id):
                 node_ids |= self._renew_network(network_id)
         return node_ids
 
@@ -181,25 +194,16 @@ class Assignments:
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
-        """Returns the task's node, unless that node said itself what is new. Where the task comes or goes,
-        the nodes on its networks are returned, too: its node may be a peer of theirs."""
+        """Return the task's node, unless only the status that this node reported has changed."""
         running = [each for each in (old, new) if each is not None and is_on_node(each)]
         if len(running) == 2 and self._tasks.are_alike(*running):
             return ()
         self._tasks.forget(running)
-        holders: set[str] = set()
-        places = {each.node_id for each in running}
-        if (
-            old is None or new is None
-        ):  # also one that ended long ago: its logs are kept as long as it is known
-            places |= {each.node_id for each in (old, new) if each is not None and each.node_id}
-        moved = (old is not None and is_on_node(old)) != (new is not None and is_on_node(new))
-        for task in (old, new):
-            if task is not None and (moved or len(places) > 1):
-                for network_id in task.spec.networks:
-                    holders |= self._renew_network(network_id)
-        self._renew_bases(places)
-        return holders | places
+        # A worker also learns of an ended task's removal, because it keeps the task's logs until then.
+        tasks: Sequence[types.Task | None] = running if old is not None and new is not None else (old, new)
+        node_ids = {each.node_id for each in tasks if each is not None and each.node_id}
+        self._renew_bases(node_ids)
+        return node_ids
 
     def node(self, node_id: str) -> types.Node | None:
         return self._workers.get(node_id)
@@ -219,7 +223,7 @@ class Assignments:
         return True
 
     def _steps_for(self, node_id: str) -> list[Callable[[], object]]:
-        networks = self._workers.held_by(node_id) - {GOSSIP_SCOPE}
+        networks = scopes_of(self._state, node_id) - {GOSSIP_SCOPE}
         return [
             *(partial(self._network, each) for each in networks if each not in self._networks),
             *(partial(self._tasks.make, node_id, each) for each in self._tasks.missing(node_id)),
@@ -228,7 +232,7 @@ class Assignments:
     def of(self, node: types.Node) -> NodeAssignment:
         """All that the node is to have; its `sequence` is left to the session."""
         if (kept := self._cached.get(node.meta.id)) is None:
-            scopes = tuple(sorted(self._workers.held_by(node.meta.id)))
+            scopes = tuple(sorted(scopes_of(self._state, node.meta.id)))
             networks = ((scope, self._network(scope)) for scope in scopes)
             there = {network_id: each for network_id, each in networks if each is not None}
             kept = self._cached[node.meta.id] = _Cached(scopes, there)
@@ -300,7 +304,7 @@ class Assignments:
     def _with_all_holders(self, network_id: str) -> dispatcher.AssignedNetwork | None:
         if (network := self._state.get(types.Network, network_id)) is None:
             return None
-        peers = map(_peer, self._workers.on_network(network_id))
+        peers = map(_peer, sorted(holders(self._state, network_id), key=lambda node: node.index))
         return dispatcher.AssignedNetwork(network=network, peers=peers, services=self._names.on(network_id))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:

@@ -1,6 +1,4 @@
-"""The workers as assignments see them: who holds which keys, and who is whose seed for gossip. Kept up with
-each change of a node, which mostly concerns nobody but that node.
-"""
+"""The ring of workers from which each gets its gossip seeds. A change of one node affects few others."""
 
 from __future__ import annotations
 
@@ -9,9 +7,6 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
-from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.orchestrator.placement import Placement
 
 GOSSIP_SEEDS: Final = 5
 _Place: TypeAlias = tuple[int, str]
@@ -21,34 +16,16 @@ _Place: TypeAlias = tuple[int, str]
 class Workers:
     """`put` and `remove` are the only places that change them."""
 
-    def __init__(self, nodes: Iterable[types.Node], placement: Placement) -> None:
-        self._placement = placement
+    def __init__(self, nodes: Iterable[types.Node]) -> None:
         self._nodes: dict[str, types.Node] = {}
         self._ring: list[_Place] = []
         self._seeds: list[_Place] = []
         """Places on the ring of workers that others can begin to gossip with."""
-        self._gossip: set[str] = set()
-        self._networks: set[str] = set()
         for node in sorted(nodes, key=_place):
             self.put(node)
 
     def get(self, node_id: str) -> types.Node | None:
         return self._nodes.get(node_id)
-
-    def holders(self, scope_id: str) -> set[str]:
-        """Ids of the nodes that are entitled to the scope's keys. Not to be changed."""
-        if scope_id == GOSSIP_SCOPE:
-            return self._gossip
-        return self._networks.intersection(self._placement.nodes_on(scope_id))
-
-    def on_network(self, network_id: str) -> list[types.Node]:
-        """The nodes that are entitled to the network's keys, by index."""
-        return sorted((self._nodes[each] for each in self.holders(network_id)), key=_place)
-
-    def held_by(self, node_id: str) -> set[str]:
-        """Ids of the scopes whose keys the node holds."""
-        held = {GOSSIP_SCOPE} if node_id in self._gossip else set()
-        return held | (self._placement.networks_on(node_id) if node_id in self._networks else set())
 
     def seeds_for(self, node: types.Node) -> list[types.Node]:
         """The next few workers after the node, by index and around, so that nobody is everybody's seed."""
@@ -65,11 +42,9 @@ class Workers:
             return self.remove(node.meta.id)
         if before is not None and _as_seed(before) == _as_seed(node) and before.index == node.index:
             self._nodes[node.meta.id] = node
-            self._note_entitlement(node)
             return set()
         affected = self.remove(node.meta.id)
         self._nodes[node.meta.id] = node
-        self._note_entitlement(node)
         insort(self._ring, _place(node))
         if _as_seed(node):
             affected |= self._looking_at(_place(node))
@@ -80,20 +55,11 @@ class Workers:
         """Called when the node is gone, or no worker any more. Returns what `put` returns."""
         if (node := self._nodes.pop(node_id, None)) is None:
             return set()
-        self._gossip.discard(node_id)
-        self._networks.discard(node_id)
         _take_out(self._ring, _place(node))
         if not _as_seed(node):
             return set()
         _take_out(self._seeds, _place(node))
         return self._looking_at(_place(node))
-
-    def _note_entitlement(self, node: types.Node) -> None:
-        for ids, entitled in ((self._gossip, may_gossip(node)), (self._networks, may_hold_networks(node))):
-            if entitled:
-                ids.add(node.meta.id)
-            else:
-                ids.discard(node.meta.id)
 
     def _looking_at(self, place: _Place) -> set[str]:
         """Ids of the nodes whose next seeds have that place among them, or would, were there one."""

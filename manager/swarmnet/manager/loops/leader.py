@@ -10,9 +10,11 @@ from typing import Final, Protocol
 import structlog
 
 from swarmnet.core.errors import NotLeader
+from swarmnet.core.schema import ENDPOINT_KINDS
 from swarmnet.host.daemon.tracing import TRACING
 from swarmnet.manager.cluster import cluster_version, root_rotation
 from swarmnet.manager.cluster.role_manager import RoleManager
+from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.service import DispatcherService
 from swarmnet.manager.loops.loop import Loop
 from swarmnet.manager.network import endpoint_keys, keymanager
@@ -76,14 +78,16 @@ class Leader:
 
     def _runners(self) -> Iterable[Runner]:
         keys = keymanager.KeyManager(self._dispatcher.acks)
-        key_loop = Loop("keymanager", self._store, keymanager.KINDS, keys.plan, self._clock)
+        key_loop = Loop(
+            "keymanager", self._store, (*keymanager.KINDS, *ENDPOINT_KINDS), keys.plan, self._clock
+        )
         self._dispatcher.acks.on_change = key_loop.wake
         planned = (
             Loop("orchestrator", self._store, orchestrator.KINDS, Orchestrator().plan, self._clock),
             Loop("allocator", self._store, allocator.KINDS, allocator.Allocator().plan, self._clock),
             Loop("scheduler", self._store, scheduler.KINDS, scheduler.Scheduler().plan, self._clock),
             Loop("reaper", self._store, reaper.KINDS, reaper.Reaper().plan, self._clock),
-            Loop("endpoint keys", self._store, endpoint_keys.KINDS, EndpointKeys().plan, self._clock),
+            Loop("endpoint keys", self._store, endpoint_keys.KINDS, EndpointKeys(may_sign).plan, self._clock),
             Loop("root rotation", self._store, root_rotation.KINDS, root_rotation.plan, self._clock),
             Loop("cluster version", self._store, cluster_version.KINDS, self._versions.plan, self._clock),
         )

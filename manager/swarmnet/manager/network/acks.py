@@ -12,7 +12,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import MAX_LIVE_EPOCHS, MAX_NETWORKS
-from swarmnet.core.network.entitlement import entitled
+from swarmnet.core.network.entitlement import holders
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.pair_key import PAIR_KEY_BYTES
 from swarmnet.core.network.keys.rotation import Ack
@@ -170,8 +170,7 @@ class Acknowledgements:
         scope = self._state.get(types.KeyScope, scope_id)
         if scope is None or scope.phase == rotation.STABLE:
             return ()
-        nodes = (self._state.get(types.Node, node_id) for node_id in entitled(self._state, scope_id))
-        waited_on = up(node for node in nodes if node is not None)
+        waited_on = up(holders(self._state, scope_id))
         return tuple(sorted(rotation.waiting_for(scope, waited_on, self.of(scope_id))))
 
     def _mark_changed(self, scope_id: str, node_id: str, latest: Ack = _NO_ACK) -> None:

@@ -14,9 +14,9 @@ from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
+from swarmnet.core.network.entitlement import holders
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import State, Transaction
 
 _PAIRS: Final = types.KEY_DERIVATION_PAIRS
@@ -46,15 +46,11 @@ def name_derivation(
 
 
 def _holders_have_pair_keys(transaction: Transaction, network_id: str) -> bool:
-    found = (
-        transaction.peek(types.Node, each) for each in transaction.get_index(Placement).nodes_on(network_id)
-    )
-    return all(node.pair_key for node in found if node is not None and may_hold_networks(node))
+    return all(node.pair_key for node in holders(transaction, network_id))
 
 
 def _workers_without_signing_key(transaction: Transaction) -> list[str]:
-    nodes = transaction.scan(types.Node)
-    return sorted(node.meta.id for node in nodes if may_gossip(node) and _lacks_signing_key(node))
+    return sorted(node.meta.id for node in holders(transaction, GOSSIP_SCOPE) if _lacks_signing_key(node))
 
 
 def _lacks_signing_key(node: types.Node) -> bool:
@@ -81,7 +77,7 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
     """Called when the node gets its first pair key: in the epochs that it may use already its keys stay as
     they are."""
     transaction.require_no_new_endpoint(node_id)
-    for network_id in sorted(transaction.get_index(Placement).networks_on(node_id))[:_NOTED_AT_ONCE]:
+    for network_id in sorted(transaction.get_index(EndpointIndex).networks_on(node_id))[:_NOTED_AT_ONCE]:
         scope = transaction.get(types.KeyScope, network_id)
         if scope is None or not any(epoch.derivation == _PAIRS for epoch in scope.epochs):
             continue
@@ -95,4 +91,4 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
 
 def size_of_unpaired(state: State, node_id: str) -> int:
     """Bytes that `keep_unpaired` puts into a command, at most."""
-    return _SCOPE_BYTES * min(len(state.get_index(Placement).networks_on(node_id)), _NOTED_AT_ONCE)
+    return _SCOPE_BYTES * min(len(state.get_index(EndpointIndex).networks_on(node_id)), _NOTED_AT_ONCE)

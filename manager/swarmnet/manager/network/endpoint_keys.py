@@ -16,10 +16,9 @@ from __future__ import annotations
 
 import secrets
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import ip_address
-from itertools import chain
-from typing import Final
+from typing import Final, Protocol, cast
 
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -27,13 +26,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.ids import NO_SERVICE, service_mark
 from swarmnet.core.moment import steady
 from swarmnet.core.network.addresses import bare
 from swarmnet.core.network.endpoints import Endpoint, public_key, sign_all
-from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.calls import ID_KEY_BYTES
+from swarmnet.core.store.objects import Object
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.ca.cluster_secrets import secrets_of
@@ -47,52 +46,52 @@ TOLD_S: Final = 10.0
 seconds."""
 BELIEVED_S: Final = 60.0
 """After this time every worker has been given the new signatures, and gossip has spread them."""
-_TASKS_AT_ONCE: Final = 500
-"""Tasks that one pass looks at: it holds up everything else on the leader, and a new one has to look at
-all."""
+_OBJECTS_PER_PASS: Final = 500
+"""A pass blocks the leader's event loop, and a new leader must check every endpoint."""
 _ERA_BITS: Final = 40
 """The bits of an endpoint's number that are left to the versions of one era: a century at 300 changes a
 second."""
 
 
-def sign_endpoints(transaction: Transaction, tasks: Sequence[types.Task]) -> None:
-    """Sign the endpoints of these tasks, which are about to be put. Those of a network are signed together:
-    nobody else is shown as much as a hash of them.
+class HasEndpoints(Protocol):
+    """An object with endpoints on one node, one for each of its `attachments`."""
 
-    The number is above that of every change of a task so far, so also above the one that whoever had an
-    address before was given.
+    node_id: str
+
+    @property
+    def meta(self) -> types.Meta: ...
+    @property
+    def attachments(self) -> Sequence[types.Attachment]: ...
+
+
+MaySign = Callable[[Transaction, Object], bool]
+"""Reports whether the object's endpoints may be signed again. If not, their signatures are removed."""
+
+
+def _interfaces(owner: HasEndpoints) -> Sequence[types.Attachment]:
+    return owner.attachments[:]  # a slice takes half the time of iterating
+
+
+def sign_endpoints(transaction: Transaction, owners: Sequence[HasEndpoints]) -> None:
+    """Sign the endpoints of these objects in place. The caller then puts the objects.
+
+    Each network has its own batches, so that other networks' nodes do not even see a hash of its endpoints.
+    The endpoint number is above the Raft index of every endpoint so far, and so above the number of any
+    earlier user of the address.
     """
     cluster, held = transaction.cluster(), secrets_of(transaction)
-    number = (cluster.endpoint_keys.era << _ERA_BITS) + transaction.version(types.Task) + 1
-    places: dict[str, list[tuple[types.Attachment, Endpoint]]] = defaultdict(list)
-    for task in tasks:
-        if _imitates_service(transaction, task):
-            log.warning(
-                "not signing an attachment whose id ends like a service's",
-                task=task.meta.id,
-                node=task.node_id,
-            )
-            for place in task.attachments:
-                place.ClearField("signature")
-            continue
-        for place in task.attachments:
-            ip = ip_address(bare(place.address))
-            endpoint = Endpoint(place.network_id, task.meta.id, ip, place.mac, task.node_id, number=number)
-            places[place.network_id].append((place, endpoint))
+    number = (cluster.endpoint_keys.era << _ERA_BITS) + transaction.history.ends + 1
+    by_network: dict[str, list[tuple[types.Attachment, Endpoint]]] = defaultdict(list)
+    for owner in owners:
+        for each in _interfaces(owner):
+            ip = ip_address(bare(each.address))
+            endpoint = Endpoint(each.network_id, owner.meta.id, ip, each.mac, owner.node_id, number=number)
+            by_network[each.network_id].append((each, endpoint))
     key = SecretBytes(held.endpoint_private_key)
-    for pairs in places.values():
+    for pairs in by_network.values():
         signatures = sign_all(key, [endpoint for _, endpoint in pairs])
-        for (attachment, _), signature in zip(pairs, signatures, strict=True):
-            attachment.signature, attachment.signed_by = signature, cluster.endpoint_keys.number + 1
-
-
-def _imitates_service(transaction: Transaction, task: types.Task) -> bool:
-    """Report whether workers would count this attachment as a task of a service. Before cluster version 0.3 a
-    worker can choose the id of its attachment."""
-    mark = service_mark(task.meta.id)
-    if task.service_id or mark == NO_SERVICE:
-        return False
-    return any(service_mark(id_) == mark for id_ in transaction.ids(types.Service))
+        for (interface, _), signature in zip(pairs, signatures, strict=True):
+            interface.signature, interface.signed_by = signature, cluster.endpoint_keys.number + 1
 
 
 def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: bool = False) -> None:
@@ -111,10 +110,11 @@ def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: b
 class EndpointKeys:
     """The leader's part."""
 
-    def __init__(self) -> None:
+    def __init__(self, may_sign: MaySign) -> None:
+        self._may_sign = may_sign
         self._signed_by = 0
-        """The number of the key that has signed all endpoints, except for those of the tasks in `_left`."""
-        self._unsigned: deque[str] = deque()
+        """The number of the key that has signed all endpoints, except those of the objects in `_unsigned`."""
+        self._unsigned: deque[tuple[str, type[Object]]] = deque()
         self._began = 0, 0.0
         """When the step in progress began: by the state, in microseconds, and by a clock that nobody sets."""
 
@@ -153,23 +153,34 @@ class EndpointKeys:
     def _sign_some(self, transaction: Transaction, signed_by: int) -> bool:
         """Sign some endpoints anew; returns whether there may be more. Whatever is placed from now on is
         signed by the present key."""
+        index = transaction.get_index(EndpointIndex)
         if self._signed_by != signed_by:
             self._signed_by = signed_by
-            placement = transaction.get_index(Placement)
-            self._unsigned = deque(chain.from_iterable(map(placement.tasks_of, placement.services())))
-        batch, changed = Batch(), list[types.Task]()
-        for _ in range(min(len(self._unsigned), _TASKS_AT_ONCE)):
+            objects: dict[str, type[Object]] = {}
+            for network_id in index.networks():
+                objects |= index.objects_on(network_id)
+            self._unsigned = deque(objects.items())
+        batch, changed, to_sign = Batch(), list[Object](), list[HasEndpoints]()
+        for _ in range(min(len(self._unsigned), _OBJECTS_PER_PASS)):
             if batch.full:
                 break
-            task = transaction.peek(types.Task, id_ := self._unsigned.popleft())
-            if task is not None and _is_signed_otherwise(task, signed_by):
-                changed.append(transaction.edit(task))
-                batch.add(task)
-                self._unsigned.append(id_)  # until the state has it as signed: a commit may fail
-        if changed:
-            sign_endpoints(transaction, changed)
-            for each in changed:
-                transaction.put(each)
+            id_, kind = self._unsigned.popleft()
+            stored = transaction.peek(kind, id_)
+            if stored is None or not _has_other_signer(index, cast("HasEndpoints", stored), signed_by):
+                continue
+            changed.append(transaction.edit(stored))
+            batch.add(stored)
+            self._unsigned.append((id_, kind))  # check it again, because the commit may fail
+            owner = cast("HasEndpoints", changed[-1])
+            if self._may_sign(transaction, stored):
+                to_sign.append(owner)
+            else:
+                for interface in _interfaces(owner):
+                    interface.ClearField("signature")
+        if to_sign:
+            sign_endpoints(transaction, to_sign)
+        for each in changed:
+            transaction.put(each)
         return bool(self._unsigned)
 
 
@@ -188,12 +199,14 @@ def _create_id_key(transaction: Transaction, now: float) -> None:
     replace_endpoint_key(transaction, now)
 
 
-def _is_signed_otherwise(task: types.Task, signed_by: int) -> bool:
-    """Whether the task is on a node, and another key has signed its endpoints."""
-    for each in task.attachments[:]:  # a slice takes half the time, and a new leader asks for each task
-        if each.signed_by != signed_by and each.signature:
-            return is_on_node(task)
-    return False
+def _has_other_signer(index: EndpointIndex, owner: HasEndpoints, signed_by: int) -> bool:
+    """Report whether the object still has an endpoint, and another key has signed it."""
+    return any(
+        each.signed_by != signed_by
+        and each.signature
+        and index.has(owner.meta.id, owner.node_id, each.network_id)
+        for each in _interfaces(owner)
+    )
 
 
 def _switch(transaction: Transaction, now: float) -> None:

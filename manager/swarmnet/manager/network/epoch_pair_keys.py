@@ -15,9 +15,9 @@ from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
 from swarmnet.core.moment import steady
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys.epoch_pair_keys import decode, encode
 from swarmnet.core.network.keys.pair_key import check_public
-from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.network.acks import Acknowledgements
 
@@ -33,7 +33,7 @@ def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, by
     if not (spares or former) or not is_enabled(transaction, Feature.EPOCH_PAIR_KEYS):
         return b""
     known, keys = decode(former), {}
-    for node_id in transaction.get_index(Placement).nodes_on(scope_id):
+    for node_id in transaction.get_index(EndpointIndex).nodes_on(scope_id):
         if (node := transaction.peek(types.Node, node_id)) is not None:
             spare = spares.get(node_id, b"")
             if key := spare if _is_valid(spare) else known.get(node.index):

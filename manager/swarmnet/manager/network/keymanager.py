@@ -18,11 +18,11 @@ from swarmnet.core.limits import (
     RETIRE_GRACE_S,
     ROTATION_DEADLINE_S,
 )
-from swarmnet.core.network.entitlement import may_gossip, may_hold_networks
+from swarmnet.core.network.entitlement import holders, may_gossip, may_hold_networks, scopes_of
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.rotation import Ack, LastSteps, Step, Terms
-from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.loops.loop import Batch
@@ -33,7 +33,8 @@ from swarmnet.manager.network.epoch_pair_keys import Publisher, first_table
 
 log = structlog.get_logger()
 
-KINDS = (types.Cluster, types.Node, types.Task, types.KeyScope)
+KINDS = (types.Cluster, types.Node, types.KeyScope)
+"""The kinds that the key manager reads. Its loop must also wake when the endpoint index changes."""
 _SCOPES_AT_ONCE: Final = 16
 """Scopes that one pass takes a step further: it holds up everything else on the leader for as long as it
 plans."""
@@ -99,14 +100,11 @@ def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: f
     return len(held) <= room
 
 
-def _held_by(transaction: Transaction, node_id: str) -> set[str]:
+def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
     """Return the scopes that a worker holds. The command fails if the worker gains another meanwhile."""
     transaction.require_no_new_endpoint(node_id)
-    node = transaction.get(types.Node, node_id)
-    held = {GOSSIP_SCOPE} if node is not None and may_gossip(node) else set()
-    if node is not None and may_hold_networks(node):
-        held |= transaction.get_index(Placement).networks_on(node_id)
-    return held
+    transaction.get(types.Node, node_id)
+    return scopes_of(transaction, node_id)
 
 
 def rekey_without(
@@ -167,6 +165,7 @@ class KeyManager:
         self._last_steps = LastSteps()
         self._publisher = Publisher(acks)
         self._deadline_s = 0.0
+        self._endpoints_version = 0
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
         """Look at some of the scopes that something happened to."""
@@ -174,7 +173,10 @@ class KeyManager:
             return None
         if cluster.HasField("rekeying"):
             _rekey_some(transaction)
-        self._queue.begin(transaction, now)
+        endpoints = transaction.get_index(EndpointIndex)
+        if not self._queue.begin(transaction, now):
+            self._queue.add(*endpoints.changed_since(self._endpoints_version))
+        self._endpoints_version = endpoints.version
         self._queue.add(*sorted(self._acks.changed()))
         terms = terms_of(cluster)
         if terms.deadline_s < self._deadline_s:  # it counts from now on: all holders are heard out anew
@@ -187,7 +189,7 @@ class KeyManager:
         batch = Batch(_SCOPES_AT_ONCE)
         late, room = dict[str, str](), Batch(_FENCED_AT_ONCE)
         for scope_id in islice(self._queue, _LOOKED_AT_ONCE):
-            waited_on = _waited_on(transaction, scope_id)
+            waited_on = up(holders(transaction, scope_id))
             step = self._advance(transaction, scope_id, waited_on, now, terms=terms, batch=batch)
             if step is not None and step.fence:
                 late.update(dict.fromkeys(_few(transaction, step.fence - late.keys(), room), scope_id))
@@ -273,22 +275,14 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
             return () if terms_of(old) == terms_of(new) else None
         case (_, types.KeyScope() as scope) | (types.KeyScope() as scope, None):
             return (scope.meta.id,)
-        case (types.Task() | None) as old, (types.Task() | None) as new if _place(old) != _place(new):
-            return {
-                network_id for each in (old, new) if each is not None for network_id in each.spec.networks
-            }
         case (types.Node() | None) as old, (types.Node() | None) as new if _rights(old) != _rights(new):
             known = new if new is not None else old
             return (
                 ()
                 if known is None
-                else (GOSSIP_SCOPE, *transaction.get_index(Placement).networks_on(known.meta.id))
+                else (GOSSIP_SCOPE, *transaction.get_index(EndpointIndex).networks_on(known.meta.id))
             )
     return ()
-
-
-def _place(task: types.Task | None) -> str:
-    return task.node_id if task is not None and is_on_node(task) else ""
 
 
 def _rights(node: types.Node | None) -> tuple[bool, ...]:
@@ -300,16 +294,6 @@ def _rights(node: types.Node | None) -> tuple[bool, ...]:
 
 def _all_scopes(transaction: Transaction) -> Iterable[str]:
     return transaction.ids(types.KeyScope)
-
-
-def _waited_on(transaction: Transaction, scope_id: str) -> frozenset[str]:
-    """Ids of the holders that are up."""
-    if scope_id == GOSSIP_SCOPE:
-        return up(filter(may_gossip, transaction.scan(types.Node)))
-    found = (
-        transaction.peek(types.Node, each) for each in transaction.get_index(Placement).nodes_on(scope_id)
-    )
-    return up(each for each in found if each is not None and may_hold_networks(each))
 
 
 def _put_scope(

@@ -1,66 +1,22 @@
-"""The allocator: numbers and subnets of networks, indices of nodes, addresses of services and tasks.
-
-Nothing is ever freed by hand: what is in use is read from the objects that use it.
-
-Indices are part of SPIs. One that is freed comes last in turn: a node that has not heard of it yet may still
-hold SAs with these SPIs. Their keys are others in any case, as keys are made of ids
-(core/network/keys/derivation.py).
-"""
+"""The control loop that requests addresses for services and tasks from the network's allocator."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from typing import cast
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.limits import (
-    ADDRESS_POOL,
-    MAX_NETWORKS,
-    MAX_NODES,
-    SUBNET_PREFIX_LENGTH,
-)
-from swarmnet.core.network.addresses import TakenAddresses, bare, free_subnet, next_index
-from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.networks import give_numbers
-from swarmnet.core.network.numbering import Numbering, TakenBlocks
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.restarts import RESTART_DELAY_MESSAGE
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
+from swarmnet.manager.network.allocator import AddressAllocator
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 
 KINDS = (types.Task, types.Network, types.Service)
-
-
-def allocate_network(transaction: Transaction, network: types.Network) -> None:
-    """Give a network that is about to be put its index, VNI and port, and a subnet unless it has some.
-
-    Whoever makes another one meanwhile changes the cluster, too: one of the two is decided anew.
-    ResourceExhausted when there is no index or subnet left.
-    """
-    cluster, networks = transaction.edit(transaction.cluster()), transaction.put_objects(types.Network)
-    used = transaction.get_index(Numbering).networks | {each.index for each in networks}
-    cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
-    transaction.put(cluster)
-    give_numbers(network, cluster.last_network_index)
-    if not network.subnets:
-        pools = list(cluster.address_pools) or [ADDRESS_POOL]
-        prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH
-        just_made = TakenBlocks(subnet.cidr for each in networks for subnet in each.subnets)
-        taken = transaction.get_index(Numbering).subnets, transaction.get_index(Numbering).underlay, just_made
-        network.subnets.append(free_subnet(pools, prefix_length, taken))
-
-
-def next_node_index(transaction: Transaction) -> int:
-    """The index of a node that is about to be put; of two at once, one is decided anew."""
-    cluster = transaction.edit(transaction.cluster())
-    used = transaction.get_index(Numbering).nodes
-    cluster.last_node_index = next_index(used, cluster.last_node_index, MAX_NODES, "nodes")
-    transaction.put(cluster)
-    return cluster.last_node_index
 
 
 class Allocator:
@@ -117,7 +73,7 @@ class _Pass:
         self.batch = Batch()
         self._transaction = transaction
         self._short = short
-        self._free: dict[str, Iterator[tuple[str, ...]]] = {}
+        self._addresses = AddressAllocator(transaction)
 
     def look_at(self, service_id: str) -> bool:
         """Give the service and its tasks what they lack. Returns whether anything was changed."""
@@ -145,9 +101,10 @@ class _Pass:
         for network_id in filter(on.__contains__, service.spec.networks):
             if network_id in kept:
                 changed.virtual_addresses.append(kept[network_id])
-            elif taken := self._take(network_id, service.meta.id):
-                first, second = (*taken, "")[:2]
-                changed.virtual_addresses.add(network_id=network_id, address=first, address_v6=second)
+            elif (taken := self._take(network_id, service.meta.id)) is not None:
+                changed.virtual_addresses.add(
+                    network_id=network_id, address=taken.address, address_v6=taken.address_v6
+                )
         return self._put(changed, service)
 
     def _allocate_task(self, task: types.Task, problems: dict[int, str]) -> bool:
@@ -169,26 +126,16 @@ class _Pass:
 
     def _attach(self, task: types.Task, network_id: str) -> str:
         """Add an attachment to the task; else say why there can be none."""
-        if taken := self._take(network_id, task.service_id):
-            first, second = (*taken, "")[:2]
-            mac = mac_of(bare(first))
-            task.attachments.add(network_id=network_id, address=first, address_v6=second, mac=mac)
-            return ""
-        if (network := self._transaction.peek(types.Network, network_id)) is None:
-            return f"network {network_id} does not exist"
-        cidrs = ", ".join(each.cidr for each in network.subnets)
-        return f"no free address on network {network.name} ({cidrs})"
+        if (taken := self._take(network_id, task.service_id)) is None:
+            return self._addresses.explain_failure(network_id)
+        task.attachments.append(taken)
+        return ""
 
-    def _take(self, network_id: str, service_id: str) -> tuple[str, ...]:
-        """One address of each IP version that the network has, IPv4 first, with their prefix lengths; none if
-        all are used up."""
-        if network_id not in self._free:
-            network = self._transaction.get(types.Network, network_id)
-            taken = self._transaction.get_index(TakenAddresses).on(network_id)
-            self._free[network_id] = taken.free_places(network.subnets) if network is not None else iter(())
-        if not (place := next(self._free[network_id], ())):
+    def _take(self, network_id: str, service_id: str) -> types.Attachment | None:
+        """Allocate an address, or record that the service waits for one and return None."""
+        if (taken := self._addresses.allocate(network_id)) is None:
             self._short[network_id][service_id] = None
-        return place
+        return taken
 
     def _is_mesh(self, network_id: str) -> bool:
         network = self._transaction.peek(types.Network, network_id)

@@ -18,6 +18,7 @@ from swarmnet.core.orchestrator.generic_resources import choose
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
+from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue, soonest
 from swarmnet.manager.network.endpoint_keys import sign_endpoints
@@ -337,6 +338,6 @@ class _Pass:
     def put_placed(self) -> None:
         """Sign the endpoints of the tasks placed in this pass, and write the tasks to the transaction."""
         if self._placed:
-            sign_endpoints(self._transaction, self._placed)
+            sign_endpoints(self._transaction, [t for t in self._placed if may_sign(self._transaction, t)])
         for task in self._placed:
             self._transaction.put(task)

@@ -30,7 +30,7 @@ from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.cluster.roles import check_role, wanted_role
 from swarmnet.manager.control.noun import new_id
-from swarmnet.manager.orchestrator.allocator import next_node_index
+from swarmnet.manager.network.allocator import next_node_index
 from swarmnet.manager.server.client_certificates import ClientIssuer
 from swarmnet.manager.server.identity import Caller, CallerRole, current_caller
 from swarmnet.manager.server.key_check import check_key

@@ -13,7 +13,7 @@ from swarmnet.core.network.numbering import Numbering, Ranges
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.orchestrator.allocator import allocate_network
+from swarmnet.manager.network.allocator import allocate_network
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -11,6 +11,7 @@ from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.addresses import Taken, TakenAddresses, free_places
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Load, Placement, is_on_node
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
@@ -81,7 +82,7 @@ def test_what_is_kept_up_is_what_there_is(seed: int) -> None:
         there = load_of(t for t in tasks if is_on_node(t) and t.node_id == "w1")
         assert described(load) == described(there)
         networks = {each for t in tasks if is_on_node(t) for each in t.spec.networks}
-        assert placement.networks_on("w1") == networks
+        assert state.get_index(EndpointIndex).networks_on("w1") == networks
         for network_id in NETWORKS:
             _check_addresses(state, network_id, tasks)
 

@@ -22,7 +22,7 @@ from swarmnet.core.errors import (
     SwarmScoped,
 )
 from swarmnet.core.ids import NO_SERVICE, id_of_request, service_mark
-from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Transaction
 from swarmnet.manager.dispatcher import attachments
@@ -93,7 +93,7 @@ async def test_it_is_a_task_of_the_node_that_asks(scene: Scene) -> None:
     assert (task.node_id, task.state, task.service_id) == ("node-w1", types.TASK_STATE_ASSIGNED, "")
     (place,) = task.attachments
     assert (place.network_id, place.address, bool(place.signature)) == ("net-open", "10.0.2.2/24", True)
-    assert list(scene.store.state.get_index(Placement).nodes_on("net-open")) == ["node-w1"]
+    assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == ["node-w1"]
 
 
 async def test_it_has_what_it_asks_for_and_nothing_that_operators_give_to_services(scene: Scene) -> None:
@@ -131,7 +131,7 @@ async def test_it_goes_with_its_end_and_the_nodes_key_with_it(scene: Scene) -> N
 
     await scene.store.transact(end)
     await scene.gone()
-    assert list(scene.store.state.get_index(Placement).nodes_on("net-open")) == []
+    assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == []
 
 
 async def test_other_networks_refuse_it_and_tell(scene: Scene) -> None:

@@ -19,6 +19,7 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.cluster.recovery import become_only_manager
+from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.assignment import _common
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network import endpoint_keys
@@ -71,7 +72,7 @@ def private(state: State) -> store.ClusterSecrets:
 
 
 def test_next_key_is_announced_first_and_former_key_is_trusted_until_replaced() -> None:
-    state, keys, now = swarm(), EndpointKeys(), local.NOW
+    state, keys, now = swarm(), EndpointKeys(may_sign), local.NOW
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
     assert local.settle(state, keys.plan, now=now) == now + TOLD_S
     old, new = trusted_keys(state)
@@ -87,7 +88,7 @@ def test_next_key_is_announced_first_and_former_key_is_trusted_until_replaced() 
 
 @pytest.mark.parametrize("set_by_s", [-3600.0, 3600.0])
 def test_stepping_the_clock_changes_no_steps_duration(set_by_s: float) -> None:
-    state, keys = swarm(), EndpointKeys()
+    state, keys = swarm(), EndpointKeys(may_sign)
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW))
     for passed_s, is_replaced in ((0.0, False), (TOLD_S - 1, False), (TOLD_S, True)):
         now = Moment(local.NOW + passed_s + (set_by_s if passed_s else 0), passed_s)
@@ -101,11 +102,11 @@ def test_second_replacement_also_replaces_the_announced_key() -> None:
     for later in (0.0, 5.0):
         local.commit(state, lambda t, later=later: replace_endpoint_key(t, now + later))  # type: ignore[misc]
     assert len(trusted_keys(state)) == 2
-    assert local.settle(state, EndpointKeys().plan, now=now + TOLD_S) == now + 5 + TOLD_S
+    assert local.settle(state, EndpointKeys(may_sign).plan, now=now + TOLD_S) == now + 5 + TOLD_S
 
 
 def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
-    state, keys = swarm(1), EndpointKeys()
+    state, keys = swarm(1), EndpointKeys(may_sign)
     (genuine,) = local.tasks(state)
     imitation = types.Task()
     imitation.CopyFrom(genuine)  # stands for one that an older manager signed
@@ -126,7 +127,7 @@ def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a
     assert len(id_key) == 32
     assert public_key(OLD) not in trusted_keys(state)
     assert {task.meta.id for task in local.tasks(state) if task.attachments[0].signature} == {genuine.meta.id}
-    assert local.settle(state, EndpointKeys().plan) is None
+    assert local.settle(state, EndpointKeys(may_sign).plan) is None
     assert private(state).id_key == id_key
 
 
@@ -158,7 +159,7 @@ def test_signatures_of_0_1_0_are_renewed_with_a_number() -> None:
         legacy = types.Attachment(signature=sign(OLD, endpoint))
         local.edit(state, types.Task, task.meta.id, lambda t, new=legacy: _replace(t, new))  # type: ignore[misc]
     assert set(numbers(state)) == {0}
-    local.settle(state, EndpointKeys().plan)
+    local.settle(state, EndpointKeys(may_sign).plan)
     assert min(numbers(state)) > 0
     assert signers(state) == {public_key(OLD)}
 
@@ -181,14 +182,14 @@ def test_recovery_replaces_the_key_and_raises_endpoint_numbers() -> None:
     state = swarm()
     before = max(numbers(state))
     become_only_manager(state, MANAGER, local.NOW, state.index + 2)
-    local.settle(state, EndpointKeys().plan, now=local.NOW + TOLD_S)
+    local.settle(state, EndpointKeys(may_sign).plan, now=local.NOW + TOLD_S)
     assert signers(state) == {trusted_keys(state)[0]} != {public_key(OLD)}
     assert min(numbers(state)) > before + (1 << 39)
 
 
 def test_endpoints_whose_signing_was_not_committed_are_signed_the_next_time() -> None:
     """A conflict with any change of these tasks is enough."""
-    state, keys, now = swarm(), EndpointKeys(), local.NOW
+    state, keys, now = swarm(), EndpointKeys(may_sign), local.NOW
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
     now += TOLD_S
     for _ in range(5):
@@ -215,7 +216,7 @@ class _NoWholeTable:
 
 
 def test_new_leader_checks_signatures_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(endpoint_keys, "_TASKS_AT_ONCE", 10)
-    state, plan = swarm(25), EndpointKeys().plan
+    monkeypatch.setattr(endpoint_keys, "_OBJECTS_PER_PASS", 10)
+    state, plan = swarm(25), EndpointKeys(may_sign).plan
     dues = [plan(cast("Transaction", _NoWholeTable(state)), local.NOW) for _ in range(3)]
     assert dues == [AGAIN, AGAIN, None]

@@ -14,8 +14,8 @@ from swarmnet.core.errors import InvalidArgument, ResourceExhausted
 from swarmnet.core.network.addresses import bare, check_subnets, next_subnet
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
+from swarmnet.manager.network.allocator import allocate_network, next_node_index
 from swarmnet.manager.orchestrator import allocator
-from swarmnet.manager.orchestrator.allocator import allocate_network, next_node_index
 
 ALLOCATE = allocator.Allocator().plan
 
@@ -91,7 +91,7 @@ def test_networks_differ_in_everything() -> None:
 
 
 def test_a_freed_index_rests_until_the_others_have_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(allocator, "MAX_NETWORKS", 3)
+    monkeypatch.setattr("swarmnet.manager.network.allocator.MAX_NETWORKS", 3)
     state = new_state()
     local.fill(state)
     first = created(state, "a")
@@ -110,7 +110,7 @@ def test_a_node_gets_an_index_of_its_own() -> None:
 
 def test_a_removed_nodes_index_comes_last_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Others may not have dropped the SAs with its SPIs yet."""
-    monkeypatch.setattr(allocator, "MAX_NODES", 9)
+    monkeypatch.setattr("swarmnet.manager.network.allocator.MAX_NODES", 9)
     state = new_state()
     local.fill(state, local.node("a", 1), local.node("b", 7))
     local.remove(state, types.Node, "node-b")
