@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -13,9 +14,11 @@ import pytest
 from tests.e2e import forensics
 from tests.e2e.forensics import found
 from tests.e2e.labs import Swarm, eventually, run_dir, running
+from tests.e2e.secrets_of import PASSPHRASE, state_in
 from tests.e2e.shown_tunnels import see_a_rotation
 from tests.epoch_pair_keys import pair_keys_in
 
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.keys.pair_key import PairKey
 
 _RECORDER: Final = Path(__file__).with_name("recorder")
@@ -88,7 +91,7 @@ class Scene:
 
 
 @contextmanager
-def scene(tmp_path: Path, option: str) -> Iterator[Scene]:
+def scene(tmp_path: Path) -> Iterator[Scene]:
     record = tmp_path / "record"
     record.mkdir()
     with pytest.MonkeyPatch.context() as patch:
@@ -97,17 +100,20 @@ def scene(tmp_path: Path, option: str) -> Iterator[Scene]:
         with running(tmp_path / "logs", "--managers", "1", "--workers", "3") as lab:
             made = Scene(Swarm(lab), record)
             made.swarm.retire_soon()
-            for network in ("everywhere", "elsewhere", "passing"):
-                made.network(network, option)
-            made.service("all", "everywhere", "--mode global")
-            made.service("others", "elsewhere", "--mode global --constraint node.hostname!=w2")
-            made.service("stays", "passing", "--constraint node.hostname==w1")
-            made.service("goes", "passing", "--constraint node.hostname==w2")
-            for row in made.keys().values():
-                made.note_pair_keys(row["ID"])
-            made.swarm.ask("key rotate")
-            eventually(made.at_rest, "every key has rotated once")
             yield made
+
+
+def create_services(here: Scene, option: str) -> None:
+    for network in ("everywhere", "elsewhere", "passing"):
+        here.network(network, option)
+    here.service("all", "everywhere", "--mode global")
+    here.service("others", "elsewhere", "--mode global --constraint node.hostname!=w2")
+    here.service("stays", "passing", "--constraint node.hostname==w1")
+    here.service("goes", "passing", "--constraint node.hostname==w2")
+    for row in here.keys().values():
+        here.note_pair_keys(row["ID"])
+    here.swarm.ask("key rotate")
+    eventually(here.at_rest, "every key has rotated once")
 
 
 @pytest.mark.timeout(600)
@@ -115,12 +121,50 @@ def scene(tmp_path: Path, option: str) -> Iterator[Scene]:
     "option", ["", pytest.param("--opt encrypted", marks=pytest.mark.kernel)], ids=["plain", "encrypted"]
 )
 def test_a_worker_holds_the_keys_of_its_tasks_and_no_others(tmp_path: Path, option: str) -> None:
-    with scene(tmp_path, option) as here:
+    with scene(tmp_path) as here:
+        if option:
+            check_endpoints_alone_carry_traffic_through_a_rotation(here, tmp_path)
+        create_services(here, option)
         check_where_keys_are(here, encrypted=bool(option))
         if option:
             check_the_dashboard_shows_tunnels(here)
         check_a_key_goes_with_its_last_task(here)
         check_force_is_quick(here)
+
+
+def check_endpoints_alone_carry_traffic_through_a_rotation(here: Scene, tmp_path: Path) -> None:
+    """Connect w1 and w2 by an encrypted network while the swarm has no service and no task."""
+    here.network("bare", "--opt encrypted --attachable")
+    command = ["swarmnet", "run", "--network", "bare", "host", "sh", "-c", "echo up; exec sleep infinity"]
+    with ExitStack() as stack:
+        for host in ("w1", "w2"):
+            script = 'echo $$ >/run/swarmnet/run.pid; exec "$@"'
+            process = here.lab.popen(host, ["sh", "-c", script, "sh", *command], stdout=subprocess.PIPE)
+            stack.enter_context(process)
+            stack.callback(here.lab.run, host, ["sh", "-c", "kill $(cat /run/swarmnet/run.pid)"])
+            assert process.stdout.readline() == b"up\n"
+        first, second = here.swarm.rows("ps")
+        eventually(lambda: here.swarm.reaches(first, second), "the endpoints reach each other")
+        here.swarm.ask("key rotate --network bare")
+        eventually(here.at_rest, "the rotation has ended")
+        assert here.swarm.reaches(first, second)
+        w1, w2 = here.nodes["w1"], here.nodes["w2"]
+        assert here.in_kernel("w2", "bare") >= {
+            f"ESP key from {a} to {b}, epoch 2" for a, b in ((w1, w2), (w2, w1))
+        }
+        assert here.sent("w3", "bare") == set()
+
+        backup, passphrase = tmp_path / "backup", tmp_path / "passphrase"
+        passphrase.write_text(PASSPHRASE)
+        here.swarm.ask(f"swarm backup {backup} --passphrase-file {passphrase}")
+        state = state_in(backup)
+        assert (state.table_version(types.Service), state.table_version(types.Task)) == (
+            0,
+            0,
+        )  # never written
+        assert {each.node_id for each in state.all(types.NetworkEndpoint)} == {w1, w2}
+    eventually(lambda: here.keys()["bare"]["Nodes"] == "0", "both nodes have lost the key")
+    here.swarm.ask("network rm bare")
 
 
 def check_where_keys_are(here: Scene, *, encrypted: bool) -> None:

@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.audit import Audit
 from swarmnet.core.identity.clients import client_conflict_keys
 from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.network.index import EndpointIndex, endpoint_conflict_keys
 from swarmnet.core.network.numbering import Numbering
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import References, service_conflict_keys
@@ -28,19 +28,28 @@ SCHEMA: Final = Schema(
     indexes={
         Numbering: {"network": Numbering.replace_network, "node": Numbering.replace_node},
         References: {"service": References.replace},
-        Placement: {"task": Placement.replace},
-        EndpointIndex: {"network": EndpointIndex.replace_network, "task": index_task},
-        TakenAddresses: {"service": lease_virtual_addresses, "task": lease_task_addresses},
+        Placement: {"task": Placement.replace, "endpoint": Placement.replace_attachment},
+        EndpointIndex: {
+            "network": EndpointIndex.replace_network,
+            "task": index_task,
+            "endpoint": EndpointIndex.replace_stored,
+        },
+        TakenAddresses: {
+            "service": lease_virtual_addresses,
+            "task": lease_task_addresses,
+            "endpoint": TakenAddresses.replace_stored,
+        },
     },
     conflict_keys={
         "service": service_conflict_keys,
         "task": task_conflict_keys,
+        "endpoint": endpoint_conflict_keys,
         "client": client_conflict_keys,
         "scope_secrets": client_conflict_keys,
     },
     audit=Audit,
 )
-ENDPOINT_KINDS: Final = (types.Task,)
+ENDPOINT_KINDS: Final = (types.Task, types.NetworkEndpoint)
 """The kinds of objects that have endpoints. A loop that follows the endpoint index subscribes to them."""
 
 

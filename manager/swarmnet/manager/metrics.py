@@ -16,6 +16,7 @@ from prometheus_client.core import (
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S
+from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.host.daemon.metrics import labelled
@@ -61,7 +62,7 @@ async def read_swarm(state: State, waiting_for: Callable[[str], Sequence[str]]) 
         if node.HasField("certificate_expires_at"):
             ends[node.hostname,] = seconds(node.certificate_expires_at)
     tasks: Counter[int] = Counter()
-    async for task in in_slices(list(state.all(types.Task))):
+    async for task in in_slices(all_tasks(state)):
         tasks[task.state] += 1
     due: dict[tuple[str], float] = {}
     waiting: dict[tuple[str], int] = {}

@@ -32,6 +32,7 @@ class Feature(Enum):
     KEYED_IDS = V0_3, Needs.ALL_NODES, "no caller can choose the id of a service or an attachment"
     EPOCH_PAIR_KEYS = V0_3, Needs.ALL_NODES, "ESP keys are derived from pair keys that last for one epoch"
     CLIENT_TABLE = V0_3, Needs.ALL_NODES, "clients are stored in their own table"
+    STORED_ENDPOINTS = V0_3, Needs.ALL_NODES, "attachments are stored as endpoints, not as tasks"
     STATE_FORMAT_2 = V0_3, Needs.ALL_NODES, "0.1.0 and 0.2.0 refuse managers' directories and backups"
 
     def __init__(self, since: int, needs: Needs, summary: str) -> None:

@@ -157,6 +157,14 @@ class TakenAddresses:
                 if taken.is_empty():
                     del self._networks[network_id]
 
+    def replace_stored(self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None) -> None:
+        """Apply a change of a stored endpoint."""
+        self.replace(_leases(old), _leases(new))
+
+
+def _leases(endpoint: types.NetworkEndpoint | None) -> list[Lease]:
+    return [] if endpoint is None else [(endpoint.interface.network_id, endpoint.interface.address, False)]
+
 
 class Taken:
     """The taken addresses of one network, as numbers.

@@ -49,6 +49,13 @@ class EndpointIndex:
         if not nodes:
             del self._endpoints[network_id]
 
+    def replace_stored(self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None) -> None:
+        """Apply a change of a stored endpoint. Its node and network never change."""
+        if old is None and new is not None:
+            self.add(types.NetworkEndpoint, new.meta.id, new.node_id, new.interface.network_id)
+        elif old is not None and new is None:
+            self.remove(old.meta.id, old.node_id, old.interface.network_id)
+
     def replace_network(self, old: types.Network | None, new: types.Network | None) -> None:
         """Forget a network that was removed."""
         if old is not None and new is None:
@@ -104,3 +111,10 @@ def _toggle(networks: dict[str, set[str]], node_id: str, network_id: str) -> Non
     of_node ^= {network_id}
     if not of_node:
         del networks[node_id]
+
+
+def endpoint_conflict_keys(
+    old: types.NetworkEndpoint | None, new: types.NetworkEndpoint
+) -> list[tuple[str, ...]]:
+    """Return the conflict keys of a new stored endpoint, which takes an address and may entitle its node."""
+    return [("keys", new.node_id), ("addresses", new.interface.network_id)] if old is None else []

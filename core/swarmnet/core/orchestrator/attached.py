@@ -1,14 +1,38 @@
-"""The service options that `swarmnet run` accepts for its command.
+"""Attachments: commands of `swarmnet run` and engine containers that join an attachable network.
 
-Secrets and configs are excluded: the managers send a worker only those that an operator granted to a service.
+An attachment owns a stored endpoint, and keeps its workload in the endpoint's owner data. Clients and workers
+see it as a task of no service, which `task_view` builds.
+
+It can have no secrets or configs: a worker gets only those that an operator has given to a service.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from swarmnet.api.v1 import types_pb2 as types
+
 _RESOURCES: Final = "env mounts limits ulimits sysctls dns"
 _PROCESS: Final = "user groups workdir entrypoint init health stop_signal stop_grace_period oom_score_adj"
 _PRIVILEGES: Final = "cap_add cap_drop read_only container_labels"
 RUN_SPEC_FIELDS: Final = frozenset(" ".join((_RESOURCES, _PROCESS, _PRIVILEGES)).split())
 """The ServiceSpec fields that the command of `swarmnet run` may set."""
+_OWNER_KIND: Final = "attachment"
+_WORKLOAD_FIELDS: Final = frozenset(types.AttachedWorkload.DESCRIPTOR.fields_by_name)
+
+
+def task_view(endpoint: object) -> types.Task | None:
+    """Return an attachment's endpoint as a task. Return None for any other object."""
+    if not isinstance(endpoint, types.NetworkEndpoint) or endpoint.owner.kind != _OWNER_KIND:
+        return None
+    workload = types.AttachedWorkload.FromString(endpoint.owner.data)
+    fields = {field.name: value for field, value in workload.ListFields()}
+    return types.Task(
+        meta=endpoint.meta, node_id=endpoint.node_id, attachments=[endpoint.interface], **fields
+    )
+
+
+def owner_of(view: types.Task) -> types.EndpointOwner:
+    """Return the endpoint owner that stores the spec and status of an attachment's task view."""
+    fields = {field.name: value for field, value in view.ListFields() if field.name in _WORKLOAD_FIELDS}
+    return types.EndpointOwner(kind=_OWNER_KIND, data=types.AttachedWorkload(**fields).SerializeToString())

@@ -7,6 +7,7 @@ from collections.abc import Container, Iterable, Mapping
 from itertools import chain
 
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.attached import task_view
 
 
 def is_on_node(task: types.Task) -> bool:
@@ -69,6 +70,12 @@ class Placement:
             self._loads[new.node_id].count(new, 1)
         elif new is not None and new.node_id and new.state > types.TASK_STATE_RUNNING:
             self._ended[new.node_id][new.meta.id] = None
+
+    def replace_attachment(
+        self, old: types.NetworkEndpoint | None, new: types.NetworkEndpoint | None
+    ) -> None:
+        """Apply a change of a stored endpoint. An attachment's endpoint is indexed as its task view."""
+        self.replace(None if old is None else self.tasks_of("").get(old.meta.id), task_view(new))
 
     def _replace_of_service(self, old: types.Task | None, new: types.Task | None) -> None:
         if new is not None:

@@ -124,7 +124,7 @@ def find_created(
     `matches` compares an existing object with the request, as far as no update can change it. Raise
     InvalidArgument if the request id belongs to a different call.
     """
-    to_id = make_attachment_id if kind is types.Task else make_id
+    to_id = make_attachment_id if kind in (types.Task, types.NetworkEndpoint) else make_id
     if not call.request_id:
         return to_id(random16), False
     ids = [id_of_request(call.request_id, random16)]

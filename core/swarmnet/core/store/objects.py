@@ -20,6 +20,7 @@ Object: TypeAlias = (
     | types.Secret
     | types.Service
     | types.Task
+    | types.NetworkEndpoint
     | types.KeyScope
     | store.ClusterSecrets
     | store.ScopeSecrets
@@ -35,6 +36,7 @@ TABLES: Final[Mapping[type[Message], str]] = {
     types.Secret: "secret",
     types.Service: "service",
     types.Task: "task",
+    types.NetworkEndpoint: "endpoint",
     types.KeyScope: "key_scope",
     store.ClusterSecrets: "cluster_secrets",
     store.ScopeSecrets: "scope_secrets",
@@ -53,6 +55,7 @@ WATCHABLE: Final[frozenset[type[Object]]] = frozenset(
         types.Secret,
         types.Service,
         types.Task,
+        types.NetworkEndpoint,
         types.KeyScope,
         types.Event,
     }

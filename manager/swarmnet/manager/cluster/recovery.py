@@ -228,8 +228,8 @@ def revoke_credentials(transaction: Transaction) -> None:
 
 
 def revoke_credentials_and_workers(transaction: Transaction) -> None:
-    """Does the same as `revoke_credentials`, and marks all workers as unconfirmed: any of them may have been removed
-    since, and an operator has to say who was not."""
+    """Revoke credentials, and mark all workers as unconfirmed: any of them may have been removed since the
+    backup, so an operator must confirm each."""
     revoke_credentials(transaction)
     for node in transaction.scan(types.Node):
         if node.role == types.ROLE_WORKER:

@@ -11,6 +11,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_table import find_task, task_ids
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.configs import ConfigNoun
 from swarmnet.manager.control.networks import NetworkNoun
@@ -86,14 +87,14 @@ class Lists(NodeNoun, NetworkNoun, ConfigNoun, SecretNoun, ServiceNoun):
         state = self._store.state
         services = dict.fromkeys(lookup.service(state, ref).meta.id for ref in request.services)
         nodes = {lookup.node(state, ref).meta.id for ref in request.nodes}
-        task_ids = [id_ for each in services for id_ in state.get_index(Placement).tasks_of(each)]
+        of_services = [id_ for each in services for id_ in state.get_index(Placement).tasks_of(each)]
 
         async def get(id_: str) -> control.ListTasksResponse | None:
-            task = state.get(types.Task, id_)
+            task = find_task(state, id_)
             if task is None or (nodes and task.node_id not in nodes):
                 return None
             hint = self._context.hint(task)
             return control.ListTasksResponse(tasks=[task], hints={id_: hint} if hint else {})
 
-        ids = task_ids if services else state.ids(types.Task)
+        ids = of_services if services else task_ids(state)
         return await listed(request, control.ListTasksResponse, ids, get)

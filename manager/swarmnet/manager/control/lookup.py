@@ -9,6 +9,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, NotFound
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.task_display import task_name
+from swarmnet.core.orchestrator.task_table import all_tasks, find_task
 from swarmnet.core.store.state import TABLES, State, Transaction
 
 T = TypeVar("T", types.Network, types.Config, types.Secret, types.Service, types.Node, types.Task)
@@ -37,9 +38,9 @@ def node(reader: Reader, ref: str) -> types.Node:
 
 def task(state: State, ref: str) -> types.Task:
     """Also one that ended, unless it is named as the running ones are."""
-    if (exact := state.peek(types.Task, ref)) is not None:
+    if (exact := find_task(state, ref)) is not None:
         return exact
-    begin = [each for each in state.all(types.Task) if ref and each.meta.id.startswith(ref)]
+    begin = [each for each in all_tasks(state) if ref and each.meta.id.startswith(ref)]
     found = _only(begin or running_tasks(state, ref), ref, "ID prefix" if begin else "name")
     return found or _absent(f"no such task: {ref}", "service ps SERVICE")
 
@@ -49,7 +50,7 @@ def running_tasks(state: State, ref: str) -> list[types.Task]:
     if "." in ref or not ref:
         matches = named_tasks(state, ref)
     else:
-        matches = [task for task in state.all(types.Task) if task.meta.id.startswith(ref)]
+        matches = [task for task in all_tasks(state) if task.meta.id.startswith(ref)]
     return [task for task in matches if task.state == types.TASK_STATE_RUNNING]
 
 

@@ -12,6 +12,7 @@ from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InUse
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.networks import check_request, is_as_requested, is_encrypted, requested
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.calls import call_of
 from swarmnet.core.store.state import Transaction
 from swarmnet.core.text.timestamps import seconds
@@ -23,7 +24,7 @@ from swarmnet.manager.control.specs.sent_specs import note_network, tell_network
 from swarmnet.manager.dispatcher.attachments import not_attachable
 from swarmnet.manager.network.allocator import allocate_network
 from swarmnet.manager.network.keymanager import create_scope
-from swarmnet.manager.orchestrator.tasks import is_attachment, is_wanted
+from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted
 from swarmnet.manager.orchestrator.updates import is_paused
 
 _ENDING_S: Final = 8.0
@@ -141,10 +142,11 @@ def put_network(transaction: Transaction, network: types.Network, now: float) ->
 
 def _check_unused(transaction: Transaction, network: types.Network) -> None:
     check_unused(transaction, network, "network", lambda spec: spec.networks)
-    tasks = _tasks_on(transaction, network.meta.id)
+    transaction.require_unchanged("addresses", network.meta.id)  # no endpoint is created meanwhile
+    tasks = _tasks_on(transaction, network)
     where = f"network {network.name} is in use by task"
     for task in tasks:
-        if is_attachment(task) and task.desired_state == types.TASK_STATE_RUNNING:
+        if is_attachment(task) and is_wanted(task) and not is_ended(task):
             hint = "Somebody runs a command there: `swarmnet ps` tells on which node. End that first."
             raise InUse(f"{where} {task.meta.id}", hint=hint)
         if (staying := _why_it_stays(transaction, task)) is not None:
@@ -174,9 +176,15 @@ def _why_it_stays(transaction: Transaction, task: types.Task) -> tuple[str, str]
     return None
 
 
-def _tasks_on(transaction: Transaction, network_id: str) -> list[types.Task]:
-    """Return the tasks that have an endpoint on the network, or are waiting for a node to get one."""
-    ids = transaction.get_index(EndpointIndex).objects_on(network_id)
-    placed = [task for id_ in ids if (task := transaction.peek(types.Task, id_)) is not None]
+def _tasks_on(transaction: Transaction, network: types.Network) -> list[types.Task]:
+    """Return the tasks that have an endpoint on the network, or are waiting for a node to get one.
+
+    Raise InUse if the network has an endpoint with another kind of owner.
+    """
+    tasks = []
+    for id_ in transaction.get_index(EndpointIndex).objects_on(network.meta.id):
+        if (task := find_task(transaction, id_)) is None:
+            raise InUse(f"network {network.name} is in use by endpoint {id_}", hint="Disconnect it first.")
+        tasks.append(task)
     unplaced = transaction.get_index(Placement).unplaced()
-    return placed + [task for task in unplaced if network_id in task.spec.networks]
+    return tasks + [task for task in unplaced if network.meta.id in task.spec.networks]

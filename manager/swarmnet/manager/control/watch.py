@@ -9,14 +9,17 @@ from typing import Any, Final
 import grpc.aio
 
 from swarmnet.api.v1 import control_pb2 as control
+from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, MissedChanges, Unavailable
+from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.store.objects import WATCHABLE
 from swarmnet.core.store.state import TABLES, Event, Object
 from swarmnet.manager.control.noun import Noun
 from swarmnet.manager.control.specs.sent_specs import tell_network, tell_service
 
 _KINDS: Final[dict[int, type[Object]]] = {
-    control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind for kind in WATCHABLE
+    control.ObjectKind.Value(f"OBJECT_KIND_{TABLES[kind].upper()}"): kind
+    for kind in WATCHABLE - {types.NetworkEndpoint}
 }
 
 
@@ -30,6 +33,8 @@ class WatchNoun(Noun):
                 f"no object kind {unknown[0]} to watch", hint="Leave the kinds out to watch all of them."
             )
         kinds = frozenset(_KINDS[kind] for kind in request.kinds or _KINDS)
+        if types.Task in kinds:
+            kinds |= {types.NetworkEndpoint}  # attachments are shown as tasks
         with self._store.subscribe(*kinds, indices=True) as subscription:
             missed = self._store.since(request.after, kinds) if request.after else []
             if missed is None:
@@ -50,6 +55,7 @@ class WatchNoun(Noun):
 
     def _watch_events(self, events: Sequence[Event]) -> Iterator[control.WatchEvent]:
         """The events of whole commits; the last event of each commit has its index."""
+        events = [each for each in map(as_task_change, events) if each.kind is not types.NetworkEndpoint]
         for event, following in zip_longest(events, events[1:]):
             seen = self._watch_event(event)
             if following is None or following.index != event.index:

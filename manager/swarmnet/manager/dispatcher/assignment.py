@@ -22,6 +22,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
 from swarmnet.core.orchestrator.references import References
+from swarmnet.core.orchestrator.task_table import as_task_change
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
@@ -40,6 +41,7 @@ KINDS: Final[tuple[type[Object], ...]] = (
     types.Network,
     types.Service,
     types.Task,
+    types.NetworkEndpoint,
     types.KeyScope,
     store.ScopeSecrets,
 )
@@ -136,6 +138,9 @@ class Assignments:
 
     def _note(self, event: Event) -> Collection[str]:
         changed = _changed(event)
+        if isinstance(changed, types.NetworkEndpoint):
+            view = as_task_change(event)
+            return {changed.node_id, *(self._note(view) if view.kind is types.Task else ())}
         if event.kind is types.Network:
             return self._renew_network(changed.meta.id)
         if event.kind is types.Service:

@@ -1,7 +1,6 @@
-"""Attachments: commands that somebody runs on a worker's host, on a network that is attachable.
+"""Creates and ends attachments (core/orchestrator/attached.py) at a worker's request.
 
-Each is a task like others, so that addresses, signatures and keys come and go with it by the same rules. It
-is of no service: it is made for the node that asks, and nothing replaces it.
+An attachment stays on the node that asked for it, and is never restarted or replaced.
 """
 
 from __future__ import annotations
@@ -10,9 +9,12 @@ import asyncio
 import secrets
 import shlex
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Final
 from weakref import WeakValueDictionary
+
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
@@ -25,18 +27,27 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.limits import MAX_ATTACHMENT_BYTES, MAX_ATTACHMENTS
 from swarmnet.core.network.addresses import TakenAddresses
-from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS
+from swarmnet.core.orchestrator.attached import RUN_SPEC_FIELDS, owner_of, task_view
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.calls import call_of, find_created
 from swarmnet.core.store.state import Transaction
+from swarmnet.core.text.timestamps import seconds
+from swarmnet.manager.compat.task_attachments import wait_until_placed
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.specs.service_spec import checked
 from swarmnet.manager.control.specs.templates import check_templates
+from swarmnet.manager.network.endpoints import can_store_endpoints, create_endpoint
+from swarmnet.manager.orchestrator.scheduler_filters import (
+    FIXED,
+    Requirements,
+    apply_filters,
+    no_suitable_node,
+)
+from swarmnet.manager.orchestrator.scheduler_usage import Usage
 from swarmnet.manager.orchestrator.tasks import is_attachment
 from swarmnet.manager.store import Store
 
-_PLACED_S: Final = 5.0
-"""Addresses and a signature take one commit each; a node that cannot have the task says so at once."""
 _LONGEST_REQUEST_ID: Final = 128
 """Every manager remembers request ids long after their tasks."""
 Refused = Callable[[SwarmnetError, types.Network], None]
@@ -72,56 +83,76 @@ class Attachments:
             self._refused(error, network)
             raise error
 
-        def matches(task: types.Task) -> bool:
-            here = is_attachment(task) and task.node_id == node_id and network.meta.id in task.spec.networks
-            return here and (task.spec.image, task.spec.command) == (spec.image, spec.command)
+        def matches(found: types.Task | types.NetworkEndpoint) -> bool:
+            task = found if isinstance(found, types.Task) else task_view(found)
+            if task is None or not is_attachment(task) or task.node_id != node_id:
+                return False
+            same_workload = (task.spec.image, task.spec.command) == (spec.image, spec.command)
+            return same_workload and network.meta.id in task.spec.networks
 
         def decide(transaction: Transaction) -> str:
-            state, random16 = self._store.state, secrets.token_bytes(16)
-            task_id, exists = find_created(
-                state, transaction, call, types.Task, matches=matches, random16=random16
+            find = partial(
+                find_created,
+                self._store.state,
+                transaction,
+                call,
+                matches=matches,
+                random16=secrets.token_bytes(16),
             )
+            id_, exists = find(types.Task)  # a retry may come after the cluster version rose
+            stored = not exists and can_store_endpoints(transaction)
+            if stored:
+                id_, exists = find(types.NetworkEndpoint)
             if not exists:
-                _make(transaction, task_id, node_id, network, spec)
-            return task_id
+                task = _new_task(transaction, id_, node_id, network, spec)
+                if stored:
+                    _create_endpoint(transaction, task, network, self._store.now())
+                else:
+                    transaction.put(task)
+            return id_
 
         async with self._locks.setdefault(node_id, asyncio.Lock()):
             task_id = await self._store.transact(decide, call)
-        if problem := await self._placed(task_id):
+        if problem := await wait_until_placed(self._store, task_id):
             await self.detach(node_id, task_id)
-            raise FailedPrecondition(
-                f"this node cannot run it: {problem}",
-                hint="`swarmnet node ls` shows what keeps tasks off it.",
-            )
+            raise _cannot_run(problem)
         return dispatcher.AttachTaskResponse(task_id=task_id)
 
     async def detach(self, node_id: str, task_id: str) -> None:
         """End the task; does nothing if it is none of that node's."""
 
         def decide(transaction: Transaction) -> None:
-            task = transaction.get(types.Task, task_id)
+            task = find_task(transaction, task_id)
             if task is not None and is_attachment(task) and task.node_id == node_id:
                 changed = transaction.edit(task)
                 changed.desired_state = types.TASK_STATE_REMOVE
-                transaction.put(changed)
+                put_task(transaction, changed)
 
         await self._store.transact(decide)
 
-    async def _placed(self, task_id: str) -> str:
-        """Why the task is not on its node; empty once it is."""
-        problem = "no manager placed it in time"
-        with self._store.subscribe(types.Task) as changes:
-            try:
-                async with asyncio.timeout(_PLACED_S):
-                    while True:
-                        task = self._store.state.get(types.Task, task_id)
-                        if task is None or task.state >= types.TASK_STATE_ASSIGNED:
-                            return "" if task is not None else "it was removed"
-                        if task.message:
-                            return task.message
-                        await changes.next()
-            except TimeoutError:
-                return problem
+
+def _cannot_run(problem: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"this node cannot run it: {problem}", hint="Run `swarmnet node ls` to check the node's status."
+    )
+
+
+def _create_endpoint(
+    transaction: Transaction, task: types.Task, network: types.Network, now: Timestamp
+) -> None:
+    """Store the attachment as an endpoint, if its node passes the scheduler's filters."""
+    node = transaction.get(types.Node, task.node_id)
+    needs = Requirements.of(
+        task, Usage(transaction.get_index(Placement), seconds(now)), encrypted=network.encrypted
+    )
+    fitting, reasons = apply_filters(
+        FIXED, needs, [node] if node is not None and node.role == types.ROLE_WORKER else []
+    )
+    if not fitting:
+        raise _cannot_run(no_suitable_node(reasons))
+    task.state = types.TASK_STATE_ASSIGNED
+    task.state_at.CopyFrom(now)
+    create_endpoint(transaction, task.meta.id, task.node_id, network.meta.id, owner_of(task))
 
 
 def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
@@ -144,9 +175,9 @@ def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
     return checked(spec)
 
 
-def _make(
+def _new_task(
     transaction: Transaction, task_id: str, node_id: str, network: types.Network, spec: types.ServiceSpec
-) -> None:
+) -> types.Task:
     network = lookup.network(transaction, network.meta.id)
     transaction.get(types.Network, network.meta.id)  # it is not removed meanwhile
     check_templates(transaction, spec)
@@ -159,7 +190,7 @@ def _make(
     )
     task.spec.networks.append(network.meta.id)
     _check_quota(transaction, task, network)
-    transaction.put(task)
+    return task
 
 
 def _check_quota(transaction: Transaction, task: types.Task, network: types.Network) -> None:

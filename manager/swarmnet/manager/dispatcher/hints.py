@@ -11,6 +11,7 @@ from typing import Final
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.orchestrator.task_table import find_task
 from swarmnet.core.store.state import State
 
 _LONGEST: Final = 300
@@ -46,5 +47,5 @@ class Hints:
         return self._hints.get(task.node_id, {}).get(task.meta.id, "")
 
     def _is_there(self, node_id: str, task_id: str) -> bool:
-        task = self._state.get(types.Task, task_id)
+        task = find_task(self._state, task_id)
         return task is not None and task.node_id == node_id

@@ -41,8 +41,8 @@ _FEW: Final = 64
 
 def _with_other_tasks(changes: Iterable[Event]) -> set[str]:
     """Ids of the nodes that something of their own happened to; to others it means peers that come or go."""
-    tasks = (each for event in changes if event.kind is types.Task for each in (event.old, event.new))
-    return {task.node_id for task in tasks if isinstance(task, types.Task)}
+    objects = (each for event in changes for each in (event.old, event.new))
+    return {each.node_id for each in objects if isinstance(each, types.Task | types.NetworkEndpoint)}
 
 
 def _prepared(assignments: Assignments, node_id: str, now: Callable[[], float]) -> bool:

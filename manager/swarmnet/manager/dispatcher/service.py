@@ -30,6 +30,7 @@ from swarmnet.core.errors import (
 )
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.orchestrator.placement import is_on_node
+from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
@@ -105,7 +106,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._statuses = Statuses(store.state)
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
         self._refusal: SwarmnetError | None = None
-        self._writer = Loop("task status", store, (types.Task,), self._statuses.plan)
+        self._writer = Loop("task status", store, (types.Task, types.NetworkEndpoint), self._statuses.plan)
 
     # The leader's side
 
@@ -368,7 +369,7 @@ class Statuses:
     def offer(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> bool:
         """Whether there is something to write."""
         for status in statuses:
-            task = self._state.get(types.Task, status.task_id)
+            task = find_task(self._state, status.task_id)
             if task is not None and task.node_id == node_id and _says_more(status, task):
                 pending = self._pending.get(status.task_id)
                 if pending is None or pending.state <= status.state:
@@ -384,7 +385,7 @@ class Statuses:
         for task_id, status in list(self._pending.items()):
             if batch.full:
                 break
-            task = transaction.get(types.Task, task_id)
+            task = find_task(transaction, task_id)
             if task is None or not _says_more(status, task):
                 del self._pending[task_id]
                 continue
@@ -396,7 +397,7 @@ class Statuses:
                 changed.state_at.CopyFrom(stamp(now))
             if changed.state == types.TASK_STATE_RUNNING and not changed.HasField("started_at"):
                 changed.started_at.CopyFrom(stamp(now))
-            transaction.put(changed)
+            put_task(transaction, changed)
             batch.add(changed)
         return None
 

@@ -53,8 +53,8 @@ _ERA_BITS: Final = 40
 second."""
 
 
-class HasEndpoints(Protocol):
-    """An object with endpoints on one node, one for each of its `attachments`."""
+class _Derived(Protocol):
+    """An object from which endpoints on one node are derived, one for each of its `attachments`."""
 
     node_id: str
 
@@ -64,11 +64,14 @@ class HasEndpoints(Protocol):
     def attachments(self) -> Sequence[types.Attachment]: ...
 
 
+HasEndpoints = types.NetworkEndpoint | _Derived
 MaySign = Callable[[Transaction, Object], bool]
 """Reports whether the object's endpoints may be signed again. If not, their signatures are removed."""
 
 
 def _interfaces(owner: HasEndpoints) -> Sequence[types.Attachment]:
+    if isinstance(owner, types.NetworkEndpoint):
+        return [owner.interface]
     return owner.attachments[:]  # a slice takes half the time of iterating
 
 

@@ -16,7 +16,7 @@ from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.allocator import AddressAllocator
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_wanted, waiting_message
 
-KINDS = (types.Task, types.Network, types.Service)
+KINDS = (types.Task, types.Network, types.Service, types.NetworkEndpoint)
 
 
 class Allocator:
@@ -61,6 +61,8 @@ def _changed_networks(change: Event) -> Iterable[str]:
     if isinstance(old, types.Task):
         freed = new is None or is_ended(cast("types.Task", new)) > is_ended(old)
         return [each.network_id for each in old.attachments] if freed else []
+    if isinstance(old, types.NetworkEndpoint):
+        return [old.interface.network_id] if new is None else []
     if isinstance(old, types.Service):
         return [each.network_id for each in old.virtual_addresses]
     return [new.meta.id] if isinstance(new, types.Network) else []

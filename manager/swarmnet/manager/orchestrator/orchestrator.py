@@ -23,6 +23,7 @@ from swarmnet.core.ids import make_task_id
 from swarmnet.core.orchestrator import restarts
 from swarmnet.core.orchestrator.modes import REPLICATED, is_job
 from swarmnet.core.orchestrator.placement import Placement, is_on_node
+from swarmnet.core.orchestrator.task_table import as_task_change, put_task
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.cluster.roles import is_being_promoted, is_on_managers_host
@@ -35,7 +36,7 @@ from swarmnet.manager.orchestrator.rollbacks import prepare_rollback
 from swarmnet.manager.orchestrator.tasks import is_attachment, is_ended, is_lost, is_wanted
 from swarmnet.manager.orchestrator.updates import Slot
 
-KINDS = (types.Service, types.Task, types.Node)
+KINDS = (types.Service, types.Task, types.Node, types.NetworkEndpoint)
 _TIMES: Final = ("state_at", "started_at")
 _MAX_CHANGED: Final = 100
 """The limit on tasks created or changed in one pass. Planning and encoding them blocks the leader."""
@@ -80,6 +81,7 @@ class Orchestrator:
         return taken
 
     def _concerned(self, change: Event, transaction: Transaction) -> Iterable[str]:
+        change = as_task_change(change)
         match change.old, change.new:
             case (types.Node() | None) as old, (types.Node() | None) as new if _relevant_state(
                 old
@@ -430,7 +432,7 @@ class _Pass:
         return changed
 
     def _put(self, task: types.Task) -> None:
-        self._transaction.put(task)
+        put_task(self._transaction, task)
         self._tasks[task.meta.id] = task
         self._changed.add(task.service_id)
         self._batch.add(task)

@@ -11,12 +11,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import TASK_HISTORY
 from swarmnet.core.orchestrator.placement import Placement
 from swarmnet.core.orchestrator.references import References
+from swarmnet.core.orchestrator.task_table import as_task_change, remove_task
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.manager.loops.loop import BATCH, SERVICES_AT_ONCE, Batch
 from swarmnet.manager.loops.workqueue import WorkQueue, soonest
 from swarmnet.manager.orchestrator.tasks import is_ended, is_wanted
 
-KINDS = (types.Cluster, types.Task, types.Service)
+KINDS = (types.Cluster, types.Task, types.Service, types.NetworkEndpoint)
 
 
 class Reaper:
@@ -32,8 +33,8 @@ class Reaper:
         for service_id in islice(self._services, SERVICES_AT_ONCE):
             reapable = list(islice(_reapable_tasks(transaction, service_id), BATCH))
             for task in reapable:
-                # only the metadata, to keep the Raft log small
-                _remove(transaction, types.Task(meta=task.meta), batch)
+                remove_task(transaction, task)
+                batch.add(task.meta)
             if not reapable:
                 self._services.settle(service_id)
             if batch.full:
@@ -43,13 +44,15 @@ class Reaper:
             if batch.full:
                 break
             if (data := _unused_credentials(transaction, id_)) is not None:
-                _remove(transaction, store.SecretData(meta=data.meta), batch)
+                transaction.remove(store.SecretData(meta=data.meta))
+                batch.add(data.meta)
             else:
                 self._credentials.settle(id_)
         return soonest(self._services.rest(), self._credentials.rest())
 
 
 def _changed_services(change: Event, _: Transaction) -> Iterable[str] | None:
+    change = as_task_change(change)
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
             return () if _history_limit(old) == _history_limit(new) else None
@@ -96,11 +99,6 @@ def _unused_credentials(transaction: Transaction, id_: str) -> store.SecretData 
         or transaction.peek(types.Secret, id_) is not None
     )
     return None if used else transaction.peek(store.SecretData, id_)
-
-
-def _remove(transaction: Transaction, obj: types.Task | store.SecretData, batch: Batch) -> None:
-    transaction.remove(obj)
-    batch.add(obj)
 
 
 def _reapable(tasks: Iterable[types.Task], needed: int) -> Iterator[types.Task]:

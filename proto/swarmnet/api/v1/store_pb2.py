@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from swarmnet.api.v1 import types_pb2 as swarmnet_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/store.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bswarmnet/api/v1/types.proto\"\xe5\x01\n\x07\x43ommand\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x16\n\x0erequest_digest\x18\x05 \x01(\x0c\x12&\n\x02\x61t\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x34\n\rpreconditions\x18\x03 \x03(\x0b\x32\x1d.swarmnet.api.v1.Precondition\x12(\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x17.swarmnet.api.v1.Change\x12&\n\x06\x65vents\x18( \x03(\x0b\x32\x16.swarmnet.api.v1.Event\"9\n\x0cPrecondition\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\xff\x04\n\x06\x43hange\x12+\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x18.swarmnet.api.v1.ClusterH\x00\x12%\n\x04node\x18\x02 \x01(\x0b\x32\x15.swarmnet.api.v1.NodeH\x00\x12+\n\x07network\x18\x03 \x01(\x0b\x32\x18.swarmnet.api.v1.NetworkH\x00\x12+\n\x07service\x18\x04 \x01(\x0b\x32\x18.swarmnet.api.v1.ServiceH\x00\x12%\n\x04task\x18\x05 \x01(\x0b\x32\x15.swarmnet.api.v1.TaskH\x00\x12.\n\tkey_scope\x18\x06 \x01(\x0b\x32\x19.swarmnet.api.v1.KeyScopeH\x00\x12:\n\x0f\x63luster_secrets\x18\x07 \x01(\x0b\x32\x1f.swarmnet.api.v1.ClusterSecretsH\x00\x12\x36\n\rscope_secrets\x18\x08 \x01(\x0b\x32\x1d.swarmnet.api.v1.ScopeSecretsH\x00\x12)\n\x06\x63onfig\x18\t \x01(\x0b\x32\x17.swarmnet.api.v1.ConfigH\x00\x12)\n\x06secret\x18\n \x01(\x0b\x32\x17.swarmnet.api.v1.SecretH\x00\x12\x32\n\x0bsecret_data\x18\x0b \x01(\x0b\x32\x1b.swarmnet.api.v1.SecretDataH\x00\x12/\n\x06\x63lient\x18\x14 \x01(\x0b\x32\x1d.swarmnet.api.v1.ClientRecordH\x00\x12\'\n\x05\x65vent\x18( \x01(\x0b\x32\x16.swarmnet.api.v1.EventH\x00\x12\x0e\n\x06remove\x18\x0f \x01(\x08\x42\x08\n\x06object\"\xae\x02\n\x0e\x43lusterSecrets\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\x19\n\x0croot_key_pem\x18\x02 \x01(\x0c\x42\x03\x80\x01\x01\x12 \n\x13worker_token_secret\x18\x03 \x01(\x0c\x42\x03\x80\x01\x01\x12!\n\x14manager_token_secret\x18\x04 \x01(\x0c\x42\x03\x80\x01\x01\x12!\n\x14\x65ndpoint_private_key\x18\x05 \x01(\x0c\x42\x03\x80\x01\x01\x12\x1e\n\x11next_root_key_pem\x18\n \x01(\x0c\x42\x03\x80\x01\x01\x12&\n\x19next_endpoint_private_key\x18< \x01(\x0c\x42\x03\x80\x01\x01\x12\x13\n\x06id_key\x18= \x01(\x0c\x42\x03\x80\x01\x01\x12\x17\n\nunlock_key\x18\x0e \x01(\x0c\x42\x03\x80\x01\x01\"\xbf\x02\n\x0cScopeSecrets\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12@\n\x07secrets\x18\x02 \x03(\x0b\x32*.swarmnet.api.v1.ScopeSecrets.SecretsEntryB\x03\x80\x01\x01\x12>\n\tpair_keys\x18\x03 \x03(\x0b\x32+.swarmnet.api.v1.ScopeSecrets.PairKeysEntry\x12\'\n\x06\x63lient\x18\x14 \x01(\x0b\x32\x17.swarmnet.api.v1.Client\x1a.\n\x0cSecretsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a/\n\rPairKeysEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\\\n\x0c\x43lientRecord\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\'\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x17.swarmnet.api.v1.Client\"D\n\nSecretData\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\x11\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x42\x03\x80\x01\x01\"\x88\x02\n\x08Snapshot\x12\r\n\x05index\x18\x01 \x01(\x04\x12(\n\x07objects\x18\x02 \x03(\x0b\x32\x17.swarmnet.api.v1.Change\x12\x31\n\x08requests\x18\x03 \x03(\x0b\x32\x1f.swarmnet.api.v1.AppliedRequest\x12\x44\n\x0etable_versions\x18\x04 \x03(\x0b\x32,.swarmnet.api.v1.Snapshot.TableVersionsEntry\x12\x14\n\x0c\x65rased_index\x18\x0e \x01(\x04\x1a\x34\n\x12TableVersionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"C\n\x0e\x41ppliedRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"J\n\x11KeyEncryptionFile\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x0e\n\x06locked\x18\x02 \x01(\x08\x12\x11\n\x04keys\x18\x03 \x01(\x0c\x42\x03\x80\x01\x01\"&\n\x11KeyEncryptionKeys\x12\x11\n\x04keys\x18\x01 \x03(\x0c\x42\x03\x80\x01\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bswarmnet/api/v1/store.proto\x12\x0fswarmnet.api.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bswarmnet/api/v1/types.proto\"\xe5\x01\n\x07\x43ommand\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x16\n\x0erequest_digest\x18\x05 \x01(\x0c\x12&\n\x02\x61t\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x34\n\rpreconditions\x18\x03 \x03(\x0b\x32\x1d.swarmnet.api.v1.Precondition\x12(\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x17.swarmnet.api.v1.Change\x12&\n\x06\x65vents\x18( \x03(\x0b\x32\x16.swarmnet.api.v1.Event\"9\n\x0cPrecondition\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x07version\x18\x03 \x01(\x04\"\xb5\x05\n\x06\x43hange\x12+\n\x07\x63luster\x18\x01 \x01(\x0b\x32\x18.swarmnet.api.v1.ClusterH\x00\x12%\n\x04node\x18\x02 \x01(\x0b\x32\x15.swarmnet.api.v1.NodeH\x00\x12+\n\x07network\x18\x03 \x01(\x0b\x32\x18.swarmnet.api.v1.NetworkH\x00\x12+\n\x07service\x18\x04 \x01(\x0b\x32\x18.swarmnet.api.v1.ServiceH\x00\x12%\n\x04task\x18\x05 \x01(\x0b\x32\x15.swarmnet.api.v1.TaskH\x00\x12.\n\tkey_scope\x18\x06 \x01(\x0b\x32\x19.swarmnet.api.v1.KeyScopeH\x00\x12:\n\x0f\x63luster_secrets\x18\x07 \x01(\x0b\x32\x1f.swarmnet.api.v1.ClusterSecretsH\x00\x12\x36\n\rscope_secrets\x18\x08 \x01(\x0b\x32\x1d.swarmnet.api.v1.ScopeSecretsH\x00\x12)\n\x06\x63onfig\x18\t \x01(\x0b\x32\x17.swarmnet.api.v1.ConfigH\x00\x12)\n\x06secret\x18\n \x01(\x0b\x32\x17.swarmnet.api.v1.SecretH\x00\x12\x32\n\x0bsecret_data\x18\x0b \x01(\x0b\x32\x1b.swarmnet.api.v1.SecretDataH\x00\x12/\n\x06\x63lient\x18\x14 \x01(\x0b\x32\x1d.swarmnet.api.v1.ClientRecordH\x00\x12\x34\n\x08\x65ndpoint\x18\x15 \x01(\x0b\x32 .swarmnet.api.v1.NetworkEndpointH\x00\x12\'\n\x05\x65vent\x18( \x01(\x0b\x32\x16.swarmnet.api.v1.EventH\x00\x12\x0e\n\x06remove\x18\x0f \x01(\x08\x42\x08\n\x06object\"\xae\x02\n\x0e\x43lusterSecrets\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\x19\n\x0croot_key_pem\x18\x02 \x01(\x0c\x42\x03\x80\x01\x01\x12 \n\x13worker_token_secret\x18\x03 \x01(\x0c\x42\x03\x80\x01\x01\x12!\n\x14manager_token_secret\x18\x04 \x01(\x0c\x42\x03\x80\x01\x01\x12!\n\x14\x65ndpoint_private_key\x18\x05 \x01(\x0c\x42\x03\x80\x01\x01\x12\x1e\n\x11next_root_key_pem\x18\n \x01(\x0c\x42\x03\x80\x01\x01\x12&\n\x19next_endpoint_private_key\x18< \x01(\x0c\x42\x03\x80\x01\x01\x12\x13\n\x06id_key\x18= \x01(\x0c\x42\x03\x80\x01\x01\x12\x17\n\nunlock_key\x18\x0e \x01(\x0c\x42\x03\x80\x01\x01\"\xbf\x02\n\x0cScopeSecrets\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12@\n\x07secrets\x18\x02 \x03(\x0b\x32*.swarmnet.api.v1.ScopeSecrets.SecretsEntryB\x03\x80\x01\x01\x12>\n\tpair_keys\x18\x03 \x03(\x0b\x32+.swarmnet.api.v1.ScopeSecrets.PairKeysEntry\x12\'\n\x06\x63lient\x18\x14 \x01(\x0b\x32\x17.swarmnet.api.v1.Client\x1a.\n\x0cSecretsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x1a/\n\rPairKeysEntry\x12\x0b\n\x03key\x18\x01 \x01(\x04\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\"\\\n\x0c\x43lientRecord\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\'\n\x06\x63lient\x18\x02 \x01(\x0b\x32\x17.swarmnet.api.v1.Client\"D\n\nSecretData\x12#\n\x04meta\x18\x01 \x01(\x0b\x32\x15.swarmnet.api.v1.Meta\x12\x11\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x42\x03\x80\x01\x01\"\x88\x02\n\x08Snapshot\x12\r\n\x05index\x18\x01 \x01(\x04\x12(\n\x07objects\x18\x02 \x03(\x0b\x32\x17.swarmnet.api.v1.Change\x12\x31\n\x08requests\x18\x03 \x03(\x0b\x32\x1f.swarmnet.api.v1.AppliedRequest\x12\x44\n\x0etable_versions\x18\x04 \x03(\x0b\x32,.swarmnet.api.v1.Snapshot.TableVersionsEntry\x12\x14\n\x0c\x65rased_index\x18\x0e \x01(\x04\x1a\x34\n\x12TableVersionsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"C\n\x0e\x41ppliedRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"J\n\x11KeyEncryptionFile\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x0e\n\x06locked\x18\x02 \x01(\x08\x12\x11\n\x04keys\x18\x03 \x01(\x0c\x42\x03\x80\x01\x01\"&\n\x11KeyEncryptionKeys\x12\x11\n\x04keys\x18\x01 \x03(\x0c\x42\x03\x80\x01\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -68,27 +68,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PRECONDITION']._serialized_start=342
   _globals['_PRECONDITION']._serialized_end=399
   _globals['_CHANGE']._serialized_start=402
-  _globals['_CHANGE']._serialized_end=1041
-  _globals['_CLUSTERSECRETS']._serialized_start=1044
-  _globals['_CLUSTERSECRETS']._serialized_end=1346
-  _globals['_SCOPESECRETS']._serialized_start=1349
-  _globals['_SCOPESECRETS']._serialized_end=1668
-  _globals['_SCOPESECRETS_SECRETSENTRY']._serialized_start=1573
-  _globals['_SCOPESECRETS_SECRETSENTRY']._serialized_end=1619
-  _globals['_SCOPESECRETS_PAIRKEYSENTRY']._serialized_start=1621
-  _globals['_SCOPESECRETS_PAIRKEYSENTRY']._serialized_end=1668
-  _globals['_CLIENTRECORD']._serialized_start=1670
-  _globals['_CLIENTRECORD']._serialized_end=1762
-  _globals['_SECRETDATA']._serialized_start=1764
-  _globals['_SECRETDATA']._serialized_end=1832
-  _globals['_SNAPSHOT']._serialized_start=1835
-  _globals['_SNAPSHOT']._serialized_end=2099
-  _globals['_SNAPSHOT_TABLEVERSIONSENTRY']._serialized_start=2047
-  _globals['_SNAPSHOT_TABLEVERSIONSENTRY']._serialized_end=2099
-  _globals['_APPLIEDREQUEST']._serialized_start=2101
-  _globals['_APPLIEDREQUEST']._serialized_end=2168
-  _globals['_KEYENCRYPTIONFILE']._serialized_start=2170
-  _globals['_KEYENCRYPTIONFILE']._serialized_end=2244
-  _globals['_KEYENCRYPTIONKEYS']._serialized_start=2246
-  _globals['_KEYENCRYPTIONKEYS']._serialized_end=2284
+  _globals['_CHANGE']._serialized_end=1095
+  _globals['_CLUSTERSECRETS']._serialized_start=1098
+  _globals['_CLUSTERSECRETS']._serialized_end=1400
+  _globals['_SCOPESECRETS']._serialized_start=1403
+  _globals['_SCOPESECRETS']._serialized_end=1722
+  _globals['_SCOPESECRETS_SECRETSENTRY']._serialized_start=1627
+  _globals['_SCOPESECRETS_SECRETSENTRY']._serialized_end=1673
+  _globals['_SCOPESECRETS_PAIRKEYSENTRY']._serialized_start=1675
+  _globals['_SCOPESECRETS_PAIRKEYSENTRY']._serialized_end=1722
+  _globals['_CLIENTRECORD']._serialized_start=1724
+  _globals['_CLIENTRECORD']._serialized_end=1816
+  _globals['_SECRETDATA']._serialized_start=1818
+  _globals['_SECRETDATA']._serialized_end=1886
+  _globals['_SNAPSHOT']._serialized_start=1889
+  _globals['_SNAPSHOT']._serialized_end=2153
+  _globals['_SNAPSHOT_TABLEVERSIONSENTRY']._serialized_start=2101
+  _globals['_SNAPSHOT_TABLEVERSIONSENTRY']._serialized_end=2153
+  _globals['_APPLIEDREQUEST']._serialized_start=2155
+  _globals['_APPLIEDREQUEST']._serialized_end=2222
+  _globals['_KEYENCRYPTIONFILE']._serialized_start=2224
+  _globals['_KEYENCRYPTIONFILE']._serialized_end=2298
+  _globals['_KEYENCRYPTIONKEYS']._serialized_start=2300
+  _globals['_KEYENCRYPTIONKEYS']._serialized_end=2338
 # @@protoc_insertion_point(module_scope)

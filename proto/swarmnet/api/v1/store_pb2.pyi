@@ -111,6 +111,7 @@ class Change(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     SECRET_DATA_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    ENDPOINT_FIELD_NUMBER: _builtins.int
     EVENT_FIELD_NUMBER: _builtins.int
     REMOVE_FIELD_NUMBER: _builtins.int
     remove: _builtins.bool
@@ -142,6 +143,10 @@ class Change(_message.Message):
         """from cluster version 0.3"""
 
     @_builtins.property
+    def endpoint(self) -> _types_pb2.NetworkEndpoint:
+        """from cluster version 0.3"""
+
+    @_builtins.property
     def event(self) -> _types_pb2.Event:
         """in snapshots only"""
 
@@ -160,14 +165,15 @@ class Change(_message.Message):
         secret: _types_pb2.Secret | None = ...,
         secret_data: Global___SecretData | None = ...,
         client: Global___ClientRecord | None = ...,
+        endpoint: _types_pb2.NetworkEndpoint | None = ...,
         event: _types_pb2.Event | None = ...,
         remove: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "endpoint", b"endpoint", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "remove", b"remove", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster", "cluster_secrets", b"cluster_secrets", "config", b"config", "endpoint", b"endpoint", "event", b"event", "key_scope", b"key_scope", "network", b"network", "node", b"node", "object", b"object", "remove", b"remove", "scope_secrets", b"scope_secrets", "secret", b"secret", "secret_data", b"secret_data", "service", b"service", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "network", "service", "task", "key_scope", "cluster_secrets", "scope_secrets", "config", "secret", "secret_data", "client", "event"]  # noqa: Y015
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["cluster", "node", "network", "service", "task", "key_scope", "cluster_secrets", "scope_secrets", "config", "secret", "secret_data", "client", "endpoint", "event"]  # noqa: Y015
     _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
 

@@ -2503,6 +2503,114 @@ class Attachment(_message.Message):
 Global___Attachment: _TypeAlias = Attachment  # noqa: Y015
 
 @_typing.final
+class NetworkEndpoint(_message.Message):
+    """An endpoint that is stored by itself, from cluster version 0.3 on. Its node holds the network's keys for as
+    long as it exists. The endpoints of a task are derived from the task instead.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    META_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    INTERFACE_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """never changes"""
+    @_builtins.property
+    def meta(self) -> Global___Meta:
+        """the id is covered by the signature, like a task's"""
+
+    @_builtins.property
+    def interface(self) -> Global___Attachment:
+        """only the signature changes"""
+
+    @_builtins.property
+    def owner(self) -> Global___EndpointOwner: ...
+    def __init__(
+        self,
+        *,
+        meta: Global___Meta | None = ...,
+        node_id: _builtins.str = ...,
+        interface: Global___Attachment | None = ...,
+        owner: Global___EndpointOwner | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["interface", b"interface", "meta", b"meta", "owner", b"owner"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["interface", b"interface", "meta", b"meta", "node_id", b"node_id", "owner", b"owner"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NetworkEndpoint: _TypeAlias = NetworkEndpoint  # noqa: Y015
+
+@_typing.final
+class EndpointOwner(_message.Message):
+    """opaque to the network; the owner removes its endpoint"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"attachment" """
+    data: _builtins.bytes
+    """for an attachment, an AttachedWorkload"""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndpointOwner: _TypeAlias = EndpointOwner  # noqa: Y015
+
+@_typing.final
+class AttachedWorkload(_message.Message):
+    """the command or container of an attachment; fields as in Task"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPEC_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    DESIRED_STATE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    EXIT_CODE_FIELD_NUMBER: _builtins.int
+    STATE_AT_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    state: Global___TaskState.ValueType
+    desired_state: Global___TaskState.ValueType
+    message: _builtins.str
+    exit_code: _builtins.int
+    @_builtins.property
+    def spec(self) -> Global___ServiceSpec: ...
+    @_builtins.property
+    def state_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def started_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        spec: Global___ServiceSpec | None = ...,
+        state: Global___TaskState.ValueType = ...,
+        desired_state: Global___TaskState.ValueType = ...,
+        message: _builtins.str = ...,
+        exit_code: _builtins.int = ...,
+        state_at: _timestamp_pb2.Timestamp | None = ...,
+        started_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "started_at", b"started_at", "state_at", b"state_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "exit_code", b"exit_code", "message", b"message", "spec", b"spec", "started_at", b"started_at", "state", b"state", "state_at", b"state_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AttachedWorkload: _TypeAlias = AttachedWorkload  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,30 +1,37 @@
-"""Attachments, the managers' part: who may attach, on which node, and how it ends."""
+"""Attachments on the managers, stored as tasks before cluster version 0.3 and as endpoints from then on."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.timeouts import TIMEOUT_S
 from tests.unit import local_raft as local
+from tests.unit.control_api import NO_CONTEXT, MadeUpManagers, make_api
 
+from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import store_pb2 as store
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.compat.version import V0_2, V0_3
 from swarmnet.core.errors import (
     FailedPrecondition,
+    InUse,
     InvalidArgument,
     ResourceExhausted,
     SwarmnetError,
     SwarmScoped,
 )
 from swarmnet.core.ids import NO_SERVICE, id_of_request, service_mark
+from swarmnet.core.network.entitlement import entitled
 from swarmnet.core.network.index import EndpointIndex
+from swarmnet.core.orchestrator.task_table import all_tasks, find_task, put_task
 from swarmnet.core.schema import new_state
-from swarmnet.core.store.state import Transaction
+from swarmnet.core.store.state import Object, Transaction
 from swarmnet.manager.dispatcher import attachments
 from swarmnet.manager.dispatcher.attachments import Attachments
 from swarmnet.manager.loops.loop import Loop
@@ -42,13 +49,18 @@ _PLANS = (
 class Scene:
     """Two workers, one of them paused; the network `open` is attachable, `net` is not."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int) -> None:
         self.store = Store(new_state(), lambda: local.NOW)
         self.store.attach(local.LocalRaft(self.store))
         open_ = local.network("open", "10.0.2.0/24", 2)
         open_.attachable = True
         paused = local.node("w2", 2, availability=types.AVAILABILITY_PAUSE)
-        local.fill(self.store.state, local.node("w1", 1), paused, local.network("net"), open_)
+        local.fill(
+            self.store.state, local.node("w1", 1), paused, local.network("net"), open_, version=version
+        )
+        self.kind: type[Object] = types.NetworkEndpoint if version >= V0_3 else types.Task
+        if version >= V0_3:
+            give_id_key(self)
         self.refused: list[str] = []
         self.attachments = Attachments(self.store, self._note)
         self.loops = [
@@ -68,18 +80,21 @@ class Scene:
             spec=types.ServiceSpec(**spec) if spec else None,
         )
         answer = await self.attachments.attach(node, request)
-        return self.store.state.get(types.Task, answer.task_id)
+        return find_task(self.store.state, answer.task_id)
 
     async def gone(self) -> None:
         async with asyncio.timeout(TIMEOUT_S):
-            with self.store.subscribe(types.Task) as changes:
-                while self.store.state.all(types.Task):
+            with self.store.subscribe(self.kind) as changes:
+                while self.store.state.all(self.kind):
                     await changes.next()
 
 
-@pytest.fixture
-async def scene() -> AsyncIterator[Scene]:
-    made = Scene()
+BEFORE_0_3 = pytest.mark.parametrize("scene", [V0_2], indirect=True)
+
+
+@pytest.fixture(params=[V0_2, V0_3], ids=["task", "endpoint"])
+async def scene(request: pytest.FixtureRequest) -> AsyncIterator[Scene]:
+    made = Scene(request.param)
     yield made
     for loop in made.loops:
         loop.cancel()
@@ -87,16 +102,19 @@ async def scene() -> AsyncIterator[Scene]:
             await loop
 
 
-async def test_it_is_a_task_of_the_node_that_asks(scene: Scene) -> None:
+async def test_attachment_is_a_signed_task_of_the_requesting_node(scene: Scene) -> None:
     task = await scene.attach()
     assert task is not None
     assert (task.node_id, task.state, task.service_id) == ("node-w1", types.TASK_STATE_ASSIGNED, "")
     (place,) = task.attachments
     assert (place.network_id, place.address, bool(place.signature)) == ("net-open", "10.0.2.2/24", True)
     assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == ["node-w1"]
+    assert [kind for kind in (types.Task, types.NetworkEndpoint) if scene.store.state.ids(kind)] == [
+        scene.kind
+    ]
 
 
-async def test_it_has_what_it_asks_for_and_nothing_that_operators_give_to_services(scene: Scene) -> None:
+async def test_attachment_takes_command_options_but_no_service_options(scene: Scene) -> None:
     mount = types.Mount(type=types.MOUNT_TYPE_TMPFS, target="/cache")
     task = await scene.attach(user="10001", mounts=[mount], env=["A=1"])
     assert task is not None
@@ -107,51 +125,51 @@ async def test_it_has_what_it_asks_for_and_nothing_that_operators_give_to_servic
         ("no_such", {"cap_add": ["no_such"]}),
         ("invalid mount target", {"mounts": [types.Mount(type=types.MOUNT_TYPE_TMPFS, target="cache")]}),
     )
-    for says, spec in refused:
-        with pytest.raises(InvalidArgument, match=says):
+    for message, spec in refused:
+        with pytest.raises(InvalidArgument, match=message):
             await scene.attach(node="node-w2", **spec)
-    assert len(scene.store.state.all(types.Task)) == 1
+    assert len(all_tasks(scene.store.state)) == 1
 
 
-async def test_a_retry_makes_no_second_one(scene: Scene) -> None:
+async def test_retry_creates_no_second_attachment(scene: Scene) -> None:
     first, second = await scene.attach(), await scene.attach()
     assert first is not None
     assert second is not None
     assert first.meta.id == second.meta.id
 
 
-async def test_it_goes_with_its_end_and_the_nodes_key_with_it(scene: Scene) -> None:
+async def test_ended_attachment_is_removed_and_its_node_loses_the_key(scene: Scene) -> None:
     task = await scene.attach()
     assert task is not None
 
     def end(transaction: Transaction) -> None:
         changed = transaction.edit(task)
         changed.state = types.TASK_STATE_COMPLETE
-        transaction.put(changed)
+        put_task(transaction, changed)
 
     await scene.store.transact(end)
     await scene.gone()
     assert list(scene.store.state.get_index(EndpointIndex).nodes_on("net-open")) == []
 
 
-async def test_other_networks_refuse_it_and_tell(scene: Scene) -> None:
+async def test_network_that_is_not_attachable_refuses_and_reports_it(scene: Scene) -> None:
     with pytest.raises(SwarmScoped, match="can only be used by a swarm service"):
         await scene.attach("net")
     assert scene.refused == ["net"]
-    assert not scene.store.state.all(types.Task)
+    assert not all_tasks(scene.store.state)
 
 
-async def test_a_node_that_cannot_have_it_is_told_why_and_nothing_stays(scene: Scene) -> None:
+async def test_unsuitable_node_gets_the_reason_and_nothing_is_stored(scene: Scene) -> None:
     with pytest.raises(FailedPrecondition, match=r"this node cannot run it: no suitable node \(1 node"):
         await scene.attach(node="node-w2")
     await scene.gone()
 
 
-async def test_no_node_ends_anothers(scene: Scene) -> None:
+async def test_node_cannot_detach_another_nodes_attachment(scene: Scene) -> None:
     task = await scene.attach()
     assert task is not None
     await scene.attachments.detach("node-w2", task.meta.id)
-    kept = scene.store.state.get(types.Task, task.meta.id)
+    kept = find_task(scene.store.state, task.meta.id)
     assert kept is not None
     assert kept.desired_state == types.TASK_STATE_RUNNING
 
@@ -202,9 +220,10 @@ async def test_a_request_id_repeats_only_the_same_attachment(scene: Scene, keyed
     assert await scene.attach() == first
     with pytest.raises(InvalidArgument, match="already used"):
         await scene.attach(env=["A=1"])
-    assert len(local.tasks(scene.store.state)) == 1
+    assert len(all_tasks(scene.store.state)) == 1
 
 
+@BEFORE_0_3
 async def test_a_worker_neither_gets_nor_uses_up_the_request_id_of_another_caller(scene: Scene) -> None:
     await scene.attach()
     assert not scene.store.state.applied("node-w1")
@@ -213,6 +232,7 @@ async def test_a_worker_neither_gets_nor_uses_up_the_request_id_of_another_calle
         await scene.attachments.attach("node-w2", same)
 
 
+@BEFORE_0_3
 @pytest.mark.parametrize("keyed", [False, True])
 async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene: Scene, keyed: bool) -> None:
     """The service has the id that a worker's search for a request id would aim at."""
@@ -225,3 +245,59 @@ async def test_a_worker_gets_no_signed_endpoint_that_counts_for_a_service(scene:
     assert task is not None
     expected = (NO_SERVICE, True) if keyed else (service_mark(victim.meta.id), False)
     assert (service_mark(task.meta.id), bool(task.attachments[0].signature)) == expected
+
+
+@BEFORE_0_3
+async def test_task_attachment_survives_the_rise_of_the_cluster_version(scene: Scene) -> None:
+    old = await scene.attach()
+    local.set_version(scene.store.state, V0_3)
+    give_id_key(scene)
+    assert await scene.attach() == old
+    (new_id,) = await attach_many(scene, "node-w1", 1)
+    assert scene.store.state.ids(types.NetworkEndpoint) == [new_id]
+    assert [each.attachments[0].address for each in all_tasks(scene.store.state)] == [
+        "10.0.2.2/24",
+        "10.0.2.3/24",
+    ]
+
+
+async def test_api_shows_the_attachment_as_a_task_that_keeps_its_network_in_use(scene: Scene) -> None:
+    api, begin = make_api(scene.store, MadeUpManagers()), scene.store.state.index
+    task = await scene.attach()
+    assert task is not None
+    assert list((await api.ListTasks(control.ListTasksRequest(), NO_CONTEXT)).tasks) == [task]
+    assert await api.GetTask(control.GetRequest(ref=task.meta.id[:8]), NO_CONTEXT) == task
+    with pytest.raises(InUse, match=f"in use by task {task.meta.id}"):
+        await api.RemoveNetwork(control.GetRequest(ref="open"), None)
+    request = control.WatchRequest(after=begin, kinds=[control.OBJECT_KIND_TASK])
+    async with aclosing(api.Watch(request, AsyncMock())) as watch:
+        created = await anext(watch)
+    assert (created.action, created.task.meta.id) == (control.WatchEvent.CREATED, task.meta.id)
+
+
+async def test_attachment_is_restored_from_a_snapshot(scene: Scene) -> None:
+    task, restored = await scene.attach(env=["A=1"]), new_state()
+    restored.restore(scene.store.state.freeze()())
+    assert (all_tasks(restored), entitled(restored, "net-open")) == ([task], {"node-w1"})
+
+
+async def edit_node(scene: Scene, **fields: Any) -> None:
+    def decide(transaction: Transaction) -> None:
+        changed = transaction.edit(transaction.get(types.Node, "node-w1"))
+        changed.MergeFrom(types.Node(**fields))
+        transaction.put(changed)
+
+    await scene.store.transact(decide)
+
+
+async def test_draining_a_node_stops_its_attachment_and_losing_it_removes_it(scene: Scene) -> None:
+    state, task = scene.store.state, await scene.attach()
+    with scene.store.subscribe(scene.kind) as changes:
+        await edit_node(scene, availability=types.AVAILABILITY_DRAIN)
+        async with asyncio.timeout(TIMEOUT_S):
+            while find_task(state, task.meta.id).desired_state != types.TASK_STATE_REMOVE:
+                await changes.next()
+    assert entitled(state, "net-open") == {"node-w1"}  # until it has really stopped
+    await edit_node(scene, state=types.NODE_STATE_DOWN)
+    await scene.gone()
+    assert state.get(types.KeyScope, "net-open").again_reason == "node down"

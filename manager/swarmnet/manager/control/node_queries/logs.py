@@ -16,6 +16,7 @@ from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_table import all_tasks, find_task, task_ids
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Ask, Noun
 from swarmnet.manager.orchestrator.tasks import is_ended
@@ -73,7 +74,7 @@ class LogNoun(Noun):
             return lookup.service(state, ref).meta.id
         if lookup.named_tasks(state, ref):
             return ref
-        matches = [each for each in state.ids(types.Task) if ref and each.startswith(ref)]
+        matches = [each for each in task_ids(state) if ref and each.startswith(ref)]
         if len(matches) != 1:
             raise NotFound(f"no such task or service: {ref}", hint="`swarmnet service ls` lists services.")
         return matches[0]
@@ -81,12 +82,12 @@ class LogNoun(Noun):
     def _tasks_of(self, refs: Sequence[str]) -> Sequence[types.Task]:
         """The tasks that are there of these; without any, those of all services but the mesh's."""
         if not refs:
-            return [task for task in self._store.state.all(types.Task) if not task.spec.mesh]
+            return [task for task in all_tasks(self._store.state) if not task.spec.mesh]
         return list({task.meta.id: task for ref in refs for task in self._tasks(ref)}.values())
 
     def _tasks(self, ref: str) -> Iterable[types.Task]:
         state = self._store.state
-        if (task := state.peek(types.Task, ref)) is not None:
+        if (task := find_task(state, ref)) is not None:
             return [task]
         return state.get_index(Placement).tasks_of(ref).values() or lookup.named_tasks(state, ref)
 

@@ -12,6 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.api.v1.usage_pb2 import TaskUsage, UsageQuestion
 from swarmnet.core.errors import NotFound
 from swarmnet.core.orchestrator.placement import Placement
+from swarmnet.core.orchestrator.task_table import all_tasks
 from swarmnet.core.store.state import State
 from swarmnet.manager.control import lookup
 from swarmnet.manager.control.noun import Noun
@@ -47,7 +48,7 @@ class UsageNoun(Noun):
 def _meant(state: State, refs: Sequence[str]) -> Iterable[types.Task]:
     """Running tasks by their ids, names or services; all without any."""
     if not refs:
-        return (task for task in state.all(types.Task) if task.state == types.TASK_STATE_RUNNING)
+        return (task for task in all_tasks(state) if task.state == types.TASK_STATE_RUNNING)
     return (task for ref in refs for task in lookup.running_tasks(state, ref) or _of_service(state, ref))
 
 
