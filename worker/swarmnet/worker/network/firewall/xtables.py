@@ -14,8 +14,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmnet.host.libc import check, libc
-
 from swarmnet.core.network.datapath.balancing import Balancer
 from swarmnet.core.network.firewall.balancer import balancer_rules
 from swarmnet.core.network.firewall.model import (
@@ -26,6 +24,7 @@ from swarmnet.core.network.firewall.model import (
     Unsupported,
     require_supported,
 )
+from swarmnet.host.system.libc import check, libc
 from swarmnet.worker.network.netlink.netlink import Netlink
 
 _REPLACE, _INFO, _ENTRIES = 64, 64, 65
