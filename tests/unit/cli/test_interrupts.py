@@ -44,7 +44,7 @@ def test_interrupting_a_change_warns_that_it_may_take_effect(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("swarmnet.client.blocking.BlockingClient._ask", interrupted)
+    monkeypatch.setattr("swarmnet.client.blocking.BlockingClient._attempt", interrupted)
     monkeypatch.setattr("swarmnet.cli.connection.daemons.invoke", interrupted)
     result = host.swarmnet(*line.split())
     assert (result.status, result.out, result.err) == (INTERRUPTED, "", expected)
