@@ -185,7 +185,7 @@ def leader_of(swarm: Swarm) -> str:
 
 REMEDIES: Final = (
     "`swarmnet swarm leave` here, then join again",
-    "`swarmnet swarm join` makes this host a node again",
+    "run `swarmnet swarm join` to rejoin",
 )
 """For a node whose root no manager knows any more, and for one that a manager could still tell."""
 

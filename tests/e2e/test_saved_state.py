@@ -84,4 +84,4 @@ def test_its_networks_are_rekeyed_without_a_word_of_the_managers(
     load(swarm, 2)
     eventually(lambda: epoch(swarm) > before, "there is a new key")
     eventually(lambda: swarm.reaches(*tasks), "they talk again")
-    assert log.read_text().count("loaded from a saved state") == 1
+    assert log.read_text().count("restored from a saved state") == 1

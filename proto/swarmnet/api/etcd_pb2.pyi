@@ -49,7 +49,7 @@ Global___ResponseHeader: _TypeAlias = ResponseHeader  # noqa: Y015
 
 @_typing.final
 class KeyValue(_message.Message):
-    """of package mvccpb there: not on the wire"""
+    """in package mvccpb in etcd; package names are not on the wire"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -130,7 +130,7 @@ class RangeRequest(_message.Message):
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
-    """empty: that key alone"""
+    """empty: only that key"""
     limit: _builtins.int
     revision: _builtins.int
     """0: the newest"""
@@ -290,7 +290,7 @@ class Compare(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     MOD_REVISION_FIELD_NUMBER: _builtins.int
     target: Global___Compare.CompareTarget.ValueType
-    """equal, as field 1 says when it is left out"""
+    """field 1 (result) is omitted and defaults to EQUAL"""
     key: _builtins.bytes
     mod_revision: _builtins.int
     def __init__(
@@ -446,7 +446,7 @@ class WatchResponse(_message.Message):
     created: _builtins.bool
     canceled: _builtins.bool
     compact_revision: _builtins.int
-    """set: the revision asked for is not kept any more"""
+    """set if the requested revision has been compacted"""
     cancel_reason: _builtins.str
     @_builtins.property
     def header(self) -> Global___ResponseHeader: ...
@@ -582,7 +582,7 @@ class LeaseKeepAliveResponse(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     ID: _builtins.int
     TTL: _builtins.int
-    """0: there is no such lease any more"""
+    """0: the lease has expired"""
     @_builtins.property
     def header(self) -> Global___ResponseHeader: ...
     def __init__(

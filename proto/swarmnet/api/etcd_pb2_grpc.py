@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class KVStub:
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
 
     """
 
@@ -55,8 +55,8 @@ class KVStub:
 
 
 class KVServicer:
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
 
     """
 
@@ -105,8 +105,8 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV:
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
 
     """
 

@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KVStub:
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
     """
 
     @_typing.overload
@@ -41,8 +41,8 @@ class KVStub:
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -51,8 +51,8 @@ class KVAsyncStub(KVStub):
     Txn: _aio.UnaryUnaryMultiCallable[_etcd_pb2.TxnRequest, _etcd_pb2.TxnResponse]  # type: ignore[assignment]
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
-    """As much of the API of etcd 3 as is asked for here. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
-    api/mvccpb/kv.proto); what is left out of a message is skipped when it comes.
+    """The subset of the etcd 3 API that swarmnet uses. Names and numbers are etcd's (api/etcdserverpb/rpc.proto,
+    api/mvccpb/kv.proto). Fields that are omitted here are skipped when received.
     """
 
     @_abc_1.abstractmethod

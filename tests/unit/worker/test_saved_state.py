@@ -83,7 +83,7 @@ def _running(work: asyncio.Task[None]) -> Iterator[None]:
 async def test_it_is_noticed_when_the_page_says_so_and_not_when_the_clock_was_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(saved_state, "_LOOK_S", 10 * TIMEOUT_S)
+    monkeypatch.setattr(saved_state, "_POLL_S", 10 * TIMEOUT_S)
     node, clock = Node(), VmClock()
     with _running(asyncio.create_task(saved_state.follow(clock, node.put_back))):
         async with asyncio.timeout(TIMEOUT_S):
@@ -102,7 +102,7 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A file in place of the device: nobody can wait for it, as on older kernels."""
     path = tmp_path / "vmclock0"
     monkeypatch.setattr(saved_state, "_PATH", path)
-    monkeypatch.setattr(saved_state, "_LOOK_S", 0.001)
+    monkeypatch.setattr(saved_state, "_POLL_S", 0.001)
     return path
 
 

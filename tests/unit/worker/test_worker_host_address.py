@@ -120,7 +120,7 @@ async def test_a_named_address_is_kept_and_missed(named: Host, monkeypatch: pyte
     named.default = NEW
     await named.change(OLD, eth0=NEW)
     said = await named.trouble(bool)
-    assert said.startswith(f"no interface here has {OLD}, the address to which others send: ")
+    assert said.startswith(f"no interface here has {OLD}, the address that other nodes send to: ")
     await named.change(eth0=OLD)
     await named.trouble(lambda said: not said)
     assert named.moves.empty()

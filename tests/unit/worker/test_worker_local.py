@@ -339,7 +339,7 @@ async def test_a_removed_worker_forgets_everything_and_says_why(host: Host, mana
         async with asyncio.timeout(TIMEOUT_S):
             while (said := await info(stub)).state != "error":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
-        assert said.error.startswith("removed from the swarm: an operator removed it; `swarmnet swarm join`")
+        assert said.error.startswith("removed from the swarm: an operator removed it; run `swarmnet")
         assert host.kernel.calls == ["start", "remove_all", "close"]
         assert not host.kernel.kept_ledger
         assert not (host.config.state_dir / "certificates/node.key").exists()

@@ -1,4 +1,4 @@
-"""The swarmnet-worker command: its options, and the process that they ask for."""
+"""The swarmnet-worker command: option parsing and the daemon's main loop."""
 
 from __future__ import annotations
 
@@ -52,21 +52,21 @@ _NAME = "swarmnet-worker"
 
 def parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="swarmnet-worker", description="A worker of a swarm: runs tasks and connects them."
+        prog="swarmnet-worker", description="The swarm worker: runs tasks and connects them to networks."
     )
     parser.add_argument(
         "--state-dir",
         type=Path,
         default=Path("/var/lib/swarmnet/worker"),
         metavar="DIR",
-        help="directory of its identity, tasks and images; default: %(default)s",
+        help="directory for the node's identity, tasks and images; default: %(default)s",
     )
     parser.add_argument(
         "--run-dir",
         type=Path,
         default=Path("/run/swarmnet"),
         metavar="DIR",
-        help="directory of its socket, where `swarmnet` on this host looks for it; default: %(default)s",
+        help="directory for the socket that the `swarmnet` command connects to; default: %(default)s",
     )
     parser.add_argument(
         _ADVERTISE,
@@ -97,19 +97,19 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="CIDR",
-        help="subnet on this host, by which tasks reach the outside; default: a free one",
+        help="host-local subnet for tasks' outbound traffic; default: a free one",
     )
     parser.add_argument(
         "--gossip-addr",
         default=f"0.0.0.0:{GOSSIP_PORT}",
         metavar="HOST:PORT",
-        help="for gossip between workers, TCP and UDP; default: %(default)s",
+        help="listen address for gossip between workers, TCP and UDP; default: %(default)s",
     )
     parser.add_argument(
         "--image-store",
         type=Path,
         metavar="DIR",
-        help="images that it runs without an engine; default: store in the state directory",
+        help="directory of images to run without an engine; default: store in the state directory",
     )
     parser.add_argument(
         "--docker-host",
@@ -122,7 +122,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KIND=VALUE",
-        help="something that tasks can reserve: gpu=NAME for each one, or their number: ssd=3",
+        help="resource that tasks can reserve, by name (gpu=NAME, repeatable) or count (ssd=3)",
     )
     parser.add_argument(
         "--label",
@@ -136,7 +136,7 @@ def parser() -> argparse.ArgumentParser:
         type=Path,
         default=RESOLV_CONF,
         metavar="FILE",
-        help="file with the resolvers for names that are not the swarm's",
+        help="file that lists the upstream DNS servers for names outside the swarm",
     )
     parser.add_argument(
         _STORE,
@@ -155,7 +155,7 @@ def parser() -> argparse.ArgumentParser:
         f"{_STORE}-keys",
         type=Path,
         metavar="FILE",
-        help="file that seals keys in the cluster store; the same on every host",
+        help="key file that encrypts network keys in the cluster store; the same on every host",
     )
     parser.add_argument(
         "--cluster-advertise", default="", metavar="ADDR", help=f"with {_STORE}: the same as {_ADVERTISE}"
@@ -171,8 +171,10 @@ def parser() -> argparse.ArgumentParser:
 
 
 def config_of(arguments: argparse.Namespace) -> Config:
-    """InvalidArgument for impossible addresses and subnets, FailedPrecondition for a directory that cannot be
-    used."""
+    """Build the configuration from the parsed options, and create the state and run directories.
+
+    Raise InvalidArgument for an invalid address or subnet, and FailedPrecondition for an unusable directory.
+    """
     store = _cluster_store(arguments)
     named = arguments.cluster_advertise or arguments.advertise_addr
     advertise = own_address.validate(named or detect(), _ADVERTISE)
@@ -201,7 +203,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         labels=tuple(_labels(arguments.label)),
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
-        found=_found(arguments) if not named else frozenset(),
+        found=_detected_fields(arguments) if not named else frozenset(),
     )
     prepare(config.state_dir, "state", 0o700, _NAME)
     prepare(config.run_dir, "run", 0o755, _NAME)
@@ -217,8 +219,8 @@ def _labels(texts: Sequence[str]) -> Iterator[tuple[str, str]]:
         yield key, value
 
 
-def _found(arguments: argparse.Namespace) -> frozenset[str]:
-    """The addresses that follow from the one that was found."""
+def _detected_fields(arguments: argparse.Namespace) -> frozenset[str]:
+    """Return the names of the Config fields that default to the detected advertise address."""
     if arguments.data_path_addr:
         return frozenset({"advertise"})
     return frozenset(
@@ -233,8 +235,8 @@ def _cluster_store(arguments: argparse.Namespace) -> StoreAddress | None:
         return address
     if arguments.cluster_store_opt or arguments.cluster_advertise:
         raise InvalidArgument(
-            f"{_STORE}-opt and --cluster-advertise say nothing without {_STORE}",
-            hint=f"For instance {_STORE} etcd://192.0.2.1:2379",
+            f"{_STORE}-opt and --cluster-advertise require {_STORE}",
+            hint=f"Example: {_STORE} etcd://192.0.2.1:2379",
         )
     return None
 
@@ -244,12 +246,12 @@ def _store_keys(file: Path | None, store: StoreAddress | None) -> tuple[SecretBy
         return ()
     if store is None or not store.proves_itself:
         raise InvalidArgument(
-            f"{_STORE}-keys needs a store that is reached over TLS with a client certificate",
+            f"{_STORE}-keys requires TLS with a client certificate to the store",
             hint=f"Give {_STORE}-opt kv.cacertfile=..., kv.certfile=... and kv.keyfile=... as well.",
         )
     try:
         if file.stat().st_mode & 0o077:
-            raise FailedPrecondition(f"others than its owner can use {file}", hint=f"chmod 600 {file}")
+            raise FailedPrecondition(f"{file} is accessible to other users", hint=f"chmod 600 {file}")
         return parse_keys(file.read_bytes())
     except OSError as error:
         raise InvalidArgument(f"cannot read {file}: {error.strerror}", hint=f"See {_STORE}-keys.") from None
@@ -258,7 +260,7 @@ def _store_keys(file: Path | None, store: StoreAddress | None) -> tuple[SecretBy
 def _check_engine(url: str) -> None:
     if url and not url.startswith(("unix:///", "tcp://", "https://")):
         raise InvalidArgument(
-            f"invalid engine address: {url}", hint="For instance --docker-host unix:///run/docker.sock"
+            f"invalid engine address: {url}", hint="Example: --docker-host unix:///run/docker.sock"
         )
     if url and find_spec("aiodocker") is None:
         raise FailedPrecondition(
@@ -267,13 +269,13 @@ def _check_engine(url: str) -> None:
 
 
 async def serve(config: Config) -> None:
-    """Runs the worker until SIGTERM or SIGINT, or until something in it fails."""
+    """Run the worker until SIGTERM or SIGINT, or until one of its components fails."""
     from swarmnet.worker.local import make_server
 
     stopped = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
-    worker = _worker(config)
+    worker = _make_worker(config)
     metrics = MetricsServer(worker.reading, config.state_dir)
     stopping = asyncio.create_task(stopped.wait())
     try:
@@ -282,10 +284,10 @@ async def serve(config: Config) -> None:
         await worker.start()
         server = make_server(config.socket, worker)
         await server.start()
-        look_for_garbage_seldom()  # once more: the data path and gRPC were imported since the process began
+        look_for_garbage_seldom()  # again, because the data path and gRPC were imported since startup
         notify("READY=1")
-        forgetting = asyncio.create_task(prune_caches_forever())
-        ends = (stopping, worker.failed, forgetting)
+        erasure = asyncio.create_task(prune_caches_forever())
+        ends = (stopping, worker.failed, erasure)
         ended, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         await server.stop(grace=0.2)
         for each in ended:
@@ -297,7 +299,7 @@ async def serve(config: Config) -> None:
         await worker.stop()
 
 
-def _worker(config: Config) -> Worker | SharedWorker:
+def _make_worker(config: Config) -> Worker | SharedWorker:
     from swarmnet.worker.network.datapath.datapath import Datapath
 
     def make_datapath(config: Config) -> Datapath:
@@ -313,8 +315,8 @@ def _worker(config: Config) -> Worker | SharedWorker:
     def make_gossip(
         config: Config, node_id: str, pair_key: PairKey, changed: Callable[[str], None]
     ) -> Gossip:
-        listen, advertise, said = config.gossip_listen, config.gossip_advertise, version("swarmnet").encode()
-        return Gossip(node_id, listen, advertise, changed, said, pair_key=pair_key)
+        listen, advertise, meta = config.gossip_listen, config.gossip_advertise, version("swarmnet").encode()
+        return Gossip(node_id, listen, advertise, changed, meta, pair_key=pair_key)
 
     return Worker(
         config,

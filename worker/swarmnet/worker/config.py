@@ -1,4 +1,4 @@
-"""What a worker is started with."""
+"""The worker's configuration."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ RESOLV_CONF: Final = Path("/etc/resolv.conf")
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """`advertise` and `data_path` are IP addresses of this host; `gossip_listen` is host:port.
+    """A worker's settings, from its command line.
 
-    `resolv_conf` names the resolvers that tasks' questions go to when the swarm does not know a name.
-    `data_path_advertise` is where other workers find `data_path`: another address only behind a NAT.
+    `advertise` and `data_path` are IP addresses of this host, and `gossip_listen` is host:port.
+    `data_path_advertise` is the address at which other workers reach `data_path`; it differs only behind NAT.
+    `resolv_conf` lists the upstream DNS servers for names outside the swarm.
     """
 
     state_dir: Path
@@ -32,28 +33,29 @@ class Config:
     image_store: Path
     hostname: str
     docker_host: str = ""
-    """URL of a Docker engine, for images that are not in the image store; empty: none."""
+    """The URL of a Docker engine for images that are not in the image store; empty for none."""
     resolv_conf: Path = RESOLV_CONF
     egress_subnets: tuple[str, ...] = ()
     cluster_store: StoreAddress | None = None
-    """The store that has this host's networks, instead of a swarm."""
+    """The key-value store that holds this host's networks in place of a swarm."""
     generic_resources: tuple[str, ...] = ()
     labels: tuple[tuple[str, str], ...] = ()
     metrics: str = ""
-    """host:port on the loopback; empty: none are served."""
+    """The loopback host:port of the metrics server; empty to disable it."""
     cluster_store_keys: tuple[SecretBytes, ...] = ()
-    """What the keys of encrypted networks are sealed with there; the first one seals."""
+    """The keys that encrypt network keys in the cluster store. The first encrypts; all of them decrypt."""
     found: frozenset[str] = frozenset()
-    """Which of `advertise`, `data_path` and `data_path_advertise` nobody set: these have the address that was
-    detected on this host."""
+    """The names of the address fields (`advertise`, `data_path`, `data_path_advertise`) that were detected
+    automatically rather than set by the operator.
+    """
 
     def at(self, address: str) -> Config:
-        """The configuration for the same host with another address. What was named stays."""
+        """Return a copy with `address` in place of the automatically detected addresses."""
         _, port = hostport.split(self.gossip_advertise, 0)
         return replace(
             self,
             gossip_advertise=hostport.join(address if "advertise" in self.found else self.advertise, port),
-            **dict.fromkeys(self.found, address),  # type: ignore[arg-type] # all three are texts
+            **dict.fromkeys(self.found, address),  # type: ignore[arg-type] # all three are strings
         )
 
     @property
@@ -67,7 +69,7 @@ class Config:
 
     @property
     def endpoints(self) -> Path:
-        """Other nodes' endpoints, for the next process on this host."""
+        """The file that keeps other nodes' endpoints across worker restarts."""
         return self.run_dir / "endpoints.json"
 
     @property
@@ -77,10 +79,10 @@ class Config:
 
     @property
     def epoch_pair_keys(self) -> Path:
-        """The folder of this worker's private pair keys for the live epochs."""
+        """The directory of this worker's private pair keys for the live epochs."""
         return self.run_dir / "epoch-pair-keys"
 
     @property
     def names(self) -> Path:
-        """What tasks could look up last, for the next process on this host."""
+        """The file that keeps the sandboxes' DNS views across worker restarts."""
         return self.run_dir / "names.json"

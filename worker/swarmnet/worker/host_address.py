@@ -1,7 +1,7 @@
-"""The address at which others reach this host, for as long as the worker runs: DHCP may give another one.
+"""Tracking of the host's advertised address, which DHCP may change while the worker runs.
 
-An address that was named stays as it is named. One that was found goes with the host: to a new address of the
-same interface at once, and otherwise, some seconds later, to the one that a new worker would find.
+An address that the operator set never changes. A detected address is replaced immediately by a new address on
+the same interface, or otherwise after a few seconds by the address that a new worker would detect.
 """
 
 from __future__ import annotations
@@ -26,107 +26,117 @@ log = structlog.get_logger()
 
 FLAG: Final = "--advertise-addr"
 TIMEOUT_S: Final = 5.0
-"""An address may be taken away and given again at once, as when DHCP renews it."""
+"""The time to wait for a lost address to return, as it does during a DHCP renewal."""
 _PERIOD_S: Final = 30.0
 _GROUPS: Final = 0x10 | 0x100
 """RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR: rtnetlink(7)."""
-_LARGEST: Final = 1 << 16
-_GUESTS: Final = frozenset({"veth", "tun"})
-"""The ports of a bridge that leads to containers and virtual machines, and not to other hosts."""
+_BUFFER_BYTES: Final = 1 << 16
+_GUEST_KINDS: Final = frozenset({"veth", "tun"})
+"""The link kinds of bridge ports that lead to containers and virtual machines, not to other hosts."""
 
 Addresses: TypeAlias = Mapping[str, str]
-"""The name of the interface that has it, by address."""
+"""Interface names by IP address."""
 
 
 def read_addresses() -> Addresses:
-    """This host's addresses as the kernel has them now, with the names of their links."""
+    """Return the host's current IP addresses, each with the name of its interface."""
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         found = rtnetlink.list_addresses(netlink)
-    return {each.address.partition("/")[0]: _name_of(each.index) for each in found}
+    return {each.address.partition("/")[0]: _interface_name(each.index) for each in found}
 
 
-def _name_of(index: int) -> str:
-    """Asks for this link alone: starts of tasks change addresses, and there may be thousands of links."""
-    with suppress(OSError):  # it has gone meanwhile
+def _interface_name(index: int) -> str:
+    """Return the name of one interface, or "" if it is gone. Listing thousands of links would be slow."""
+    with suppress(OSError):
         return socket.if_indextoname(index)
     return ""
 
 
 def detect() -> str:
-    """The default route's source address, else the only one that other hosts may reach. InvalidArgument if
-    neither is clear."""
+    """Return the default route's source address, or else the host's only externally reachable address.
+
+    Raise InvalidArgument if there is no clear choice.
+    """
     address = own_address.detect(FLAG)
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         links = rtnetlink.list_links(netlink)
     link = read_addresses().get(address, "")
     if is_for_guests(link, links):
         raise InvalidArgument(
-            f"cannot choose an address of this host: no default route, and {address} of {link} is for guests",
-            hint=f"Name one with {FLAG} ADDR.",
+            f"cannot detect this host's address: there is no default route, and {address} on {link} is a "
+            "bridge for containers or virtual machines",
+            hint=f"Set the address with {FLAG} ADDR.",
         )
     return address
 
 
 def refreshed(config: Config) -> Config:
-    """The configuration, with the address that the host has now if it has lost the detected one.
-    InvalidArgument if the new address is not clear."""
+    """Return the configuration with a newly detected address if the host has lost the old one.
+
+    Raise InvalidArgument if there is no clear choice.
+    """
     if not config.found or config.advertise in read_addresses():
         return config
     return config.at(detect())
 
 
 def is_for_guests(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
-    """Whether it is a bridge without a port to other hosts."""
+    """Report whether the link is a bridge whose ports lead only to local containers or virtual machines."""
     bridge = links.get(name)
     return (
         bridge is not None
         and bridge.kind == "bridge"
-        and all(each.kind in _GUESTS for each in links.values() if each.master == bridge.index)
+        and all(each.kind in _GUEST_KINDS for each in links.values() if each.master == bridge.index)
     )
 
 
 class Home:
-    """`moved` is called with what the worker is to go by when the host has another address; `troubled` with
-    what is wrong while there is none, and with nothing once all is well."""
+    """Watches for the loss of the host's address.
+
+    `on_moved` receives the new configuration when the address is replaced. `on_error` receives the reason
+    while there is no usable address, and an empty string when there is one.
+    """
 
     def __init__(
         self,
         config: Config,
-        moved: Callable[[Config], Awaitable[None]],
-        troubled: Callable[[str], None],
+        on_moved: Callable[[Config], Awaitable[None]],
+        on_error: Callable[[str], None],
     ) -> None:
         self._config = config
-        self._moved = moved
-        self._troubled = troubled
+        self._on_moved = on_moved
+        self._on_error = on_error
         self._before: Addresses = {}
-        """The addresses of the time when all was well."""
+        """The host's addresses before the loss."""
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Follows the changes of this host's address. Never returns."""
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE) as news:
-            news.bind((0, _GROUPS))
+        """Follow changes of the host's address. Never returns."""
+        with socket.socket(
+            socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, NETLINK_ROUTE
+        ) as events:
+            events.bind((0, _GROUPS))
             loop = asyncio.get_running_loop()
-            loop.add_reader(news, self._hear, news)
+            loop.add_reader(events, self._on_notification, events)
             try:
                 while True:
                     try:
                         await self._until_lost()
-                        await self._find()
+                        await self._recover()
                     except OSError as error:
-                        log.warning("addresses of this host not read", error=str(error))
-                        await self._change(_PERIOD_S)
+                        log.warning("failed to read the host's addresses", error=str(error))
+                        await self._wait_for_change(_PERIOD_S)
             finally:
-                loop.remove_reader(news)
+                loop.remove_reader(events)
 
     def look(self) -> None:
-        """Addresses may have changed."""
+        """Request another check of the host's addresses."""
         self._changed.set()
 
-    def _hear(self, notifications: socket.socket) -> None:
-        """What has changed does not matter: all addresses are read."""
+    def _on_notification(self, notifications: socket.socket) -> None:
+        """Discard the pending netlink notifications and request a check, which reads all addresses."""
         try:
-            while notifications.recv(_LARGEST):
+            while notifications.recv(_BUFFER_BYTES):
                 pass
         except BlockingIOError:
             pass
@@ -136,49 +146,51 @@ class Home:
         self.look()
 
     async def _until_lost(self) -> None:
-        while not self._lacks(now := read_addresses()):
+        while not self._missing_address(now := read_addresses()):
             self._before = now
-            self._troubled("")
-            await self._change(_PERIOD_S)
+            self._on_error("")
+            await self._wait_for_change(_PERIOD_S)
 
-    async def _find(self) -> None:
-        """Returns when the address is there again, or the host has another one."""
+    async def _recover(self) -> None:
+        """Wait until the lost address returns or is replaced."""
         loop = asyncio.get_running_loop()
-        patient_until = loop.time() + TIMEOUT_S
-        while lacking := self._lacks(now := read_addresses()):
-            left_s = patient_until - loop.time()
-            if fresh := self._successor(now, any_will_do=left_s <= 0):
+        deadline = loop.time() + TIMEOUT_S
+        while missing := self._missing_address(now := read_addresses()):
+            left_s = deadline - loop.time()
+            if fresh := self._replacement(now, any_interface=left_s <= 0):
                 self._config = self._config.at(fresh)
-                log.warning("this host has another address", lost=lacking, now=fresh)
-                await self._moved(self._config)
+                log.warning("host address changed", lost=missing, now=fresh)
+                await self._on_moved(self._config)
                 return
             if left_s <= 0:
-                self._troubled(
-                    f"no interface here has {lacking}, the address to which others send: give it back, or "
-                    f"start swarmnet-worker with another {FLAG} or --data-path-addr"
+                self._on_error(
+                    f"no interface here has {missing}, the address that other nodes send to: restore it, or "
+                    f"restart swarmnet-worker with another {FLAG} or --data-path-addr"
                 )
-            await self._change(left_s if left_s > 0 else _PERIOD_S)
+            await self._wait_for_change(left_s if left_s > 0 else _PERIOD_S)
 
-    def _lacks(self, now: Addresses) -> str:
-        """The address that others use and this host has not; empty if it has all. A named one that leads here
-        through a NAT is none of the host's."""
+    def _missing_address(self, now: Addresses) -> str:
+        """Return a configured address that the host no longer has, or an empty string.
+
+        An advertise address that the operator set is not checked, because it may be on a NAT gateway.
+        """
         own = {self._config.data_path, *((self._config.advertise,) if self._config.found else ())}
         return next(iter(sorted(own - now.keys())), "")
 
-    def _successor(self, now: Addresses, *, any_will_do: bool) -> str:
-        """The address to use instead; empty if there is none, or only a named address is lost."""
+    def _replacement(self, now: Addresses, *, any_interface: bool) -> str:
+        """Return a replacement for the lost detected address, or an empty string if there is none."""
         if not self._config.found or self._config.advertise in now:
             return ""
         link = self._before.get(self._config.advertise)
         for address, name in now.items():
             if name == link and address not in self._before and ip_address(address).version == 4:
                 return address
-        if any_will_do:
+        if any_interface:
             with suppress(InvalidArgument):
                 return detect()
         return ""
 
-    async def _change(self, longest_s: float) -> None:
+    async def _wait_for_change(self, longest_s: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(longest_s):
                 await self._changed.wait()

@@ -1,4 +1,4 @@
-"""Work that goes on beside its owner's own."""
+"""A group of background asyncio tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ log = structlog.get_logger()
 
 
 class Jobs:
-    """What fails is logged."""
+    """Runs coroutines in the background and logs their exceptions."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
@@ -23,7 +23,7 @@ class Jobs:
         job.add_done_callback(self._done)
 
     async def finish(self) -> None:
-        """Wait for all that go on now."""
+        """Wait for the jobs that are running now."""
         await asyncio.gather(*self._running)
 
     async def cancel(self) -> None:

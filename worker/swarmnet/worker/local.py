@@ -1,4 +1,4 @@
-"""The worker's unix socket: root on this host joins and leaves swarms, and is told what workers cannot do."""
+"""The gRPC server on the worker's Unix socket, through which root joins, leaves and inspects the node."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class ImageStoreService(local_pb2_grpc.ImageStoreServicer):
 
 
 class _ControlRefused(grpc.GenericRpcHandler):
-    """Every rpc of the control API: its answer is where to ask."""
+    """Refuses every control API call with NotAManager, which directs the caller to a manager."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Handler:
         if not str(handler_call_details.method).startswith(_CONTROL_PREFIX):
@@ -135,8 +135,8 @@ class _ControlRefused(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(refuse_all)
 
 
-class _Errors(grpc.aio.ServerInterceptor):
-    """Turns what a call raises into a status with details; what is none of ours is logged and hidden."""
+class _ErrorInterceptor(grpc.aio.ServerInterceptor):
+    """Converts exceptions into gRPC statuses. Unexpected ones are logged and reported without details."""
 
     async def intercept_service(
         self,
@@ -147,7 +147,7 @@ class _Errors(grpc.aio.ServerInterceptor):
         if handler is None:  # grpc answers UNIMPLEMENTED
             return None
         kind, behaviour = next(
-            (each, made) for each in _KINDS if (made := getattr(handler, each)) is not None
+            (each, found) for each in _KINDS if (found := getattr(handler, each)) is not None
         )
 
         async def guarded(request: Any, context: Context) -> Any:
@@ -164,7 +164,7 @@ class _Errors(grpc.aio.ServerInterceptor):
                 raise
             except Exception:
                 log.exception("call failed", rpc=str(handler_call_details.method))
-                refusal = refusal_of(Internal("the worker failed on this call; its log says why"))
+                refusal = refusal_of(Internal("internal error in the worker: see its log"))
             else:
                 return None
             return await context.abort(grpc.StatusCode[refusal.status], refusal.message, refusal.trailers)
@@ -181,11 +181,14 @@ class _Errors(grpc.aio.ServerInterceptor):
 
 
 def make_server(path: Path, worker: Worker | SharedWorker) -> grpc.aio.Server:
-    """Bound to the socket, which root alone may use; not started. FailedPrecondition if that cannot be."""
+    """Return a server that is bound to the root-only socket at `path` but not started.
+
+    Raise FailedPrecondition if the socket cannot be bound.
+    """
     handlers: tuple[grpc.GenericRpcHandler, ...] = (_ControlRefused(),)
     if isinstance(worker, SharedWorker):
         handlers = (network_rpcs(lambda: worker.member.desk), *handlers)
-    server = grpc.aio.server(handlers=handlers, interceptors=(_Errors(),))
+    server = grpc.aio.server(handlers=handlers, interceptors=(_ErrorInterceptor(),))
     local_pb2_grpc.add_LocalServicer_to_server(LocalService(worker), server)
     local_pb2_grpc.add_EndpointsServicer_to_server(EndpointsService(worker), server)
     local_pb2_grpc.add_PlacesServicer_to_server(PlacesService(worker), server)
@@ -195,7 +198,7 @@ def make_server(path: Path, worker: Worker | SharedWorker) -> grpc.aio.Server:
         server.add_insecure_port(f"unix:{path}")
     except RuntimeError as error:
         raise FailedPrecondition(
-            f"cannot listen at {path}", hint="Name a directory for it with --run-dir."
+            f"cannot listen at {path}", hint="Choose another directory with --run-dir."
         ) from error
     finally:
         os.umask(before)

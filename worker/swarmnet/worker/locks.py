@@ -1,4 +1,4 @@
-"""One worker for each state and run directory."""
+"""File locks that allow only one worker for each state directory and run directory."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from swarmnet.worker.config import Config
 
 
 def lock(config: Config) -> list[int]:
-    """Descriptors that hold both for as long as they are open. FailedPrecondition if another one has them."""
+    """Lock both directories and return the descriptors that hold the locks.
+
+    Raise FailedPrecondition if another worker holds either lock.
+    """
     return [
-        _locked(config.state_dir / "lock", "--state-dir"),
-        _locked(config.run_dir / "worker.lock", "--run-dir"),
+        _lock_file(config.state_dir / "lock", "--state-dir"),
+        _lock_file(config.run_dir / "worker.lock", "--run-dir"),
     ]
 
 
-def _locked(path: Path, flag: str) -> int:
+def _lock_file(path: Path, flag: str) -> int:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,4 +1,4 @@
-"""Where the swarmnet-worker process begins: as one that overwrites what it frees, before all else."""
+"""The entry point of swarmnet-worker. It enables memory wiping before importing anything else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A worker while it is of a swarm: session, agent, gossip, data path, executor and renewal, put together."""
+"""The components of a worker in a swarm: session, agent, gossip, data path, executors and certificate
+renewal.
+"""
 
 from __future__ import annotations
 
@@ -62,8 +64,8 @@ from swarmnet.worker.session.stream import Session
 log = structlog.get_logger()
 
 T = TypeVar("T")
-_REFUSALS: Final = ("dropped_", "refused_")
-"""How the names of gossip's counters of these begin."""
+_REJECTED_PREFIXES: Final = ("dropped_", "refused_")
+"""The name prefixes of gossip's counters of rejected messages."""
 
 
 class Datapath(Kernel, node_queries.Kernel, Protocol):
@@ -75,14 +77,14 @@ class Datapath(Kernel, node_queries.Kernel, Protocol):
 
     async def start(self) -> Capability: ...
     async def prepare_egress(self) -> None: ...
-    async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T: ...
+    async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T: ...
     async def underlay_mtu(self, address: str) -> int | None: ...
     async def remove_all(self, *, comes_back: bool = False) -> None: ...
     async def close(self) -> None: ...
 
 
 class Gossip(Discovery, Protocol):
-    """Gossip, begun and ended."""
+    """Gossip-based discovery, with its lifecycle and counters."""
 
     async def start(self) -> None: ...
     async def stop(self) -> None: ...
@@ -92,13 +94,15 @@ class Gossip(Discovery, Protocol):
 
 MakeDatapath = Callable[[Config], Datapath]
 MakeGossip = Callable[[Config, str, PairKey, Callable[[str], None]], Gossip]
-"""Called with a node id and its keys, and with what to call when something was heard of a network."""
+"""Creates gossip from the configuration, node id, pair key, and a callback for a network's endpoint changes.
+"""
 
 
 class Membership:
-    """`ended` says why, once the managers have removed or promoted this node.
+    """Creates, connects and runs the components of a worker while it belongs to a swarm.
 
-    It fails when a part of the worker does, which then is better started anew: tasks and traffic go on then.
+    `ended` resolves when the managers remove or promote the node. It receives an exception if a component
+    fails; the process should then be restarted, which does not affect tasks or traffic.
     """
 
     def __init__(
@@ -116,15 +120,17 @@ class Membership:
         self._pair_key = pair_key
         self.identity = identity
         self.managers = managers
-        self._places = BackgroundWriter[Mapping[str, str]](lambda _: managers.save(), managers.record)
+        self._managers_writer = BackgroundWriter[Mapping[str, str]](
+            lambda _: managers.save(), managers.record
+        )
         self._datapath = datapath
         self._rng = rng
         self._make_gossip = make_gossip
-        self._gossip = self._gossip_of(config)
-        self._home = Home(config, self._move, self._note_address)
+        self._gossip = self._create_gossip(config)
+        self._address_watch = Home(config, self._move, self._set_unreachable)
         self.cluster_version = UNKNOWN
-        self._homeless = ""
-        """Why nobody reaches this node, if so."""
+        self._unreachable_reason = ""
+        """The reason that other nodes cannot reach this one; empty if they can."""
         self.executor = make_executors(config, self._task_changed)
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
         self._resolvers = Resolvers(self._query_sockets.sockets, Outside(config.resolv_conf), config.names)
@@ -135,7 +141,7 @@ class Membership:
             managers,
             self._connect,
             self._hello,
-            self._assigned,
+            self._on_assignment,
             rng,
             answer=self._answer,
             explain=self._renewal.explain,
@@ -151,7 +157,7 @@ class Membership:
             encap=config.data_path_udp,
             pair_key=pair_key,
             pair_keys_dir=config.epoch_pair_keys,
-            serve_dns=self._name,
+            serve_dns=self._serve_dns,
             notify=self.session.notice,
             on_key_dropped=sweep,
         )
@@ -160,7 +166,7 @@ class Membership:
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
         datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.repair
-        datapath.on_applied = self._programmed
+        datapath.on_applied = self._on_applied
         self._promotion = Promotion(
             config.manager_socket,
             managers,
@@ -184,26 +190,31 @@ class Membership:
         self.ended: asyncio.Future[dispatcher.Removed] = asyncio.get_running_loop().create_future()
 
     def refused(self) -> dict[str, int]:
-        """What came in by gossip and was dropped, by the cause."""
-        return {name: n for name, n in self._gossip.counters().items() if name.startswith(_REFUSALS)}
+        """Return the number of rejected gossip messages by cause."""
+        return {name: n for name, n in self._gossip.counters().items() if name.startswith(_REJECTED_PREFIXES)}
 
     @property
     def last_error(self) -> str:
-        errors = self._homeless, self.session.last_error, self._agent.last_error, self._promotion.last_error
+        errors = (
+            self._unreachable_reason,
+            self.session.last_error,
+            self._agent.last_error,
+            self._promotion.last_error,
+        )
         return next(filter(None, errors), "")
 
     async def start(self) -> None:
-        """Take over whatever a predecessor left, and begin to look for a manager."""
-        await self._resolvers.resume()  # first: tasks have been without names since the last worker ended
+        """Adopt the previous process's tasks and kernel state, and start connecting to a manager."""
+        await self._resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
         await self._esp.begin()
         await self.executor.adopt()
-        await self._promotion.look()  # describes this node, so all else about it is known
+        await self._promotion.look()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
         self._jobs = [
             asyncio.create_task(self._supervised(work))
             for work in (
                 self._run_session(),
-                self._home.run(),
+                self._address_watch.run(),
                 self._agent.run(),
                 self._paths.run(),
                 self._renewal.run(),
@@ -212,14 +223,14 @@ class Membership:
                 self._esp.run(),
                 self._ports.run(),
                 self.executor.run_network_plugin(),
-                saved_state.watch(self._put_back),
+                saved_state.watch(self._on_restore),
                 firewall_watch.watch(self._agent.repair),
             )
         ]
         log.info("worker active", node=self.identity.node_id, cluster=self.identity.cluster_id)
 
     async def stop(self) -> None:
-        """Let go: tasks run on, traffic flows, and the managers see this node silent."""
+        """Stop all components without leaving the swarm. Tasks keep running and traffic keeps flowing."""
         await self._stop_jobs()
         await self._resolvers.close()
         await self._gossip.stop()
@@ -227,23 +238,23 @@ class Membership:
         await self._datapath.close()
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
-        """Look for managers there as well; returns where they are. As reconnection.check."""
+        """Save and return those of the addresses at which a manager answers. Raise an error if none does."""
         answered = await check(addresses, self._connect, self._renewal.explain)
         self.managers.remember(answered)
-        self._places.keep(self.managers.record)
+        self._managers_writer.keep(self.managers.record)
         if not self.session.manager_id:
             self.session.renew()
         return answered
 
     async def announce_leave(self) -> None:
-        """Tell the managers, as far as they can be reached."""
+        """Notify the managers that this node is leaving, if one can be reached."""
         if not await self.session.leave():
-            log.warning("left without telling the managers")
+            log.warning("left the swarm without notifying a manager")
 
     async def dissolve(self, *, comes_back: bool) -> None:
-        """Stop the tasks and take all of the kernel's state out. FailedPrecondition names what stays."""
+        """Stop the tasks and remove all kernel state. Raise FailedPrecondition if some cannot be removed."""
         await self._stop_jobs()
-        self.managers.erase()  # also what was being written when the identity went
+        self.managers.erase()  # again, in case a write was in progress when the identity was erased
         await self.executor.forget_all()
         await self._resolvers.close()
         self._query_sockets.keep_only(())
@@ -251,8 +262,8 @@ class Membership:
         await self._gossip.stop()
         await self.executor.close()
         epoch_pair_keys.erase(self._config.epoch_pair_keys)
-        for memory in (self._config.endpoints, self._config.names):
-            memory.unlink(missing_ok=True)
+        for file in (self._config.endpoints, self._config.names):
+            file.unlink(missing_ok=True)
         if not comes_back:
             self._config.retired_epochs.unlink(missing_ok=True)
         try:
@@ -266,7 +277,7 @@ class Membership:
         await asyncio.gather(*self._jobs, return_exceptions=True)
         self._jobs.clear()
         await self._network.close()
-        await self._places.close()
+        await self._managers_writer.close()
         await self.attachments.close()
         await self._exec_sessions.close()
 
@@ -284,41 +295,41 @@ class Membership:
             self.ended.set_result(removed)
 
     async def _move(self, config: Config) -> None:
-        """This host has another address: tell managers and peers. Tasks and what they can look up stay."""
+        """Restart gossip and the session on the host's new address. Tasks and their DNS are unaffected."""
         self._config = config
         await self._gossip.stop()
-        self._gossip = self._gossip_of(config)
+        self._gossip = self._create_gossip(config)
         await self._gossip.start()
         self._network.move(config.data_path, self._gossip)
         self._agent.wake()
         self.session.renew()
 
-    def _gossip_of(self, config: Config) -> Gossip:
+    def _create_gossip(self, config: Config) -> Gossip:
         return self._make_gossip(config, self.identity.node_id, self._pair_key, lambda _: self._agent.wake())
 
-    def _note_address(self, trouble: str) -> None:
-        if trouble == self._homeless:
+    def _set_unreachable(self, reason: str) -> None:
+        if reason == self._unreachable_reason:
             return
-        self._homeless = trouble
+        self._unreachable_reason = reason
         self.session.describe(self._capabilities())
-        if trouble:
-            log.warning("nobody reaches this node", reason=trouble)
-            self.session.notice([dispatcher.NodeNotice(action="path", reason=trouble)])
-            self.session.renew()  # the stream may be from the lost address, too
+        if reason:
+            log.warning("node is unreachable", reason=reason)
+            self.session.notice([dispatcher.NodeNotice(action="path", reason=reason)])
+            self.session.renew()  # the stream may be bound to the lost address too
 
-    async def _put_back(self) -> None:
-        """What the managers would have this node do, if they knew already."""
+    async def _on_restore(self) -> None:
+        """Replace keys after a snapshot restore, without waiting for the managers to detect it."""
         self._gossip.restart()
         await self._agent.replace_keys()
         self.session.renew()
 
-    async def _name(self, views: Mapping[str, View]) -> None:
+    async def _serve_dns(self, views: Mapping[str, View]) -> None:
         await self._resolvers.serve(views)
         self._query_sockets.keep_only(views.keys())
 
-    def _programmed(self, wish: Desired) -> None:
-        self._paths.look(wish)
-        self._reachability.look(wish)
+    def _on_applied(self, desired: Desired) -> None:
+        self._paths.look(desired)
+        self._reachability.look(desired)
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self.attachments.hear(statuses)
@@ -326,16 +337,16 @@ class Membership:
         self.session.report(self._ports.hinted(statuses), keys)
 
     def _task_changed(self) -> None:
-        """A task, or what this node can run."""
+        """Handle a change of a task's status or of the node's capabilities."""
         self.attachments.note()
         self.session.describe(self._capabilities())
         self._agent.wake()
 
     async def _ask_dispatcher(self, ask: Callable[[Any], Awaitable[Any]]) -> Any:
-        def of_channel(channel: Any) -> Awaitable[Any]:
+        def call(channel: Any) -> Awaitable[Any]:
             return ask(dispatcher_pb2_grpc.DispatcherStub(channel))
 
-        return await ask_any(self.managers.to_ask(), self._connect, of_channel)
+        return await ask_any(self.managers.to_ask(), self._connect, call)
 
     def _connect(self, address: str) -> Any:
         return node_channel(self._renewal.valid_identity(), address)
@@ -353,20 +364,20 @@ class Membership:
         )
 
     def _capabilities(self) -> types.NodeCapabilities:
-        ready, why_not = self._promotion.readiness
+        ready, reason = self._promotion.readiness
         return types.NodeCapabilities(
-            esp=self._esp.capability.esp and not self._homeless,
-            esp_reason=self._homeless or self._esp.capability.reason,
+            esp=self._esp.capability.esp and not self._unreachable_reason,
+            esp_reason=self._unreachable_reason or self._esp.capability.reason,
             images=self.executor.images,
             kernel=platform.release(),
             executors=self.executor.names,
             manager=ready,
-            manager_reason=why_not,
+            manager_reason=reason,
             nano_cpus=len(os.sched_getaffinity(0)) * 10**9,
             memory_bytes=os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
             os=platform.system().lower(),
             architecture=platform.machine(),
-            unreachable=self._homeless,
+            unreachable=self._unreachable_reason,
             disk_low=self._disk.trouble,
             features=FEATURES,
             generic_resources=parse_owned(self._config.generic_resources),
@@ -374,7 +385,7 @@ class Membership:
         )
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
-        others = node_queries.Others(
+        handlers = node_queries.Others(
             self.executor.read_logs,
             self._health,
             self._reachability.test,
@@ -385,7 +396,7 @@ class Membership:
             self.executor.manage_volumes,
             self.executor.image_service.manage,
         )
-        return await node_queries.answer(question, self._datapath, others)
+        return await node_queries.answer(question, self._datapath, handlers)
 
     async def reading(self) -> MemberReading:
         """The values for metrics. OSError when the kernel does not answer."""
@@ -403,7 +414,7 @@ class Membership:
     async def _health(self) -> health.NodeHealth:
         return await read_health(self._config.state_dir, self._gossip.members())
 
-    def _assigned(self, assignment: dispatcher.Assignment) -> None:
+    def _on_assignment(self, assignment: dispatcher.Assignment) -> None:
         self.cluster_version = assignment.cluster_version
         self._agent.assign(assignment)
         self.executor.show_networks(frozenset(each.network.name for each in assignment.networks))
@@ -413,4 +424,4 @@ class Membership:
         self._renewal.observe_roots(assignment.root_certificate_pem.encode())
         self._renewal.observe_cluster_version(assignment.cluster_version)
         self.managers.replace(assignment.managers)
-        self._places.keep(self.managers.record)
+        self._managers_writer.keep(self.managers.record)

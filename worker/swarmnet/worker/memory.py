@@ -1,4 +1,7 @@
-"""A worker overwrites what it frees, and frees soon what it dropped: see host/runtime/memory.py."""
+"""Removal of dropped secrets from the worker's memory: wiping on free, and timely garbage collection.
+
+host/runtime/memory.py explains the mechanism.
+"""
 
 from __future__ import annotations
 
@@ -14,32 +17,36 @@ if TYPE_CHECKING:
     import asyncio
 
 SWEEP_AFTER_S: Final = 1.0
-"""The pass that dropped a key, and what it awaited, are over by then; several drops share one sweep."""
+"""The delay before a collection. The pass that dropped a key has ended by then, and drops share one sweep."""
 
 
 def wipe_what_is_freed() -> None:
-    """Start this process again, with the same number and arguments, unless it wipes already."""
+    """Re-execute this process so that the allocator wipes freed memory, unless it already does."""
     if (environment := wiping_environment(os.environ)) is not None:
-        os.execve(sys.executable, sys.orig_argv, environment)  # noqa: S606 - it is ourselves
+        os.execve(sys.executable, sys.orig_argv, environment)  # noqa: S606 - this program itself
 
 
 def look_for_garbage_seldom() -> None:
-    """To look at all that is there holds up the event loop for 80 ms, and finds next to nothing: what was
-    imported stays, and a swarm's tables are no garbage. Keys have a sweeper."""
+    """Freeze the existing objects and make full garbage collections rare.
+
+    A full collection blocks the event loop for 80 ms and finds almost nothing. Sweeper handles dropped keys.
+    """
     gc.freeze()
     gc.set_threshold(700, 10, 250)
 
 
 class Sweeper:
-    """Frees what nobody can reach any more soon after a key was dropped: one that is part of a cycle of
-    objects would stay until the collector happens to look, for minutes in a quiet worker. Event loop only."""
+    """Runs the garbage collector shortly after a key is dropped. Use it only on the event loop.
+
+    Otherwise a key in a reference cycle could stay in an idle worker's memory for minutes.
+    """
 
     def __init__(self, collect: Callable[[], object] = gc.collect) -> None:
         self._collect = collect
         self._due: asyncio.TimerHandle | None = None
 
     def soon(self) -> None:
-        import asyncio  # here: the process that only starts itself again would take three times as long
+        import asyncio  # imported late: it would triple the time until the process re-executes
 
         if self._due is None:
             self._due = asyncio.get_running_loop().call_later(SWEEP_AFTER_S, self._sweep)

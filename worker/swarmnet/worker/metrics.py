@@ -1,4 +1,4 @@
-"""What a worker tells Prometheus: of its tunnels, its gossip, its tasks and its session."""
+"""The worker's Prometheus metrics: tunnels, gossip, tasks and the manager session."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ _PLAINTEXT: Final = {
     "in": ("XfrmInNoPols", "XfrmInTmplMismatch"),
     "out": ("XfrmOutPolBlock",),
 }
-"""What the kernel counts when a guard drops a packet (Documentation/networking/xfrm_proc.rst)."""
+"""The kernel counters of packets dropped by the plaintext guards (Documentation/networking/xfrm_proc.rst)."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberReading:
-    """The values of a worker in a swarm. `kernel` and `gossip` are counts by name; `session`: it has a
-    manager; `certificate_end_s` is since 1970."""
+    """The metric values of a worker in a swarm.
+
+    `kernel` and `gossip` are counters by name, `session` is True while a manager is connected, and
+    `certificate_end_s` is a Unix time.
+    """
 
     session: bool
     tasks: Mapping[str, int]
@@ -36,24 +39,27 @@ class MemberReading:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """`member` is None outside of a swarm; `outside` says why that keeps this worker from being ready."""
+    """A snapshot of a worker for its metrics and readiness endpoints.
+
+    `member` is None outside a swarm; `outside` is then the reason for not being ready.
+    """
 
     member: MemberReading | None = None
     error: str = ""
     outside: str = "this worker is not part of a swarm"
 
     def not_ready_reason(self) -> str:
-        """Why this worker is not ready; empty when it is."""
+        """Return the reason that the worker is not ready, or an empty string."""
         if self.member is None:
             return self.error or self.outside
         return self.error or ("" if self.member.session else "no manager has a session with this worker")
 
     def families(self) -> Iterable[Metric]:
-        return _of_member(self.member) if self.member is not None else ()
+        return _member_metrics(self.member) if self.member is not None else ()
 
 
-def _of_member(member: MemberReading) -> Iterator[Metric]:
-    yield _gauge("session_up", "1 while a manager talks with this worker.", member.session)
+def _member_metrics(member: MemberReading) -> Iterator[Metric]:
+    yield _gauge("session_up", "1 while this worker has a session with a manager.", member.session)
     yield _gauge(
         "certificate_expiry_timestamp_seconds",
         "When this node's certificate expires.",
@@ -63,55 +69,54 @@ def _of_member(member: MemberReading) -> Iterator[Metric]:
     yield labelled(GaugeMetricFamily, "swarmnet_worker_tasks", "Tasks on this node.", ("state",), states)
     seen = Counter((each.state.name.lower(),) for each in member.members)
     yield labelled(
-        GaugeMetricFamily, "swarmnet_gossip_members", "Workers as this one sees them.", ("state",), seen
+        GaugeMetricFamily, "swarmnet_gossip_members", "Gossip members known to this worker.", ("state",), seen
     )
     counts = {(name,): count for name, count in member.gossip.items()}
     yield labelled(
         CounterMetricFamily,
         "swarmnet_gossip_messages",
-        "What gossip did, and what it dropped.",
+        "Gossip events and dropped messages.",
         ("kind",),
         counts,
     )
-    dropped = {(way,): sum(member.kernel.get(name, 0) for name in names) for way, names in _PLAINTEXT.items()}
+    dropped = {(key,): sum(member.kernel.get(name, 0) for name in names) for key, names in _PLAINTEXT.items()}
     yield labelled(
         CounterMetricFamily,
         "swarmnet_plaintext_dropped",
-        "Packets in clear that the guards of encrypted networks dropped.",
+        "Plaintext packets dropped by the guards of encrypted networks.",
         ("direction",),
         dropped,
     )
     errors = {(name,): count for name, count in member.kernel.items() if name.startswith("Xfrm")}
-    help_ = "Packets that IPsec dropped, by the kernel's names."
+    help_ = "Packets that IPsec dropped, by kernel counter name."
     yield labelled(CounterMetricFamily, "swarmnet_xfrm_errors", help_, ("name",), errors)
-    yield from _of_tunnels(member.tunnels)
+    yield from _tunnel_metrics(member.tunnels)
 
 
-def _of_tunnels(networks: tuple[NetworkTunnels, ...]) -> Iterator[Metric]:
-    """The metrics of tunnels by network and peer: sums of all live epochs, so that counters do not fall when
-    one begins."""
+def _tunnel_metrics(networks: tuple[NetworkTunnels, ...]) -> Iterator[Metric]:
+    """Yield tunnel metrics by network and peer, summed over live epochs so that a rotation resets nothing."""
     epochs: dict[tuple[str, ...], float] = {}
     guarded: dict[tuple[str, ...], float] = {}
     sent, received, replayed, forged = (Counter[tuple[str, ...]]() for _ in range(4))
     for network in networks:
         guarded[network.network_id,] = network.guarded
         for tunnel in network.tunnels:
-            way = network.network_id, tunnel.peer
-            epochs[way] = network.sending
-            sent[way] += tunnel.outbound.packets if tunnel.outbound is not None else 0
+            key = network.network_id, tunnel.peer
+            epochs[key] = network.sending
+            sent[key] += tunnel.outbound.packets if tunnel.outbound is not None else 0
             if (inbound := tunnel.inbound) is not None:
-                received[way] += inbound.packets
-                replayed[way] += inbound.replayed + inbound.replay_window
-                forged[way] += inbound.integrity_failed
+                received[key] += inbound.packets
+                replayed[key] += inbound.replayed + inbound.replay_window
+                forged[key] += inbound.integrity_failed
     labels = ("network", "peer")
     help_ = "1 while both guards against plaintext are in the kernel."
     yield labelled(GaugeMetricFamily, "swarmnet_network_guarded", help_, ("network",), guarded)
     yield labelled(
-        GaugeMetricFamily, "swarmnet_tunnel_epoch", "The epoch sent with, 0 for none.", labels, epochs
+        GaugeMetricFamily, "swarmnet_tunnel_epoch", "The key epoch used for sending, or 0.", labels, epochs
     )
     for name, help_, values in (
-        ("sent_packets", "ESP packets of the live epochs' keys sent.", sent),
-        ("received_packets", "ESP packets of the live epochs' keys received.", received),
+        ("sent_packets", "ESP packets sent with the keys of live epochs.", sent),
+        ("received_packets", "ESP packets received with the keys of live epochs.", received),
         ("replayed_packets", "Replayed ESP packets dropped.", replayed),
         ("unauthentic_packets", "Forged or damaged ESP packets dropped.", forged),
     ):

@@ -1,4 +1,4 @@
-"""The worker's process: inactive until `swarm join`, active from then on, also after a restart."""
+"""The worker's lifecycle in swarm mode: inactive until `swarm join`, then active across restarts."""
 
 from __future__ import annotations
 
@@ -46,13 +46,16 @@ log = structlog.get_logger()
 
 JOIN_TIMEOUT_S: Final = 20.0
 _NO_CERTIFICATE: Final = (
-    "this worker's certificate is missing, so it is no node of the swarm any more, and its tasks are "
-    "stopped; `swarmnet swarm join` makes this host a node again"
+    "this worker's certificate is missing, so it has left the swarm and stopped its tasks; "
+    "run `swarmnet swarm join` to rejoin"
 )
 
 
 class Worker:
-    """What the local service drives. `failed` fails when the process had better be started anew."""
+    """A swarm-mode worker, which joins and leaves swarms at the request of the local gRPC service.
+
+    `failed` receives an exception when a component fails and the process should be restarted.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,7 @@ class Worker:
         self._prepared: Datapath | None = None
         self._preparation: Preparation | None = None
         self._image_service: ImageService | None = None
-        """Outside of a swarm."""
+        """Used only outside a swarm."""
         self._offered: SigningRequest | None = None
         self._pending = False
         self._error = ""
@@ -86,7 +89,7 @@ class Worker:
         return self._member is not None
 
     async def start(self) -> None:
-        """Go on where the last process stopped. FailedPrecondition if another one is using the state."""
+        """Resume from the state on disk. Raise FailedPrecondition if another worker is using it."""
         self._locks = lock(self.config)
         identity = await asyncio.to_thread(self._files.load)
         managers = Managers(self.config.state_dir, self._rng)
@@ -100,7 +103,7 @@ class Worker:
         await self._activate(identity, managers)
 
     async def stop(self) -> None:
-        """Leave tasks and traffic as they are."""
+        """Shut down, leaving tasks running and traffic flowing."""
         async with self._changing:
             await self._stop_watching()
             if self._member is not None:
@@ -133,18 +136,19 @@ class Worker:
         return info
 
     async def reading(self) -> Reading:
-        """The values for metrics."""
+        """Return a snapshot of the worker for metrics."""
         return Reading(await self._member.reading() if self._member is not None else None, self._error)
 
     async def join(self, request: local.JoinRequest) -> local.JoinResponse:
-        """Become a worker of the swarm that the token is of.
+        """Join the swarm that issued the token, as a worker.
 
-        MalformedToken, BadToken, FailedPrecondition in a swarm or where the kernel refuses; Unavailable if no
-        manager answers. When this node has joined already: what the managers refuse it with, Unavailable if
-        they said nothing within 20 s. Joining goes on by itself then.
+        Raise MalformedToken or BadToken; FailedPrecondition if the node is already in a swarm or the kernel
+        lacks support; or Unavailable if no manager answers. Once the node has its certificate, raise the
+        managers' refusal of its session, or Unavailable after 20 s without a reply; the node then keeps
+        trying in the background.
         """
         async with self._changing:
-            self._check_outside()
+            self._check_not_in_swarm()
             token = parse_token(request.token)
             self.config = refreshed(self.config)
             self._pending, self._error = True, ""
@@ -165,25 +169,28 @@ class Worker:
         return local.JoinResponse(node_id=member.identity.node_id, cluster_id=member.identity.cluster_id)
 
     async def prepare_take_over(self) -> local.PrepareTakeOverResponse:
-        """Make a key for the identity of this host's manager, which was demoted.
+        """Create a key and a signing request for taking over the identity of this host's demoted manager.
 
-        FailedPrecondition in a swarm.
+        Raise FailedPrecondition if the worker is already in a swarm.
         """
-        self._check_outside()
+        self._check_not_in_swarm()
         self._offered = await asyncio.to_thread(make_request)
         return local.PrepareTakeOverResponse(csr_pem=self._offered.pem.decode())
 
     async def take_over(self, request: local.TakeOverRequest) -> None:
-        """Be that node as a worker, from now on. InvalidArgument for what does not fit the key."""
+        """Become a worker with the demoted manager's identity.
+
+        Raise InvalidArgument if the certificate does not match the prepared key.
+        """
         async with self._changing:
-            self._check_outside()
+            self._check_not_in_swarm()
             identity = identity_from_take_over(request, self._offered, WORKER)
             self.config = refreshed(self.config)
             self._offered = None
             await self._join(Enrolment(identity, tuple(request.manager_addresses)))
             self._error = ""
 
-    def _check_outside(self) -> None:
+    def _check_not_in_swarm(self) -> None:
         if self.in_swarm:
             raise FailedPrecondition(
                 "This node is already part of a swarm. Use `swarmnet swarm leave` to leave this swarm "
@@ -191,12 +198,14 @@ class Worker:
             )
 
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
-        """Run a command on an attachable network. NotFound outside of a swarm, where there is no network."""
+        """Run a command on an attachable network. Raise NotFound outside a swarm."""
         return self._attachments(request.network).run(request, secrets.token_hex(16))
 
     async def make_place(self, request: local.MakePlaceRequest) -> local.MakePlaceResponse:
-        """Makes a place on an attachable network for a container of this host. NotFound outside of a
-        swarm."""
+        """Create a network namespace on an attachable network for a container of the local Docker engine.
+
+        Raise NotFound outside a swarm.
+        """
         return await self._attachments(request.network).make_place(request, secrets.token_hex(16))
 
     def _attachments(self, network: str) -> Attachments:
@@ -208,18 +217,20 @@ class Worker:
         return member.attachments
 
     async def connect(self, request: local.ConnectRequest) -> NoReturn:
-        """Processes that are there already join no swarm network."""
+        """Raise SwarmScoped: an existing process cannot join a swarm network."""
         raise SwarmScoped.of_network(request.network, "IMAGE COMMAND...")
 
     async def disconnect(self, request: local.DisconnectRequest) -> NoReturn:
-        raise _without_store()
+        raise _no_store_error()
 
     async def list_endpoints(self, request: local.ListEndpointsRequest) -> NoReturn:
-        raise _without_store()
+        raise _no_store_error()
 
     async def reconnect(self, request: local.ReconnectRequest) -> local.ReconnectResponse:
-        """Look for managers at other addresses as well. FailedPrecondition outside of a swarm; Unavailable if
-        none is there."""
+        """Add manager addresses to try.
+
+        Raise FailedPrecondition outside a swarm, and Unavailable if no manager answers at any of them.
+        """
         if (member := self._member) is None:
             raise FailedPrecondition(
                 "This node is not part of a swarm", hint="Join one: see `swarmnet swarm join --help`."
@@ -227,15 +238,15 @@ class Worker:
         return local.ReconnectResponse(answered=await member.reconnect(request.addresses))
 
     async def manage_images(self, question: ImagesQuestion) -> NodeImages:
-        """Answers a question about this host's image store, in a swarm or not."""
+        """List, load or remove images in this host's image store, in a swarm or not."""
         if self._member is not None:
             return await self._member.executor.image_service.manage(question)
         if self._image_service is None:
-            self._image_service = ImageService(make_store(self.config), _tell_nobody)
+            self._image_service = ImageService(make_store(self.config), _ignore_image_change)
         return await self._image_service.manage(question)
 
     async def leave(self) -> None:
-        """Leave the swarm: tasks, keys and kernel state of this node are gone when this returns."""
+        """Leave the swarm, removing this node's tasks, keys and kernel state before returning."""
         async with self._changing:
             if (member := self._member) is None:
                 raise FailedPrecondition(
@@ -243,7 +254,7 @@ class Worker:
                 )
             await self._stop_watching()
             await member.announce_leave()
-            await self._depart(member)
+            await self._leave_swarm(member)
             self._error = ""
             log.info("left the swarm")
 
@@ -256,16 +267,15 @@ class Worker:
         managers = Managers(self.config.state_dir, self._rng)
         managers.replace_addresses(enrolment.managers)
         await asyncio.to_thread(managers.save)
-        await asyncio.to_thread(
-            self._files.save, enrolment.identity
-        )  # last: whoever has it finds the managers
+        # Saved last, so that a worker with an identity always knows its managers.
+        await asyncio.to_thread(self._files.save, enrolment.identity)
         self._preparation = None
         try:
             return await self._activate(enrolment.identity, managers)
         except OSError as error:
             self._forget_identity(managers)
             raise FailedPrecondition(
-                f"this host cannot be a worker: {error}", hint="`swarmnet doctor` here tells what it lacks."
+                f"this host cannot be a worker: {error}", hint="Run `swarmnet doctor` to see what is missing."
             ) from error
         except BaseException:
             self._forget_identity(managers)
@@ -294,14 +304,14 @@ class Worker:
         return member
 
     async def _watch(self, member: Membership) -> None:
-        """Returns when the managers have removed this node, or when a part of it has failed."""
+        """Leave the swarm when the managers remove this node; set `failed` if a component fails."""
         try:
             removed = await member.ended
-            log.warning("no worker of the swarm any more", reason=removed.reason)
+            log.warning("no longer a worker of the swarm", reason=removed.reason)
             async with self._changing:
                 self._watcher = None
-                await self._depart(member, comes_back=removed.promoted)
-                rejoin = "`swarmnet swarm join` makes this host a node again"
+                await self._leave_swarm(member, comes_back=removed.promoted)
+                rejoin = "run `swarmnet swarm join` to rejoin"
                 self._error = (
                     "" if removed.promoted else f"removed from the swarm: {removed.reason}; {rejoin}"
                 )
@@ -309,9 +319,8 @@ class Worker:
             if not self.failed.done():
                 self.failed.set_exception(error)
 
-    async def _depart(self, member: Membership, *, comes_back: bool = False) -> None:
-        """The identity goes first: whatever happens next, this node is of no swarm when it starts again, and
-        takes the rest away then."""
+    async def _leave_swarm(self, member: Membership, *, comes_back: bool = False) -> None:
+        """Erase the identity first and then the rest, so that a restart after a crash cleans up."""
         self._leaving.touch()
         await asyncio.to_thread(self._forget_identity, member.managers)
         self._member = None
@@ -324,22 +333,25 @@ class Worker:
         managers.erase()
 
     async def _prepare(self) -> None:
-        """Make a key, probe the kernel and guard ports now: that loads modules and runs commands, and joining
-        is quick."""
+        """Do the slow parts of joining in advance: create a key, probe the kernel and install the firewall
+        rules.
+        """
         self._preparation = await asyncio.to_thread(prepare)
         datapath = self._make_datapath(self.config)
-        QuerySockets(datapath.run_in_sandbox).keep_only(())  # of a swarm that the last worker was leaving
+        QuerySockets(datapath.run_in_sandbox).keep_only(
+            ()
+        )  # left by a worker that stopped while leaving its swarm
         try:
             await datapath.start()
             await datapath.prepare_egress()
         except (SwarmnetError, OSError) as error:
             await datapath.close()
-            log.warning("data path not prepared: joining will try again", error=str(error))
+            log.warning("failed to prepare the data path; joining will retry", error=str(error))
         else:
             self._prepared = datapath
 
     async def _unprepare(self) -> None:
-        """What a worker of no swarm guards, nobody needs."""
+        """Remove the kernel state that `_prepare` created, if the worker never joined a swarm."""
         datapath, self._prepared = self._prepared, None
         if datapath is not None:
             try:
@@ -348,7 +360,7 @@ class Worker:
                 await datapath.close()
 
     async def _clean_up(self) -> None:
-        """Outside of a swarm there are no tasks and nothing in the kernel: take away what was left behind."""
+        """Remove any tasks and kernel state that an earlier membership left behind."""
         if not (self._error or self._leaving.exists() or _has_entries(self.config.run_dir / "netns")):
             return
         executor = make_executors(self.config, lambda: None)
@@ -358,11 +370,12 @@ class Worker:
         datapath = self._make_datapath(self.config)
         try:
             await datapath.start()
-            await datapath.remove_all(comes_back=True)  # nobody knows why it left
+            # it may have left to become a manager, so keep the ledger
+            await datapath.remove_all(comes_back=True)
             self._leaving.unlink(missing_ok=True)
         except (SwarmnetError, OSError) as error:
             self._error = str(error)
-            log.warning("leftovers not removed", error=str(error))
+            log.warning("failed to remove leftover kernel state", error=str(error))
         finally:
             await datapath.close()
 
@@ -374,24 +387,24 @@ class Worker:
 
 
 def _not_accepted(member: Membership) -> SwarmnetError:
-    """Why a node that has joined got no assignment: in the managers' words, if they said any."""
+    """Return the error for a node that joined but got no assignment: the managers' refusal, or a timeout."""
     if (refusal := member.session.refusal) is not None:
-        undo = "This node has joined and goes on trying; `swarmnet swarm leave` here ends that."
+        undo = "This node has joined and keeps trying. Run `swarmnet swarm leave` here to stop it."
         return type(refusal)(refusal.message, hint=f"{refusal.hint}\n{undo}".strip())
     return Unavailable(
         "Timeout was reached before node joined. The attempt to join the swarm will continue in the "
         "background.",
-        hint=f"Use `swarmnet info` to see how far it is. Last: {member.last_error or 'no answer'}",
+        hint=f"Run `swarmnet info` to see its progress. Last error: {member.last_error or 'no answer'}",
     )
 
 
-async def _tell_nobody() -> None:
-    """Outside of a swarm there is nobody to tell of images."""
+async def _ignore_image_change() -> None:
+    """Do nothing: outside a swarm, no manager needs to know of image changes."""
 
 
-def _without_store() -> FailedPrecondition:
+def _no_store_error() -> FailedPrecondition:
     return FailedPrecondition(
-        "this host has no cluster store", hint="In a swarm, tasks come and go with their service."
+        "this host has no cluster store", hint="In a swarm, manage tasks through their service."
     )
 
 

@@ -1,7 +1,7 @@
-"""Notices at once that this machine was loaded from a saved state, where its hypervisor tells.
+"""Detection of a restore from a VM snapshot, through the hypervisor's vmclock device.
 
-Its kernel and its daemons go on from an earlier moment then, and would send sequence numbers a second time.
-The managers notice that, too, but only when they hear of this node again.
+After a restore, the kernel would send ESP sequence numbers a second time. The managers detect a restore too,
+but only when the node next contacts them.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from swarmnet.core.vm_clock import PAGE_BYTES, VmClock, read_page
 log = structlog.get_logger()
 
 _PATH: Final = Path("/dev/vmclock0")
-"""Since Linux 6.13."""
-_LOOK_S: Final = 1.0
+"""Available since Linux 6.13."""
+_POLL_S: Final = 1.0
 
 
 class Device(Protocol):
-    """The VM clock, opened."""
+    """An open vmclock device."""
 
     def fileno(self) -> int: ...
     def read(self) -> bytes:
-        """Its page from the start. OSError while the hypervisor is writing."""
+        """Return the device's page. Raise OSError while the hypervisor is updating it."""
 
 
 class _VmClockDevice:
@@ -46,35 +46,35 @@ class _VmClockDevice:
         os.close(self._descriptor)
 
 
-async def watch(put_back: Callable[[], Awaitable[object]]) -> None:
-    """Awaits `put_back` each time, again after an OSError. Returns if nobody tells."""
+async def watch(on_restore: Callable[[], Awaitable[object]]) -> None:
+    """Await `on_restore` after each restore, retrying on OSError. Return if the host has no vmclock."""
     try:
         device = _VmClockDevice(_PATH)
     except OSError:
         return
     try:
-        await follow(device, put_back)
+        await follow(device, on_restore)
     finally:
         device.close()
 
 
-async def follow(device: Device, put_back: Callable[[], Awaitable[object]]) -> None:
-    known = seen = _look(device)
+async def follow(device: Device, on_restore: Callable[[], Awaitable[object]]) -> None:
+    known = seen = _read_clock(device)
     while known is not None:
         await _wait(device, notifies=seen is not None and seen.notifies)
-        seen = _look(device)
+        seen = _read_clock(device)
         if seen is None or seen.generation == known.generation:
             continue
-        log.warning("this host was loaded from a saved state: its keys are replaced")
+        log.warning("host was restored from a saved state; replacing its keys")
         try:
-            await put_back()
+            await on_restore()
         except OSError as error:
-            log.warning("its old keys are still in use", error=str(error))
+            log.warning("failed to replace keys; the old ones are still in use", error=str(error))
         else:
             known = seen
 
 
-def _look(device: Device) -> VmClock | None:
+def _read_clock(device: Device) -> VmClock | None:
     try:
         return read_page(device.read())
     except OSError:
@@ -82,13 +82,13 @@ def _look(device: Device) -> VmClock | None:
 
 
 async def _wait(device: Device, *, notifies: bool) -> None:
-    """Until the page has changed; where nobody says when it does, a second."""
+    """Wait until the page changes, or for at most one polling interval."""
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     if notifies:
-        with suppress(PermissionError):  # by kernels that know of no notifications
+        with suppress(PermissionError):  # older kernels cannot poll the device
             loop.add_reader(device.fileno(), changed.set)
     try:
-        async with asyncio.timeout(_LOOK_S):
+        async with asyncio.timeout(_POLL_S):
             await changed.wait()
     except TimeoutError:
         pass

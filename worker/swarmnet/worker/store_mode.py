@@ -57,19 +57,23 @@ from swarmnet.worker.orchestrator.store_processes import ExitWatch, LocalDispatc
 
 log = structlog.get_logger()
 
-_GATHER_S: Final = 0.01
-"""An endpoint is two changes, a round trip to the store apart: its name, then its address."""
+_BATCH_S: Final = 0.01
+"""The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
 
 
 class SharedDatapath(Datapath, Protocol):
-    """One that can also connect processes which are there already."""
+    """A data path that can also adopt the network namespace of an existing process."""
 
-    async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
-    def is_adopted(self, task_id: str, pid: int) -> bool: ...
+    async def adopt_namespace(self, sandbox_id: str, pid: int) -> None: ...
+    def is_adopted(self, sandbox_id: str, pid: int) -> bool: ...
 
 
 class SharedMember:
-    """`failed` fails when a part does: the process had better be started anew, and traffic goes on."""
+    """Creates, connects and runs the components of a worker in store mode.
+
+    `failed` receives an exception if a component fails. The process should then be restarted, which does not
+    affect traffic.
+    """
 
     def __init__(
         self, config: Config, address: StoreAddress, store: KeyValueStore, datapath: SharedDatapath
@@ -79,8 +83,8 @@ class SharedMember:
         folder.mkdir(mode=0o700, exist_ok=True)
         self.registry = Registry(store, address.prefix, folder / "memory", self._store_changed)
         self.registry.load()
-        self._presence = Presence(self.registry, store, _described(config), address.ttl_s)
-        self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_held, self.check)
+        self._presence = Presence(self.registry, store, _host_record(config), address.ttl_s)
+        self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
         self.executors = make_executors(config, self._task_changed)
         self._exits = ExitWatch(self.endpoints.remove)
         self._resolvers = Resolvers(datapath.run_in_sandbox, Outside(config.resolv_conf), config.names)
@@ -103,7 +107,7 @@ class SharedMember:
             self.endpoints,
             self._keyring,
             datapath.adopt_namespace,
-            _why_plain(config, address),
+            _no_encryption_reason(config, address),
         )
         local_dispatcher = LocalDispatcher(self.registry.host_id, self.endpoints)
         self.attachments = Attachments(
@@ -120,14 +124,14 @@ class SharedMember:
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Take over what a predecessor left, whether the store can be reached or not."""
+        """Adopt the previous process's endpoints and start all components, even without the store."""
         await self._esp.begin()
         await self._datapath.prepare_egress()
         await self._resolvers.resume()
         await self.executors.adopt()
         self.endpoints.resume(self._is_alive)
         self._assign()
-        works = (
+        components = (
             self.registry.watch(),
             self.registry.remember(),
             self._presence.run(),
@@ -140,11 +144,11 @@ class SharedMember:
             saved_state.watch(self._agent.replace_keys),
             firewall_watch.watch(self._agent.repair),
         )
-        self._jobs = [asyncio.create_task(self._supervised(work)) for work in works]
+        self._jobs = [asyncio.create_task(self._supervised(work)) for work in components]
         log.info("worker active", host=self.registry.host_id, cluster_store=str(self._address))
 
     async def stop(self) -> None:
-        """Let go: tasks run on, traffic flows, and other hosts see the lease run out."""
+        """Stop all components. Tasks and traffic continue, and the host's lease expires."""
         for job in self._jobs:
             job.cancel()
         await asyncio.gather(*self._jobs, return_exceptions=True)
@@ -167,12 +171,12 @@ class SharedMember:
         )
 
     def check(self, network: types.Network) -> None:
-        """FailedPrecondition if this host cannot have the network, or has no place in the store."""
+        """Raise FailedPrecondition if this host cannot join the network or is not registered in the store."""
         self._presence.check()
         if network.encrypted and not self._esp.capability.esp:
             raise FailedPrecondition(
-                f"this host cannot have encrypted networks: {self._esp.capability.reason}",
-                hint="Run it on another host, or without --opt encrypted.",
+                f"this host cannot use encrypted networks: {self._esp.capability.reason}",
+                hint="Use another host, or a network without --opt encrypted.",
             )
 
     def _store_changed(self) -> None:
@@ -181,18 +185,19 @@ class SharedMember:
         self._keyring.wake()
 
     async def _follow_store(self) -> None:
-        """Carries out changes of the store at once, those that follow closely together. Never returns."""
+        """Update the assignment after each batch of store changes. Never returns."""
         while True:
             await self._changed_event.wait()
-            await asyncio.sleep(_GATHER_S)
+            await asyncio.sleep(_BATCH_S)
             self._changed_event.clear()
-            with suppress(ResourceExhausted):  # it is tried again
-                await self.registry.save()  # else a next process without the store takes it out of the kernel
+            with suppress(ResourceExhausted):  # the registry retries
+                # first, or a restart while the store is down would undo the change
+                await self.registry.save()
             self._assign()
             await asyncio.sleep(PAUSE_S)
 
     def _assign(self) -> None:
-        """Have the agent carry out what is to be now. Before this host has an index there is nothing."""
+        """Pass the current assignment to the agent, unless this host has no index yet."""
         endpoints = self.endpoints.by_id
         self._exits.watch({id_: each.pid for id_, each in endpoints.items() if each.pid})
         if not (host := self._presence.host).index:
@@ -212,7 +217,7 @@ class SharedMember:
         for id_ in self.endpoints.ending & statuses.keys():
             if has_ended(statuses[id_]):
                 self.endpoints.remove(id_)
-        self.endpoints.wake()  # the kernel may have let go of a removed endpoint
+        self.endpoints.wake()  # the kernel may have released a removed endpoint
 
     def _task_changed(self) -> None:
         self.attachments.note()
@@ -227,17 +232,20 @@ class SharedMember:
                 self.failed.set_exception(error)
 
     def _is_alive(self, endpoint: shared.SharedEndpoint) -> bool:
-        task_id = endpoint.task.meta.id
+        id_ = endpoint.task.meta.id
         if endpoint.pid:
-            return self._datapath.is_adopted(task_id, endpoint.pid)
-        return self.executors.is_alive(task_id)
+            return self._datapath.is_adopted(id_, endpoint.pid)
+        return self.executors.is_alive(id_)
 
-    def _is_held(self, task_id: str) -> bool:
-        return self._datapath.sandbox_namespace(task_id).exists()
+    def _is_in_kernel(self, endpoint_id: str) -> bool:
+        return self._datapath.sandbox_namespace(endpoint_id).exists()
 
 
 class SharedWorker:
-    """What the local service drives. `failed` fails when the process had better be started anew."""
+    """A store-mode worker as the local gRPC service sees it. It refuses all swarm operations.
+
+    `failed` receives an exception when a component fails and the process should be restarted.
+    """
 
     def __init__(
         self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], SharedDatapath]
@@ -254,7 +262,7 @@ class SharedWorker:
         return self._member
 
     async def start(self) -> None:
-        """FailedPrecondition, in docker's words, on a host that is of a swarm."""
+        """Start the worker. Raise FailedPrecondition, with docker's message, if the host is in a swarm."""
         self._locks = lock(self._config)
         identity = await asyncio.to_thread(IdentityFiles(self._config.state_dir).load)
         if identity is not None or await _is_in_swarm(self._config.manager_socket):
@@ -265,7 +273,7 @@ class SharedWorker:
         await self._member.start()
 
     async def stop(self) -> None:
-        """Leave tasks and traffic as they are."""
+        """Shut down, leaving tasks running and traffic flowing."""
         if self._member is not None:
             await self._member.stop()
             self._member = None
@@ -276,7 +284,7 @@ class SharedWorker:
         return self.member.info()
 
     async def reading(self) -> Reading:
-        """The values for metrics. This worker is ready without a swarm."""
+        """Return a snapshot for metrics. This worker needs no swarm to be ready."""
         return Reading(error=self.info().error if self._member is not None else "starting", outside="")
 
     def attach(self, request: local.AttachRequest) -> AsyncGenerator[local.AttachEvent]:
@@ -287,7 +295,7 @@ class SharedWorker:
 
     async def make_place(self, request: local.MakePlaceRequest) -> NoReturn:
         raise FailedPrecondition(
-            "the networks of a cluster store take containers that run",
+            "only a running container can join a network of the cluster store",
             hint=f"swarmnet attach PID --network {request.network}",
         )
 
@@ -320,12 +328,12 @@ class SharedWorker:
 
 
 async def _is_in_swarm(manager: Path) -> bool:
-    """Whether this host's manager daemon, if there is one, is of a swarm."""
+    """Report whether a manager daemon on this host belongs to a swarm."""
     info = await query_daemon(manager)
     return info is not None and info.state not in ("inactive", "error")
 
 
-def _described(config: Config) -> shared.SharedHost:
+def _host_record(config: Config) -> shared.SharedHost:
     return shared.SharedHost(
         hostname=config.hostname,
         data_path_address=config.data_path_advertise,
@@ -333,8 +341,8 @@ def _described(config: Config) -> shared.SharedHost:
     )
 
 
-def _why_plain(config: Config, address: StoreAddress) -> str:
-    """Why networks cannot be encrypted here; empty if they can."""
+def _no_encryption_reason(config: Config, address: StoreAddress) -> str:
+    """Return the reason that this host cannot encrypt networks, or an empty string."""
     if not address.proves_itself:
-        return "it is not reached over TLS with a client certificate"
+        return "the connection to it does not use TLS with a client certificate"
     return "" if config.cluster_store_keys else "--cluster-store-keys is not given"

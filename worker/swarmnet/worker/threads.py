@@ -1,7 +1,7 @@
-"""Work that blocks, beside the event loop: what takes long for one task holds up nobody else.
+"""Runs blocking calls in daemon threads, so that one slow task delays no other.
 
-asyncio's own threads are few, and all of a worker uses them. A few tasks with volumes on a server that does
-not answer would keep them all, and a process with such a thread never ends.
+asyncio's default executor has few threads, which the whole worker shares. A few tasks with volumes on an
+unresponsive server would occupy them all, and would keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -16,40 +16,40 @@ from typing import Final, ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_AT_ONCE: Final = (os.cpu_count() or 1) + 4
-_TURN_S: Final = 1.0
-"""What takes longer waits for something else than this host's processors, and others need not wait for it."""
+_MAX_CONCURRENT: Final = (os.cpu_count() or 1) + 4
+_SLOT_S: Final = 1.0
+"""The time after which a call gives up its slot: by then it is waiting for I/O, not using the CPU."""
 
 
 class Threads:
-    """Runs each piece of work in a thread; some at a time, so that a thousand tasks do not start at once."""
+    """Runs each call in a new thread, limiting concurrency so that a thousand tasks do not start together."""
 
-    def __init__(self, at_once: int = _AT_ONCE) -> None:
+    def __init__(self, at_once: int = _MAX_CONCURRENT) -> None:
         self._free = asyncio.Semaphore(at_once)
 
-    async def run(self, function: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> T:
-        """What it returns or raises. Cancelled, the caller goes on, and the function to its end."""
+    async def run(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call `function` in a thread and return its result. Cancellation does not stop the thread."""
         await self._free.acquire()
-        with self._turn():
-            return await _beside(lambda: function(*arguments, **named))
+        with self._slot():
+            return await _run_in_thread(lambda: function(*args, **kwargs))
 
     @contextmanager
-    def _turn(self) -> Iterator[None]:
-        """It ends with the work, or before."""
-        over = asyncio.get_running_loop().call_later(_TURN_S, self._free.release)
+    def _slot(self) -> Iterator[None]:
+        """Release the concurrency slot when the block exits or after _SLOT_S, whichever comes first."""
+        timer = asyncio.get_running_loop().call_later(_SLOT_S, self._free.release)
         try:
             yield
         finally:
-            if over.when() > asyncio.get_running_loop().time():
-                over.cancel()
+            if timer.when() > asyncio.get_running_loop().time():
+                timer.cancel()
                 self._free.release()
 
 
-async def _beside(work: Callable[[], T]) -> T:
+async def _run_in_thread(work: Callable[[], T]) -> T:
     loop = asyncio.get_running_loop()
     done: asyncio.Future[T] = loop.create_future()
 
-    def tell(result: T | None, error: BaseException | None) -> None:
+    def set_outcome(result: T | None, error: BaseException | None) -> None:
         if done.cancelled():
             return
         if error is not None:
@@ -63,8 +63,8 @@ async def _beside(work: Callable[[], T]) -> T:
             result = work()
         except BaseException as caught:
             error = caught
-        with suppress(RuntimeError):  # the loop has ended meanwhile
-            loop.call_soon_threadsafe(tell, result, error)
+        with suppress(RuntimeError):  # the event loop has already closed
+            loop.call_soon_threadsafe(set_outcome, result, error)
 
     threading.Thread(target=run, daemon=True).start()
     return await done

@@ -1,10 +1,10 @@
-"""What names mean in a task: services on its networks, their tasks, and which of them get new connections.
+"""The DNS names of a network, and the choice of endpoints that receive new connections.
 
-    web             the service's virtual address, or those of its tasks if it has none
-    tasks.web       the addresses of its tasks that take new connections
-    web.my-network  on that network alone; the same for tasks.web.my-network
+    web             the group's virtual IP, or its backends' addresses if it has none
+    tasks.web       the addresses of the group's backends
+    web.my-network  the same on that network only; likewise tasks.web.my-network
 
-An alias on a network is another name of the service there; one that several services have is all of them.
+An alias is another name of a group on one network. An alias that several groups share resolves to all.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from swarmnet.core.network.endpoints import Endpoint
 
 Address: TypeAlias = IPv4Address | IPv6Address
 Rotation: TypeAlias = Mapping[str, tuple[Address, ...]]
-"""The addresses that new connections go to, by the service's mark (`service_mark`)."""
+"""The addresses that receive new connections, keyed by their group's `service_mark`."""
 
-_TASKS: Final = "tasks."
+_BACKENDS_PREFIX: Final = "tasks."
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +43,9 @@ class EndpointGroup:
 
 @dataclass(frozen=True, slots=True)
 class Zone:
-    """The names of one network, in lower case, with their addresses, and the addresses with their names.
+    """The DNS records of one network: addresses by lower-case name, and names by address.
 
-    `targets`: the rotation that the addresses were made of.
+    `targets` holds the backends from which the records were built.
     """
 
     network: str
@@ -55,7 +55,7 @@ class Zone:
     targets: Rotation = field(default_factory=dict, compare=False)
 
     def find(self, name: str) -> tuple[Address, ...] | None:
-        """The addresses of a name, which may end with the network's name. None if there is no such name."""
+        """Return the addresses of a name, which may end with the network's name, or None if it is unknown."""
         addresses = self.addresses.get(name)
         return (
             addresses
@@ -69,9 +69,9 @@ class Zone:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What one task can look up: its own name, then its networks' names, the first network first.
+    """The names that one sandbox can resolve: those of its zones in order, then its own hostname.
 
-    `forwards`: other names are looked up outside, at `resolvers` if the task has its own.
+    If `forwards` is set, other queries go upstream: to `resolvers` if there are any, else to the host's.
     """
 
     hostname: str
@@ -81,35 +81,37 @@ class View:
     resolvers: tuple[str, ...] = ()
 
     def find(self, name: str) -> tuple[Address, ...] | None:
-        """The addresses of a name in lower case without a final dot; None if nobody here has it."""
+        """Return the addresses of a lower-case name without a trailing dot, or None if it is unknown."""
         found = (zone.find(name) for zone in self.zones)
         answer = next((each for each in found if each is not None), None)
         return self.addresses if answer is None and name == self.hostname.lower() else answer
 
     def name_of(self, address: Address) -> str | None:
-        """The name of an address. Empty if the address is on one of the networks and nobody has it; None if
-        it is on none."""
+        """Return the name of an address for a reverse lookup.
+
+        Return an empty string for an unused address on one of the networks, and None for any other address.
+        """
         for zone in self.zones:
             if address in zone.names:
                 return zone.names[address]
         return "" if any(zone.covers(address) for zone in self.zones) else None
 
 
-def rotation(endpoints: Collection[Endpoint], doubtful: Iterable[Endpoint]) -> Rotation:
-    """The tasks of each service that take new connections, in the order of their addresses.
+def rotation(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Rotation:
+    """Return the addresses that receive new connections for each group, sorted.
 
-    The doubtful endpoints are those of silent nodes: such a node may be gone, or only its worker may be. They
-    count for services that have no others. Superseded ones come last: the news of a task's farewell can
-    overtake that of its successor, which another node tells.
+    `unconfirmed` endpoints belong to silent nodes, where perhaps only the worker is down. They are used for
+    groups with no serving endpoint. Superseded endpoints are the last resort: a withdrawal can arrive before
+    the announcement of the replacement, which comes from another node.
     """
     return (
-        _by_service(each for each in endpoints if each.superseded)
-        | _by_service(each for each in doubtful if each.serving)
-        | _by_service(each for each in endpoints if each.serving)
+        _addresses_by_group(each for each in endpoints if each.superseded)
+        | _addresses_by_group(each for each in unconfirmed if each.serving)
+        | _addresses_by_group(each for each in endpoints if each.serving)
     )
 
 
-def _by_service(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]:
+def _addresses_by_group(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]:
     addresses: dict[str, list[Address]] = defaultdict(list)
     for endpoint in endpoints:
         addresses[service_mark(endpoint.id)].append(endpoint.ip)
@@ -119,22 +121,22 @@ def _by_service(endpoints: Iterable[Endpoint]) -> dict[str, tuple[Address, ...]]
 def make_zone(
     network: str,
     subnets: Iterable[str],
-    services: Iterable[EndpointGroup],
+    groups: Iterable[EndpointGroup],
     endpoints: Iterable[Endpoint],
     targets: Rotation,
 ) -> Zone:
-    """`targets` is the `rotation` of the endpoints."""
+    """Build the forward and reverse DNS records of a network. `targets` holds each group's backends."""
     addresses: dict[str, tuple[Address, ...]] = {}
     names: dict[Address, str] = {}
-    titles: dict[str, str] = {}
-    for service in services:
-        tasks = targets.get(service_mark(service.id), ())
-        titles[service_mark(service.id)] = f"{_TASKS}{service.name}.{network}"
-        names |= dict.fromkeys(service.virtual, f"{service.name}.{network}")
-        for name in dict.fromkeys(text.lower() for text in (service.name, *service.aliases)):
-            addresses[name] = addresses.get(name, ()) + (service.virtual or tasks)
-            addresses[_TASKS + name] = addresses.get(_TASKS + name, ()) + tasks
+    reverse_names: dict[str, str] = {}
+    for group in groups:
+        backends = targets.get(service_mark(group.id), ())
+        reverse_names[service_mark(group.id)] = f"{_BACKENDS_PREFIX}{group.name}.{network}"
+        names |= dict.fromkeys(group.virtual, f"{group.name}.{network}")
+        for name in dict.fromkeys(text.lower() for text in (group.name, *group.aliases)):
+            addresses[name] = addresses.get(name, ()) + (group.virtual or backends)
+            addresses[_BACKENDS_PREFIX + name] = addresses.get(_BACKENDS_PREFIX + name, ()) + backends
     for endpoint in endpoints:
-        if title := titles.get(service_mark(endpoint.id)):
-            names[endpoint.ip] = title
+        if reverse_name := reverse_names.get(service_mark(endpoint.id)):
+            names[endpoint.ip] = reverse_name
     return Zone(network, tuple(subnets), addresses, names, targets)

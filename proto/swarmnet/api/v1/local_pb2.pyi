@@ -77,40 +77,40 @@ class LocalInfo(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     VERSION_HELD_BY_FIELD_NUMBER: _builtins.int
     role: _types_pb2.Role.ValueType
-    """what this daemon is"""
+    """the kind of daemon"""
     state: _builtins.str
-    """"inactive", "pending" (it joins, or its role changes), "active","""
+    """"inactive", "pending" (joining or changing role), "active","""
     node_id: _builtins.str
-    """"error"; of a manager also "locked": see Unlock; "demoted": it
-    waits for its host's worker to take over
+    """"error"; for a manager also "locked" (see Unlock) and "demoted"
+    (waiting for the host's worker to take over)
     """
     cluster_id: _builtins.str
     error: _builtins.str
     version: _builtins.str
     running_tasks: _builtins.int
     manager_id: _builtins.str
-    """worker: the manager its stream goes to, empty if none"""
+    """worker: the connected manager; empty if none"""
     cluster_store: _builtins.str
-    """worker: where it keeps its networks, without a swarm; else empty"""
+    """worker in store mode: the store's URL; otherwise empty"""
     advertised: _builtins.str
-    """the IP address at which others reach it"""
+    """the IP address at which other nodes reach this one"""
     data_path: _builtins.str
-    """worker: the IP address of this host that its tunnels have"""
+    """worker: the local IP address of its tunnels"""
     cluster_version: _builtins.int
     """as in Cluster; 0 while this daemon does not know it"""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """worker: addresses it knows"""
+        """worker: the known manager addresses"""
 
     @_builtins.property
     def refused(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """What came in at its ports from other hosts and was refused or dropped, since its start: of a worker's gossip by
-        the cause, of a manager's calls by the reason of the error. What TLS itself turns away is not among it.
+        """Counts of rejected input from other hosts since the daemon started: a worker's gossip messages by cause,
+        or a manager's calls by error reason. Failed TLS handshakes are not counted.
         """
 
     @_builtins.property
     def version_held_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """manager: the nodes that keep it below this release's, as in "w2 (0.2, down)" """
+        """manager: the nodes that keep the cluster version down, such as "w2 (0.2, down)" """
 
     def __init__(
         self,
@@ -153,9 +153,9 @@ class InitRequest(_message.Message):
     AUTOLOCK_FIELD_NUMBER: _builtins.int
     subnet_prefix_length: _builtins.int
     force_new_cluster: _builtins.bool
-    """For a manager of a swarm whose majority is lost for good: it becomes the only one, with the state that it has.
-    Entries of its journal that were not agreed on yet count from then on. FAILED_PRECONDITION while a manager leads.
-    With it, nothing else may be given.
+    """Makes this manager the only one, with its current state, after its swarm has permanently lost quorum.
+    Uncommitted entries in its journal are committed. FAILED_PRECONDITION while the swarm has a leader. No
+    other field may be set.
     """
     encrypt_by_default: _builtins.bool
     autolock: _builtins.bool
@@ -226,7 +226,7 @@ Global___InitResponse: _TypeAlias = InitResponse  # noqa: Y015
 
 @_typing.final
 class Recovered(_message.Message):
-    """What a manager that became the only one went on from."""
+    """The state from which a manager recovered with force_new_cluster."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -234,12 +234,12 @@ class Recovered(_message.Message):
     LAST_INDEX_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     committed_index: _builtins.int
-    """this manager knew that the swarm had agreed up to here"""
+    """the last index that this manager knew to be committed"""
     last_index: _builtins.int
-    """its journal ended here; what is after committed_index counts now"""
+    """the end of its journal; entries up to here are now committed"""
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """hostnames of the managers taken out"""
+        """hostnames of the removed managers"""
 
     def __init__(
         self,
@@ -258,9 +258,9 @@ Global___Recovered: _TypeAlias = Recovered  # noqa: Y015
 
 @_typing.final
 class RestoreRequest(_message.Message):
-    """The backup does not know who was removed since. So its workers are let in again once an operator has said of each
-    that it is still part of the swarm: by UpdateNode with an availability. Until then their tasks run on, and they
-    get neither keys nor anything else.
+    """A backup may list workers that were removed since. Each worker is therefore readmitted only after an
+    operator confirms it by UpdateNode with an availability. Until then its tasks keep running, but it gets no
+    keys or assignments.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -271,9 +271,9 @@ class RestoreRequest(_message.Message):
     key: _builtins.bytes
     """in the first message only"""
     data: _builtins.bytes
-    """the file, in order"""
+    """the next chunk of the backup file"""
     keep_workers: _builtins.bool
-    """in the first message: that is said of all of them"""
+    """in the first message: confirms all workers"""
     def __init__(
         self,
         *,
@@ -312,11 +312,11 @@ class RestoreResponse(_message.Message):
 
     @_builtins.property
     def removed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """hostnames of the managers taken out"""
+        """hostnames of the removed managers"""
 
     @_builtins.property
     def unconfirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """hostnames of the workers that wait for that word"""
+        """hostnames of the workers that await confirmation"""
 
     def __init__(
         self,
@@ -413,7 +413,7 @@ class ReconnectResponse(_message.Message):
     ANSWERED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def answered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """host:port of those of them at which a manager is"""
+        """host:port of the addresses at which a manager answered"""
 
     def __init__(
         self,
@@ -519,7 +519,7 @@ class PrepareTakeOverResponse(_message.Message):
     BOOTSTRAP_ADDRESS_FIELD_NUMBER: _builtins.int
     csr_pem: _builtins.str
     bootstrap_address: _builtins.str
-    """a manager's: host:port of its bootstrap port"""
+    """from a manager: host:port of its bootstrap port"""
     def __init__(
         self,
         *,
@@ -628,7 +628,7 @@ class AttachRequest(_message.Message):
     network: _builtins.str
     image: _builtins.str
     name: _builtins.str
-    """its hostname; with a cluster store others find it by that"""
+    """its hostname; with a cluster store also its DNS name"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -661,7 +661,7 @@ class MakePlaceRequest(_message.Message):
     network: _builtins.str
     """name or id"""
     name: _builtins.str
-    """hostname of what comes; empty: made of the task's id"""
+    """the container's hostname; empty: derived from the task id"""
     def __init__(
         self,
         *,
@@ -860,12 +860,12 @@ class AttachEvent(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     output: _builtins.bytes
-    """of the command, stdout and stderr as they came"""
+    """the command's stdout and stderr, interleaved"""
     ended: _builtins.bool
-    """the last one: it says how"""
+    """set in the last event, with exit_code and message"""
     exit_code: _builtins.int
     message: _builtins.str
-    """why it could not run, or was stopped; before the end: why it waits"""
+    """why it failed or was stopped; before the end: why it is waiting"""
     def __init__(
         self,
         *,

@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class LocalStub:
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not.
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not.
     """
 
     def __init__(self, channel):
@@ -99,7 +99,7 @@ class LocalStub:
 
 
 class LocalServicer:
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not.
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not.
     """
 
     def GetInfo(self, request, context):
@@ -109,88 +109,89 @@ class LocalServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Init(self, request, context):
-        """Managers only: makes a new cluster with this node as its one manager. FAILED_PRECONDITION in a swarm, unless
-        force_new_cluster: see there.
+        """Managers only. Creates a cluster with this node as its only manager. FAILED_PRECONDITION in a swarm,
+        unless force_new_cluster is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """Joins a cluster, as what the token says: a worker's daemon takes worker tokens, a manager's manager tokens.
+        """Joins a cluster. A worker daemon accepts worker tokens, and a manager daemon accepts manager tokens.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leave(self, request, context):
-        """Leaves: a worker stops its tasks and takes all of its kernel state out. A manager refuses without force
-        when the swarm would lose its majority, or its last manager.
+        """Leaves the swarm. A worker stops its tasks and removes all its kernel state. Without force, a manager
+        refuses if the swarm would lose its quorum or its last manager.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reconnect(self, request, context):
-        """In a cluster: looks for managers, a manager for the others, at these addresses as well. Nothing else changes: tasks
-        and traffic go on. UNAVAILABLE if no manager of the cluster answers at any of them; nothing has changed then.
+        """Adds addresses at which this node looks for managers. Tasks and traffic are unaffected. UNAVAILABLE, with
+        nothing changed, if no manager of the cluster answers at any of them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request_iterator, context):
-        """Managers only: makes a cluster out of a backup, with this node, under a new id, as its one manager. The state is
-        that of the backup but for its managers, which are removed, and its keys, which are new. FAILED_PRECONDITION in a
-        swarm, or for a wrong key; INVALID_ARGUMENT for a file that is damaged or of another format. The swarm that the
-        backup was made of must not run any more.
+        """Managers only. Creates a cluster from a backup, with this node as its only manager under a new id. The
+        backup's managers are removed and its keys are replaced. FAILED_PRECONDITION in a swarm or for a wrong
+        key; INVALID_ARGUMENT for a damaged file or an unknown format. The original swarm must no longer be
+        running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Unlock(self, request, context):
-        """Managers only: opens a locked manager, which then takes part in its swarm. UNAUTHENTICATED, reason BAD_UNLOCK_KEY,
-        for another key; RESOURCE_EXHAUSTED for attempts that follow each other too fast.
+        """Managers only. Unlocks a locked manager, which then rejoins its swarm. UNAUTHENTICATED with reason
+        BAD_UNLOCK_KEY for a wrong key; RESOURCE_EXHAUSTED if attempts come too quickly.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PrepareTakeOver(self, request, context):
-        """Another daemon on this host is about to hand over its node's identity, because the node's role changed: makes
-        a key and a request to certify it. FAILED_PRECONDITION in a swarm.
+        """Creates a key and a signing request for taking over the node's identity from the other daemon on this
+        host, after a role change. FAILED_PRECONDITION in a swarm.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TakeOver(self, request, context):
-        """The certificate that was asked for. On disk when this returns: this daemon is that node from now on, and
-        takes part in the swarm by itself. INVALID_ARGUMENT for a certificate of another key, role or root.
+        """Installs the certificate for the key from PrepareTakeOver. It is on disk when the call returns, and this
+        daemon then acts as the node. INVALID_ARGUMENT for a certificate with another key, role or root.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Attach(self, request, context):
-        """Workers only: runs a command on an attachable network, as a task that the managers know, for as long as the caller
-        listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
+        """Workers only. Runs a command on an attachable network for as long as the caller reads the stream. It
+        appears as a task. FAILED_PRECONDITION with reason SWARM_SCOPED and a hint if the network is not
+        attachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AttachWith(self, request, context):
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
-        over, answers UNIMPLEMENTED.
+        """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
+        field, answers UNIMPLEMENTED.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Monitor(self, request, context):
-        """What this daemon logs, as it does: the last lines, and with `follow` those to come.
+        """Streams the daemon's recent log lines and, with `follow`, new ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -268,7 +269,7 @@ def add_LocalServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Local:
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not.
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not.
     """
 
     @staticmethod
@@ -597,7 +598,8 @@ class Local:
 
 
 class EndpointsStub:
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is.
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
     """
 
     def __init__(self, channel):
@@ -624,28 +626,29 @@ class EndpointsStub:
 
 
 class EndpointsServicer:
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is.
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
     """
 
     def Connect(self, request, context):
-        """Workers with a cluster store only: connects a process that is there already, with its network namespace, for as long
-        as it lives, by one more interface. FAILED_PRECONDITION for one in the host's own namespace; reason SWARM_SCOPED in
-        a swarm.
+        """Adds an interface to the network namespace of an existing process, until the process exits.
+        FAILED_PRECONDITION for a process in the host's namespace, and with reason SWARM_SCOPED in a swarm.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Disconnect(self, request, context):
-        """Takes an endpoint off its network: what `swarmnet run` started ends, a process loses the interface. One of another
-        host needs force, which gives its address away: only for a host that will not come back with it.
+        """Removes an endpoint: a `swarmnet run` command is stopped, and a connected process loses the interface. An
+        endpoint of a silent host needs force, which releases its address; use it only if that host will not
+        return with it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """The endpoints of a network of the cluster store, of all hosts.
+        """Lists a network's endpoints on all hosts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -678,7 +681,8 @@ def add_EndpointsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Endpoints:
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is.
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
     """
 
     @staticmethod
@@ -764,7 +768,8 @@ class Endpoints:
 
 
 class PlacesStub:
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start.
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
     """
 
     def __init__(self, channel):
@@ -781,15 +786,16 @@ class PlacesStub:
 
 
 class PlacesServicer:
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start.
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
     """
 
     def Make(self, request, context):
-        """Makes a place on an attachable network for a container of this host's own engine: a task, whose container (label
-        `swarmnet.task`: its id) only holds a connected network namespace. The other one joins it (network mode
-        `container:ID`), and has the label `swarmnet.place` with the task's id. The place goes when that container is
-        removed, or when none has come for a minute. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-        attachable; FAILED_PRECONDITION for a worker that has no engine.
+        """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
+        only holds a connected network namespace. The caller's container joins it with network mode
+        `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
+        after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
+        SWARM_SCOPED if the network is not attachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -812,7 +818,8 @@ def add_PlacesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Places:
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start.
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
     """
 
     @staticmethod
@@ -844,7 +851,7 @@ class Places:
 
 
 class ImageStoreStub:
-    """Of a worker, on the same socket, in a swarm or not.
+    """Served by a worker on the same socket, in a swarm or not.
     """
 
     def __init__(self, channel):
@@ -861,11 +868,11 @@ class ImageStoreStub:
 
 
 class ImageStoreServicer:
-    """Of a worker, on the same socket, in a swarm or not.
+    """Served by a worker on the same socket, in a swarm or not.
     """
 
     def Manage(self, request, context):
-        """Lists, removes and loads images of this host's own store.
+        """Lists, removes and loads images in this host's image store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -888,7 +895,7 @@ def add_ImageStoreServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ImageStore:
-    """Of a worker, on the same socket, in a swarm or not.
+    """Served by a worker on the same socket, in a swarm or not.
     """
 
     @staticmethod

@@ -28,7 +28,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LocalStub:
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not."""
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -36,99 +36,101 @@ class LocalStub:
     def __new__(cls, channel: _aio.Channel) -> LocalAsyncStub: ...
     GetInfo: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetInfoRequest, _local_pb2.LocalInfo]
     Init: _grpc.UnaryUnaryMultiCallable[_local_pb2.InitRequest, _local_pb2.InitResponse]
-    """Managers only: makes a new cluster with this node as its one manager. FAILED_PRECONDITION in a swarm, unless
-    force_new_cluster: see there.
+    """Managers only. Creates a cluster with this node as its only manager. FAILED_PRECONDITION in a swarm,
+    unless force_new_cluster is set.
     """
     Join: _grpc.UnaryUnaryMultiCallable[_local_pb2.JoinRequest, _local_pb2.JoinResponse]
-    """Joins a cluster, as what the token says: a worker's daemon takes worker tokens, a manager's manager tokens."""
+    """Joins a cluster. A worker daemon accepts worker tokens, and a manager daemon accepts manager tokens."""
     Leave: _grpc.UnaryUnaryMultiCallable[_local_pb2.LeaveRequest, _local_pb2.LeaveResponse]
-    """Leaves: a worker stops its tasks and takes all of its kernel state out. A manager refuses without force
-    when the swarm would lose its majority, or its last manager.
+    """Leaves the swarm. A worker stops its tasks and removes all its kernel state. Without force, a manager
+    refuses if the swarm would lose its quorum or its last manager.
     """
     Reconnect: _grpc.UnaryUnaryMultiCallable[_local_pb2.ReconnectRequest, _local_pb2.ReconnectResponse]
-    """In a cluster: looks for managers, a manager for the others, at these addresses as well. Nothing else changes: tasks
-    and traffic go on. UNAVAILABLE if no manager of the cluster answers at any of them; nothing has changed then.
+    """Adds addresses at which this node looks for managers. Tasks and traffic are unaffected. UNAVAILABLE, with
+    nothing changed, if no manager of the cluster answers at any of them.
     """
     Restore: _grpc.StreamUnaryMultiCallable[_local_pb2.RestoreRequest, _local_pb2.RestoreResponse]
-    """Managers only: makes a cluster out of a backup, with this node, under a new id, as its one manager. The state is
-    that of the backup but for its managers, which are removed, and its keys, which are new. FAILED_PRECONDITION in a
-    swarm, or for a wrong key; INVALID_ARGUMENT for a file that is damaged or of another format. The swarm that the
-    backup was made of must not run any more.
+    """Managers only. Creates a cluster from a backup, with this node as its only manager under a new id. The
+    backup's managers are removed and its keys are replaced. FAILED_PRECONDITION in a swarm or for a wrong
+    key; INVALID_ARGUMENT for a damaged file or an unknown format. The original swarm must no longer be
+    running.
     """
     Unlock: _grpc.UnaryUnaryMultiCallable[_local_pb2.UnlockRequest, _local_pb2.UnlockResponse]
-    """Managers only: opens a locked manager, which then takes part in its swarm. UNAUTHENTICATED, reason BAD_UNLOCK_KEY,
-    for another key; RESOURCE_EXHAUSTED for attempts that follow each other too fast.
+    """Managers only. Unlocks a locked manager, which then rejoins its swarm. UNAUTHENTICATED with reason
+    BAD_UNLOCK_KEY for a wrong key; RESOURCE_EXHAUSTED if attempts come too quickly.
     """
     PrepareTakeOver: _grpc.UnaryUnaryMultiCallable[_local_pb2.PrepareTakeOverRequest, _local_pb2.PrepareTakeOverResponse]
-    """Another daemon on this host is about to hand over its node's identity, because the node's role changed: makes
-    a key and a request to certify it. FAILED_PRECONDITION in a swarm.
+    """Creates a key and a signing request for taking over the node's identity from the other daemon on this
+    host, after a role change. FAILED_PRECONDITION in a swarm.
     """
     TakeOver: _grpc.UnaryUnaryMultiCallable[_local_pb2.TakeOverRequest, _local_pb2.TakeOverResponse]
-    """The certificate that was asked for. On disk when this returns: this daemon is that node from now on, and
-    takes part in the swarm by itself. INVALID_ARGUMENT for a certificate of another key, role or root.
+    """Installs the certificate for the key from PrepareTakeOver. It is on disk when the call returns, and this
+    daemon then acts as the node. INVALID_ARGUMENT for a certificate with another key, role or root.
     """
     Attach: _grpc.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]
-    """Workers only: runs a command on an attachable network, as a task that the managers know, for as long as the caller
-    listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
+    """Workers only. Runs a command on an attachable network for as long as the caller reads the stream. It
+    appears as a task. FAILED_PRECONDITION with reason SWARM_SCOPED and a hint if the network is not
+    attachable.
     """
     AttachWith: _grpc.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
-    over, answers UNIMPLEMENTED.
+    """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
+    field, answers UNIMPLEMENTED.
     """
     Monitor: _grpc.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]
-    """What this daemon logs, as it does: the last lines, and with `follow` those to come."""
+    """Streams the daemon's recent log lines and, with `follow`, new ones."""
 
 @_typing.type_check_only
 class LocalAsyncStub(LocalStub):
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not."""
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetInfo: _aio.UnaryUnaryMultiCallable[_local_pb2.GetInfoRequest, _local_pb2.LocalInfo]  # type: ignore[assignment]
     Init: _aio.UnaryUnaryMultiCallable[_local_pb2.InitRequest, _local_pb2.InitResponse]  # type: ignore[assignment]
-    """Managers only: makes a new cluster with this node as its one manager. FAILED_PRECONDITION in a swarm, unless
-    force_new_cluster: see there.
+    """Managers only. Creates a cluster with this node as its only manager. FAILED_PRECONDITION in a swarm,
+    unless force_new_cluster is set.
     """
     Join: _aio.UnaryUnaryMultiCallable[_local_pb2.JoinRequest, _local_pb2.JoinResponse]  # type: ignore[assignment]
-    """Joins a cluster, as what the token says: a worker's daemon takes worker tokens, a manager's manager tokens."""
+    """Joins a cluster. A worker daemon accepts worker tokens, and a manager daemon accepts manager tokens."""
     Leave: _aio.UnaryUnaryMultiCallable[_local_pb2.LeaveRequest, _local_pb2.LeaveResponse]  # type: ignore[assignment]
-    """Leaves: a worker stops its tasks and takes all of its kernel state out. A manager refuses without force
-    when the swarm would lose its majority, or its last manager.
+    """Leaves the swarm. A worker stops its tasks and removes all its kernel state. Without force, a manager
+    refuses if the swarm would lose its quorum or its last manager.
     """
     Reconnect: _aio.UnaryUnaryMultiCallable[_local_pb2.ReconnectRequest, _local_pb2.ReconnectResponse]  # type: ignore[assignment]
-    """In a cluster: looks for managers, a manager for the others, at these addresses as well. Nothing else changes: tasks
-    and traffic go on. UNAVAILABLE if no manager of the cluster answers at any of them; nothing has changed then.
+    """Adds addresses at which this node looks for managers. Tasks and traffic are unaffected. UNAVAILABLE, with
+    nothing changed, if no manager of the cluster answers at any of them.
     """
     Restore: _aio.StreamUnaryMultiCallable[_local_pb2.RestoreRequest, _local_pb2.RestoreResponse]  # type: ignore[assignment]
-    """Managers only: makes a cluster out of a backup, with this node, under a new id, as its one manager. The state is
-    that of the backup but for its managers, which are removed, and its keys, which are new. FAILED_PRECONDITION in a
-    swarm, or for a wrong key; INVALID_ARGUMENT for a file that is damaged or of another format. The swarm that the
-    backup was made of must not run any more.
+    """Managers only. Creates a cluster from a backup, with this node as its only manager under a new id. The
+    backup's managers are removed and its keys are replaced. FAILED_PRECONDITION in a swarm or for a wrong
+    key; INVALID_ARGUMENT for a damaged file or an unknown format. The original swarm must no longer be
+    running.
     """
     Unlock: _aio.UnaryUnaryMultiCallable[_local_pb2.UnlockRequest, _local_pb2.UnlockResponse]  # type: ignore[assignment]
-    """Managers only: opens a locked manager, which then takes part in its swarm. UNAUTHENTICATED, reason BAD_UNLOCK_KEY,
-    for another key; RESOURCE_EXHAUSTED for attempts that follow each other too fast.
+    """Managers only. Unlocks a locked manager, which then rejoins its swarm. UNAUTHENTICATED with reason
+    BAD_UNLOCK_KEY for a wrong key; RESOURCE_EXHAUSTED if attempts come too quickly.
     """
     PrepareTakeOver: _aio.UnaryUnaryMultiCallable[_local_pb2.PrepareTakeOverRequest, _local_pb2.PrepareTakeOverResponse]  # type: ignore[assignment]
-    """Another daemon on this host is about to hand over its node's identity, because the node's role changed: makes
-    a key and a request to certify it. FAILED_PRECONDITION in a swarm.
+    """Creates a key and a signing request for taking over the node's identity from the other daemon on this
+    host, after a role change. FAILED_PRECONDITION in a swarm.
     """
     TakeOver: _aio.UnaryUnaryMultiCallable[_local_pb2.TakeOverRequest, _local_pb2.TakeOverResponse]  # type: ignore[assignment]
-    """The certificate that was asked for. On disk when this returns: this daemon is that node from now on, and
-    takes part in the swarm by itself. INVALID_ARGUMENT for a certificate of another key, role or root.
+    """Installs the certificate for the key from PrepareTakeOver. It is on disk when the call returns, and this
+    daemon then acts as the node. INVALID_ARGUMENT for a certificate with another key, role or root.
     """
     Attach: _aio.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]  # type: ignore[assignment]
-    """Workers only: runs a command on an attachable network, as a task that the managers know, for as long as the caller
-    listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
+    """Workers only. Runs a command on an attachable network for as long as the caller reads the stream. It
+    appears as a task. FAILED_PRECONDITION with reason SWARM_SCOPED and a hint if the network is not
+    attachable.
     """
     AttachWith: _aio.UnaryStreamMultiCallable[_local_pb2.AttachRequest, _local_pb2.AttachEvent]  # type: ignore[assignment]
-    """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
-    over, answers UNIMPLEMENTED.
+    """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
+    field, answers UNIMPLEMENTED.
     """
     Monitor: _aio.UnaryStreamMultiCallable[_local_pb2.MonitorRequest, _local_pb2.MonitorLine]  # type: ignore[assignment]
-    """What this daemon logs, as it does: the last lines, and with `follow` those to come."""
+    """Streams the daemon's recent log lines and, with `follow`, new ones."""
 
 class LocalServicer(metaclass=_abc_1.ABCMeta):
-    """What a daemon answers on its unix socket (mode 0600) on its own host, in a swarm or not."""
+    """The API of a manager or worker daemon on its Unix socket (mode 0600), available in a swarm or not."""
 
     @_abc_1.abstractmethod
     def GetInfo(
@@ -143,8 +145,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.InitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.InitResponse, _abc.Awaitable[_local_pb2.InitResponse]]:
-        """Managers only: makes a new cluster with this node as its one manager. FAILED_PRECONDITION in a swarm, unless
-        force_new_cluster: see there.
+        """Managers only. Creates a cluster with this node as its only manager. FAILED_PRECONDITION in a swarm,
+        unless force_new_cluster is set.
         """
 
     @_abc_1.abstractmethod
@@ -153,7 +155,7 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.JoinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.JoinResponse, _abc.Awaitable[_local_pb2.JoinResponse]]:
-        """Joins a cluster, as what the token says: a worker's daemon takes worker tokens, a manager's manager tokens."""
+        """Joins a cluster. A worker daemon accepts worker tokens, and a manager daemon accepts manager tokens."""
 
     @_abc_1.abstractmethod
     def Leave(
@@ -161,8 +163,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.LeaveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.LeaveResponse, _abc.Awaitable[_local_pb2.LeaveResponse]]:
-        """Leaves: a worker stops its tasks and takes all of its kernel state out. A manager refuses without force
-        when the swarm would lose its majority, or its last manager.
+        """Leaves the swarm. A worker stops its tasks and removes all its kernel state. Without force, a manager
+        refuses if the swarm would lose its quorum or its last manager.
         """
 
     @_abc_1.abstractmethod
@@ -171,8 +173,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.ReconnectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.ReconnectResponse, _abc.Awaitable[_local_pb2.ReconnectResponse]]:
-        """In a cluster: looks for managers, a manager for the others, at these addresses as well. Nothing else changes: tasks
-        and traffic go on. UNAVAILABLE if no manager of the cluster answers at any of them; nothing has changed then.
+        """Adds addresses at which this node looks for managers. Tasks and traffic are unaffected. UNAVAILABLE, with
+        nothing changed, if no manager of the cluster answers at any of them.
         """
 
     @_abc_1.abstractmethod
@@ -181,10 +183,10 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_local_pb2.RestoreRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.RestoreResponse, _abc.Awaitable[_local_pb2.RestoreResponse]]:
-        """Managers only: makes a cluster out of a backup, with this node, under a new id, as its one manager. The state is
-        that of the backup but for its managers, which are removed, and its keys, which are new. FAILED_PRECONDITION in a
-        swarm, or for a wrong key; INVALID_ARGUMENT for a file that is damaged or of another format. The swarm that the
-        backup was made of must not run any more.
+        """Managers only. Creates a cluster from a backup, with this node as its only manager under a new id. The
+        backup's managers are removed and its keys are replaced. FAILED_PRECONDITION in a swarm or for a wrong
+        key; INVALID_ARGUMENT for a damaged file or an unknown format. The original swarm must no longer be
+        running.
         """
 
     @_abc_1.abstractmethod
@@ -193,8 +195,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.UnlockRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.UnlockResponse, _abc.Awaitable[_local_pb2.UnlockResponse]]:
-        """Managers only: opens a locked manager, which then takes part in its swarm. UNAUTHENTICATED, reason BAD_UNLOCK_KEY,
-        for another key; RESOURCE_EXHAUSTED for attempts that follow each other too fast.
+        """Managers only. Unlocks a locked manager, which then rejoins its swarm. UNAUTHENTICATED with reason
+        BAD_UNLOCK_KEY for a wrong key; RESOURCE_EXHAUSTED if attempts come too quickly.
         """
 
     @_abc_1.abstractmethod
@@ -203,8 +205,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.PrepareTakeOverRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PrepareTakeOverResponse, _abc.Awaitable[_local_pb2.PrepareTakeOverResponse]]:
-        """Another daemon on this host is about to hand over its node's identity, because the node's role changed: makes
-        a key and a request to certify it. FAILED_PRECONDITION in a swarm.
+        """Creates a key and a signing request for taking over the node's identity from the other daemon on this
+        host, after a role change. FAILED_PRECONDITION in a swarm.
         """
 
     @_abc_1.abstractmethod
@@ -213,8 +215,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.TakeOverRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.TakeOverResponse, _abc.Awaitable[_local_pb2.TakeOverResponse]]:
-        """The certificate that was asked for. On disk when this returns: this daemon is that node from now on, and
-        takes part in the swarm by itself. INVALID_ARGUMENT for a certificate of another key, role or root.
+        """Installs the certificate for the key from PrepareTakeOver. It is on disk when the call returns, and this
+        daemon then acts as the node. INVALID_ARGUMENT for a certificate with another key, role or root.
         """
 
     @_abc_1.abstractmethod
@@ -223,8 +225,9 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AttachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.AttachEvent], _abc.AsyncIterator[_local_pb2.AttachEvent]]:
-        """Workers only: runs a command on an attachable network, as a task that the managers know, for as long as the caller
-        listens. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not attachable, with what to do instead.
+        """Workers only. Runs a command on an attachable network for as long as the caller reads the stream. It
+        appears as a task. FAILED_PRECONDITION with reason SWARM_SCOPED and a hint if the network is not
+        attachable.
         """
 
     @_abc_1.abstractmethod
@@ -233,8 +236,8 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AttachRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.AttachEvent], _abc.AsyncIterator[_local_pb2.AttachEvent]]:
-        """As Attach, and the task gets what `spec` asks for, too. A call of its own: release 0.1.0, which would pass that
-        over, answers UNIMPLEMENTED.
+        """Like Attach, and also applies `spec`. It is a separate call so that release 0.1.0, which would ignore the
+        field, answers UNIMPLEMENTED.
         """
 
     @_abc_1.abstractmethod
@@ -243,48 +246,54 @@ class LocalServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.MonitorRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_local_pb2.MonitorLine], _abc.AsyncIterator[_local_pb2.MonitorLine]]:
-        """What this daemon logs, as it does: the last lines, and with `follow` those to come."""
+        """Streams the daemon's recent log lines and, with `follow`, new ones."""
 
 def add_LocalServicer_to_server(servicer: LocalServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class EndpointsStub:
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is."""
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> EndpointsAsyncStub: ...
     Connect: _grpc.UnaryUnaryMultiCallable[_local_pb2.ConnectRequest, _local_pb2.ConnectResponse]
-    """Workers with a cluster store only: connects a process that is there already, with its network namespace, for as long
-    as it lives, by one more interface. FAILED_PRECONDITION for one in the host's own namespace; reason SWARM_SCOPED in
-    a swarm.
+    """Adds an interface to the network namespace of an existing process, until the process exits.
+    FAILED_PRECONDITION for a process in the host's namespace, and with reason SWARM_SCOPED in a swarm.
     """
     Disconnect: _grpc.UnaryUnaryMultiCallable[_local_pb2.DisconnectRequest, _local_pb2.DisconnectResponse]
-    """Takes an endpoint off its network: what `swarmnet run` started ends, a process loses the interface. One of another
-    host needs force, which gives its address away: only for a host that will not come back with it.
+    """Removes an endpoint: a `swarmnet run` command is stopped, and a connected process loses the interface. An
+    endpoint of a silent host needs force, which releases its address; use it only if that host will not
+    return with it.
     """
     List: _grpc.UnaryUnaryMultiCallable[_local_pb2.ListEndpointsRequest, _local_pb2.ListEndpointsResponse]
-    """The endpoints of a network of the cluster store, of all hosts."""
+    """Lists a network's endpoints on all hosts."""
 
 @_typing.type_check_only
 class EndpointsAsyncStub(EndpointsStub):
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is."""
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Connect: _aio.UnaryUnaryMultiCallable[_local_pb2.ConnectRequest, _local_pb2.ConnectResponse]  # type: ignore[assignment]
-    """Workers with a cluster store only: connects a process that is there already, with its network namespace, for as long
-    as it lives, by one more interface. FAILED_PRECONDITION for one in the host's own namespace; reason SWARM_SCOPED in
-    a swarm.
+    """Adds an interface to the network namespace of an existing process, until the process exits.
+    FAILED_PRECONDITION for a process in the host's namespace, and with reason SWARM_SCOPED in a swarm.
     """
     Disconnect: _aio.UnaryUnaryMultiCallable[_local_pb2.DisconnectRequest, _local_pb2.DisconnectResponse]  # type: ignore[assignment]
-    """Takes an endpoint off its network: what `swarmnet run` started ends, a process loses the interface. One of another
-    host needs force, which gives its address away: only for a host that will not come back with it.
+    """Removes an endpoint: a `swarmnet run` command is stopped, and a connected process loses the interface. An
+    endpoint of a silent host needs force, which releases its address; use it only if that host will not
+    return with it.
     """
     List: _aio.UnaryUnaryMultiCallable[_local_pb2.ListEndpointsRequest, _local_pb2.ListEndpointsResponse]  # type: ignore[assignment]
-    """The endpoints of a network of the cluster store, of all hosts."""
+    """Lists a network's endpoints on all hosts."""
 
 class EndpointsServicer(metaclass=_abc_1.ABCMeta):
-    """Of a worker, on the same socket: who is on networks without being a task of a service. In a swarm nobody is."""
+    """Served by a worker on the same socket: endpoints on the networks of a cluster store. Unavailable in a
+    swarm.
+    """
 
     @_abc_1.abstractmethod
     def Connect(
@@ -292,9 +301,8 @@ class EndpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.ConnectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.ConnectResponse, _abc.Awaitable[_local_pb2.ConnectResponse]]:
-        """Workers with a cluster store only: connects a process that is there already, with its network namespace, for as long
-        as it lives, by one more interface. FAILED_PRECONDITION for one in the host's own namespace; reason SWARM_SCOPED in
-        a swarm.
+        """Adds an interface to the network namespace of an existing process, until the process exits.
+        FAILED_PRECONDITION for a process in the host's namespace, and with reason SWARM_SCOPED in a swarm.
         """
 
     @_abc_1.abstractmethod
@@ -303,8 +311,9 @@ class EndpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.DisconnectRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.DisconnectResponse, _abc.Awaitable[_local_pb2.DisconnectResponse]]:
-        """Takes an endpoint off its network: what `swarmnet run` started ends, a process loses the interface. One of another
-        host needs force, which gives its address away: only for a host that will not come back with it.
+        """Removes an endpoint: a `swarmnet run` command is stopped, and a connected process loses the interface. An
+        endpoint of a silent host needs force, which releases its address; use it only if that host will not
+        return with it.
         """
 
     @_abc_1.abstractmethod
@@ -313,40 +322,46 @@ class EndpointsServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.ListEndpointsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.ListEndpointsResponse, _abc.Awaitable[_local_pb2.ListEndpointsResponse]]:
-        """The endpoints of a network of the cluster store, of all hosts."""
+        """Lists a network's endpoints on all hosts."""
 
 def add_EndpointsServicer_to_server(servicer: EndpointsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class PlacesStub:
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start."""
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PlacesAsyncStub: ...
     Make: _grpc.UnaryUnaryMultiCallable[_local_pb2.MakePlaceRequest, _local_pb2.MakePlaceResponse]
-    """Makes a place on an attachable network for a container of this host's own engine: a task, whose container (label
-    `swarmnet.task`: its id) only holds a connected network namespace. The other one joins it (network mode
-    `container:ID`), and has the label `swarmnet.place` with the task's id. The place goes when that container is
-    removed, or when none has come for a minute. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-    attachable; FAILED_PRECONDITION for a worker that has no engine.
+    """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
+    only holds a connected network namespace. The caller's container joins it with network mode
+    `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
+    after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
+    SWARM_SCOPED if the network is not attachable.
     """
 
 @_typing.type_check_only
 class PlacesAsyncStub(PlacesStub):
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start."""
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Make: _aio.UnaryUnaryMultiCallable[_local_pb2.MakePlaceRequest, _local_pb2.MakePlaceResponse]  # type: ignore[assignment]
-    """Makes a place on an attachable network for a container of this host's own engine: a task, whose container (label
-    `swarmnet.task`: its id) only holds a connected network namespace. The other one joins it (network mode
-    `container:ID`), and has the label `swarmnet.place` with the task's id. The place goes when that container is
-    removed, or when none has come for a minute. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-    attachable; FAILED_PRECONDITION for a worker that has no engine.
+    """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
+    only holds a connected network namespace. The caller's container joins it with network mode
+    `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
+    after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
+    SWARM_SCOPED if the network is not attachable.
     """
 
 class PlacesServicer(metaclass=_abc_1.ABCMeta):
-    """Of a worker with a Docker engine, on the same socket: containers that the swarm did not start."""
+    """Served on the same socket by a worker with a Docker engine: network access for containers outside the
+    swarm.
+    """
 
     @_abc_1.abstractmethod
     def Make(
@@ -354,35 +369,35 @@ class PlacesServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.MakePlaceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.MakePlaceResponse, _abc.Awaitable[_local_pb2.MakePlaceResponse]]:
-        """Makes a place on an attachable network for a container of this host's own engine: a task, whose container (label
-        `swarmnet.task`: its id) only holds a connected network namespace. The other one joins it (network mode
-        `container:ID`), and has the label `swarmnet.place` with the task's id. The place goes when that container is
-        removed, or when none has come for a minute. FAILED_PRECONDITION, reason SWARM_SCOPED, for a network that is not
-        attachable; FAILED_PRECONDITION for a worker that has no engine.
+        """Creates a "place" on an attachable network: a task whose container (label `swarmnet.task` = the task id)
+        only holds a connected network namespace. The caller's container joins it with network mode
+        `container:ID` and the label `swarmnet.place` = the task id. The place is removed with that container, or
+        after a minute if none has joined. FAILED_PRECONDITION if the worker has no engine, and with reason
+        SWARM_SCOPED if the network is not attachable.
         """
 
 def add_PlacesServicer_to_server(servicer: PlacesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ImageStoreStub:
-    """Of a worker, on the same socket, in a swarm or not."""
+    """Served by a worker on the same socket, in a swarm or not."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ImageStoreAsyncStub: ...
     Manage: _grpc.UnaryUnaryMultiCallable[_images_pb2.ImagesQuestion, _images_pb2.NodeImages]
-    """Lists, removes and loads images of this host's own store."""
+    """Lists, removes and loads images in this host's image store."""
 
 @_typing.type_check_only
 class ImageStoreAsyncStub(ImageStoreStub):
-    """Of a worker, on the same socket, in a swarm or not."""
+    """Served by a worker on the same socket, in a swarm or not."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Manage: _aio.UnaryUnaryMultiCallable[_images_pb2.ImagesQuestion, _images_pb2.NodeImages]  # type: ignore[assignment]
-    """Lists, removes and loads images of this host's own store."""
+    """Lists, removes and loads images in this host's image store."""
 
 class ImageStoreServicer(metaclass=_abc_1.ABCMeta):
-    """Of a worker, on the same socket, in a swarm or not."""
+    """Served by a worker on the same socket, in a swarm or not."""
 
     @_abc_1.abstractmethod
     def Manage(
@@ -390,6 +405,6 @@ class ImageStoreServicer(metaclass=_abc_1.ABCMeta):
         request: _images_pb2.ImagesQuestion,
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.NodeImages, _abc.Awaitable[_images_pb2.NodeImages]]:
-        """Lists, removes and loads images of this host's own store."""
+        """Lists, removes and loads images in this host's image store."""
 
 def add_ImageStoreServicer_to_server(servicer: ImageStoreServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

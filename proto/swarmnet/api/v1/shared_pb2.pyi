@@ -22,16 +22,16 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class SharedNetworks(_message.Message):
-    """What hosts that have no managers keep in a key-value store, below PREFIX/swarmnet/1/. Every change is a
-    compare-and-swap of one key; a key that is created only if it is not there is a claim.
+    """The contents of the key-value store that hosts without managers share, under PREFIX/swarmnet/1/. Every
+    write is a compare-and-swap of one key. A claim is a key that is created only if it does not exist.
 
-      networks                     SharedNetworks: one value, so that names, numbers and subnets are unique by one swap
+      networks                     SharedNetworks: a single value, so one swap keeps names, numbers and subnets unique
       hosts/INDEX                  SharedHost: a claim to the index
-      present/INDEX                SharedPresence, under the host's lease: it is gone when the host is
-      endpoints/NETWORK/ADDRESS    SharedEndpoint: a claim to the address, for as long as its task may run
-      names/NETWORK/NAME           SharedName: a claim to the name, made before the one to the address, given up after it
+      present/INDEX                SharedPresence, bound to the host's lease
+      endpoints/NETWORK/ADDRESS    SharedEndpoint: a claim to the address, held while the endpoint may be in use
+      names/NETWORK/NAME           SharedName: a claim to the name, made before the address claim and released after it
       keys/NETWORK                 SharedKeys, of an encrypted network
-      keeper                       the id of the host that rotates the keys, under its lease
+      keeper                       the id of the host that rotates the keys, bound to its lease
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -42,16 +42,16 @@ class SharedNetworks(_message.Message):
     NETWORKS_FIELD_NUMBER: _builtins.int
     LEAVING_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
-    """made with the first value: tells one store's content from another's"""
+    """generated at initialization; distinguishes one cluster's data from another's"""
     revision: _builtins.int
-    """counts changes: a store that lost some of them has a lower one"""
+    """counts changes; a store that lost changes has a lower revision"""
     last_network_index: _builtins.int
-    """given out last, as in Cluster"""
+    """the most recently allocated index, as in Cluster"""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Network]: ...
     @_builtins.property
     def leaving(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """ids of networks that are being removed: nobody may join any more"""
+        """ids of networks that are being removed and accept no new endpoints"""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class SharedPresence(_message.Message):
     host_id: _builtins.str
     @_builtins.property
     def scopes(self) -> _containers.RepeatedCompositeFieldContainer[_dispatcher_pb2.ScopeReport]:
-        """what it really has of the keys, as acknowledgement of a rotation"""
+        """the host's installed epochs, which acknowledge rotation steps"""
 
     def __init__(
         self,
@@ -138,12 +138,12 @@ class SharedEndpoint(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """what others on the network find it by"""
+    """its DNS name on the network"""
     pid: _builtins.int
-    """of a process that was there before; 0: started by `swarmnet run`"""
+    """of a connected existing process; 0: started by `swarmnet run`"""
     @_builtins.property
     def task(self) -> _types_pb2.Task:
-        """with its node's id, and exactly one attachment"""
+        """holds the endpoint's id, its host's id, and exactly one attachment"""
 
     def __init__(
         self,
@@ -189,7 +189,7 @@ class SharedKeys(_message.Message):
     SCOPE_FIELD_NUMBER: _builtins.int
     SEALED_FIELD_NUMBER: _builtins.int
     scope: _builtins.bytes
-    """a KeyScope, as it was when it was sealed"""
+    """the serialized KeyScope, authenticated by the seal"""
     sealed: _builtins.bytes
     """the secrets of its epochs: core/network/kvstore/sealing.py"""
     def __init__(
@@ -208,7 +208,7 @@ Global___SharedKeys: _TypeAlias = SharedKeys  # noqa: Y015
 
 @_typing.final
 class SharedMemory(_message.Message):
-    """The same as a host remembers it, to go on while the store is away and to put back what it lost."""
+    """A host's saved copy of the store, used while the store is unreachable and to restore lost data."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -237,7 +237,7 @@ class SharedMemory(_message.Message):
     host_id: _builtins.str
     @_builtins.property
     def entries(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
-        """by key, without those under leases"""
+        """by key, without the entries that are bound to leases"""
 
     def __init__(
         self,

@@ -10,7 +10,7 @@ from swarmnet.worker.network.esp_watch import EspWatch
 
 
 async def test_what_the_kernel_lacks_is_tried_until_it_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(esp_watch, "_LOOK_S", 0.0)
+    monkeypatch.setattr(esp_watch, "_POLL_S", 0.0)
     lacks = [Capability(esp=False, reason=each) for each in ("no xfrm_user", "no xfrm_user", "no esp4")]
     found = iter([*lacks, Capability(esp=True)])
     told = []

@@ -26,7 +26,7 @@ from swarmnet.worker.session import node_queries
         (OSError(28, "No space left on device"), "[Errno 28] No space left on device"),
         (
             ValueError("secret"),
-            "its swarmnet-worker failed on the question (ValueError): its log says why",
+            "internal error in the node's swarmnet-worker (ValueError): see its log",
         ),
     ],
 )
@@ -49,7 +49,7 @@ async def test_what_never_ends_leaves_room_for_other_questions(monkeypatch: pyte
     question = dispatcher.Question(id=7, usage=UsageQuestion(task_ids=["t"]))
     async with asyncio.timeout(TIMEOUT_S):
         answer = await node_queries.answer(question, kernel, node_queries.Others(*[hang] * 9))
-    assert answer == dispatcher.Answer(id=7, error="this node did not find the answer within 0.01 s")
+    assert answer == dispatcher.Answer(id=7, error="this node could not answer within 0.01 s")
 
 
 class Kernel:

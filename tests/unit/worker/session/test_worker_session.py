@@ -290,7 +290,7 @@ async def test_more_questions_than_a_node_takes_are_refused(manager: StandIn, tm
         for number in range(MAX_NODE_QUERIES + 1):
             stream.ask(dispatcher.Question(id=number))
         refused = await stream.next("answer")
-        assert (refused.id, refused.error) == (MAX_NODE_QUERIES, "this node has questions enough to answer")
+        assert (refused.id, refused.error) == (MAX_NODE_QUERIES, "this node has too many queries in progress")
         for_ever.set()
         assert {(await stream.next("answer")).id for _ in range(MAX_NODE_QUERIES)} == set(
             range(MAX_NODE_QUERIES)

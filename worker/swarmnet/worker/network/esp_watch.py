@@ -1,4 +1,4 @@
-"""Looks again whether this kernel can encrypt, while it cannot: a module may be loaded at any time."""
+"""Periodic probing of the kernel's ESP support while it is missing, since a module may be loaded later."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from typing import Final
 
 from swarmnet.worker.network.datapath.datapath import Capability
 
-_LOOK_S: Final = 10.0
+_POLL_S: Final = 10.0
 
 
 class EspWatch:
-    """`look` tries it; `changed` is called when `run` has found something else than before."""
+    """Tracks the kernel's ESP capability by calling `probe`. `changed` is called when the result changes."""
 
-    def __init__(self, look: Callable[[], Awaitable[Capability]], changed: Callable[[], None]) -> None:
-        self._look = look
+    def __init__(self, probe: Callable[[], Awaitable[Capability]], changed: Callable[[], None]) -> None:
+        self._probe = probe
         self._changed = changed
         self.capability = Capability(esp=False, reason="not probed yet")
 
     async def begin(self) -> None:
-        self.capability = await self._look()
+        self.capability = await self._probe()
 
     async def run(self) -> None:
-        """Returns once the kernel can."""
+        """Probe periodically, and return once the kernel supports ESP."""
         while not self.capability.esp:
-            await asyncio.sleep(_LOOK_S)
-            before, self.capability = self.capability, await self._look()
+            await asyncio.sleep(_POLL_S)
+            before, self.capability = self.capability, await self._probe()
             if self.capability != before:
                 self._changed()

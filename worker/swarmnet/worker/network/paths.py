@@ -1,7 +1,7 @@
-"""Looks whether the paths to other nodes carry packets as large as this host's interface does.
+"""Path MTU monitoring: checks that the path to each peer carries packets as large as the local MTU.
 
-Where one carries less, connections between tasks hang as soon as they send much, and nobody sees why. So it
-is looked at when a node becomes a peer, and every minute from then on: routes change.
+On a narrower path, connections between tasks hang without explanation as soon as they send large packets. A
+path is measured when its node becomes a peer, and then every minute, because routes change.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from swarmnet.core.network.datapath.layout import endpoint_mtu
 log = structlog.get_logger()
 
 AGAIN_S: Final = 60.0
-"""A path that is as large as it should be costs one packet each way then."""
-_AT_ONCE: Final = 32
-"""Each narrow one takes some seconds."""
+"""The interval between measurements. A healthy path costs one packet in each direction."""
+_MAX_CONCURRENT: Final = 32
+"""The limit on concurrent measurements. A narrow path takes several seconds to measure."""
 
 
 class Underlay(Protocol):
@@ -32,11 +32,11 @@ class Underlay(Protocol):
 
 
 Measure = Callable[[str, str, int], Awaitable[int]]
-"""(source, destination, largest) -> bytes; 0: nothing was answered. OSError: it cannot be measured here."""
+"""Returns the path MTU for (source, destination, upper bound), or 0 without a reply. May raise OSError."""
 
 
 class Paths:
-    """`notice` is told what operators should know of."""
+    """Measures the path MTU to each peer, and reports changes to operators through `notice`."""
 
     def __init__(
         self,
@@ -49,18 +49,18 @@ class Paths:
         self._notice = notice
         self._source = ""
         self._peers: dict[str, tuple[str, bool]] = {}
-        """The node at each address, and whether its ESP is in UDP."""
+        """The node id of each peer address, and whether its ESP is sent in UDP."""
         self._known: dict[str, int] = {}
-        self._refusal = ""
-        """Why they could not be measured, if they could not."""
+        self._last_error = ""
+        """The error of the last measurement, kept so that it is logged once."""
         self._wake = asyncio.Event()
 
-    def look(self, wish: Desired) -> None:
-        """The data path is this now."""
-        self._source = wish.address  # and not the wish, which has keys
+    def look(self, desired: Desired) -> None:
+        """Take the local address and the peers from a newly applied desired state."""
+        self._source = desired.address  # the desired state itself holds keys, so it is not kept
         peers = {
-            peer.address: (peer.node_id, wish.encap or peer.encap)
-            for network in wish.networks
+            peer.address: (peer.node_id, desired.encap or peer.encap)
+            for network in desired.networks
             for peer in network.peers
         }
         if peers.keys() - self._peers.keys():
@@ -70,48 +70,47 @@ class Paths:
             del self._known[address]
 
     async def run(self) -> None:
-        """Looks at new peers at once, and at all of them whenever it is time, whoever else comes meanwhile.
-        Never returns."""
+        """Measure new peers immediately and all peers once per interval. Never returns."""
         clock, all_at = asyncio.get_running_loop().time, 0.0
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(all_at):
                     await self._wake.wait()
             self._wake.clear()
-            if is_time := clock() >= all_at:
+            if is_due := clock() >= all_at:
                 all_at = clock() + AGAIN_S
-            due = [each for each in self._peers if is_time or each not in self._known]
+            due = [each for each in self._peers if is_due or each not in self._known]
             try:
-                await self._look_at(due)
-                self._refusal = ""
+                await self._measure_all(due)
+                self._last_error = ""
             except OSError as error:
-                if self._refusal != str(error):
-                    self._refusal = str(error)
-                    log.warning("paths to other nodes not measured", error=self._refusal)
+                if self._last_error != str(error):
+                    self._last_error = str(error)
+                    log.warning("failed to measure path MTUs", error=self._last_error)
 
-    async def _look_at(self, addresses: list[str]) -> None:
+    async def _measure_all(self, addresses: list[str]) -> None:
         source = self._source
         if not source or not addresses:
             return
         if not (mtu := await self._underlay.underlay_mtu(source)):
             return
-        limit = asyncio.Semaphore(_AT_ONCE)
+        limit = asyncio.Semaphore(_MAX_CONCURRENT)
 
         async def one(address: str) -> None:
             async with limit:
-                self._judge(address, await self._measure(source, address, mtu), mtu)
+                self._record(address, await self._measure(source, address, mtu), mtu)
 
         await asyncio.gather(*map(one, addresses))
 
-    def _judge(self, address: str, carries: int, mtu: int) -> None:
+    def _record(self, address: str, path_mtu: int, mtu: int) -> None:
         if (peer := self._peers.get(address)) is None:
             return
         node_id, encap = peer
-        news = describe_path_change(self._known.get(address, 0), carries, mtu, address, encap=encap)
-        self._known[address] = carries or self._known.get(address, 0)
-        if news:
-            log.warning("path to another node", node=node_id, news=news)
-            self._notice([dispatcher.NodeNotice(action="path", peer_node_id=node_id, reason=news)])
+        change = describe_path_change(self._known.get(address, 0), path_mtu, mtu, address, encap=encap)
+        self._known[address] = path_mtu or self._known.get(address, 0)
+        if change:
+            log.warning("path MTU changed", node=node_id, news=change)
+            self._notice([dispatcher.NodeNotice(action="path", peer_node_id=node_id, reason=change)])
 
 
 def describe_path_change(

@@ -1,16 +1,15 @@
-"""The endpoints of other nodes that the data path goes by.
+"""Retention of other nodes' endpoints after gossip has stopped listing them.
 
-Gossip forgets a node's endpoints as soon as it hears nothing of that node, and knows none at all after a
-restart. The node's tasks may well go on: what stopped is a process that only programs the kernel. So an
-endpoint that gossip no longer tells of is believed on
+Gossip drops a node's endpoints when the node goes silent, and knows none after a restart. That node's
+containers may still be running, because its worker only programs the kernel. So the data path retains an
+endpoint
 
-    while its node is silent            for as long as the managers count that node among the network's peers
-    when its node is there again        for a while, in which the node tells what it still has
+    while its node is silent     for as long as the managers list the node as a peer on the network
+    once its node is back        for LINGER_S, in which the node announces the endpoints that it still has
 
-and ends at once when the managers take the node off the network, or somebody else proves to have been given
-its address no earlier. New connections are another matter: they go to it only while it is in doubt, and
-nobody surer is there. Endpoints are signed by the managers; nothing here is believed that was not verified
-when it was heard.
+and drops it immediately when the node leaves the network, or when another endpoint proves an equally recent
+or newer assignment of its address. A retained endpoint gets new connections only while it is unconfirmed and
+its group has no confirmed one. Every retained endpoint had its signature verified when it was received.
 """
 
 from __future__ import annotations
@@ -28,77 +27,83 @@ from swarmnet.core.network.endpoints import Endpoint, latest
 from swarmnet.host.system.files import replace_file
 
 LINGER_S: Final = 30.0
-"""A node that came back has told everything by then, also where every fifth packet of gossip is lost and its
-host has no time for it. To believe an endpoint too long sends packets to nobody; too short loses them."""
+"""The time that a returning node needs to announce everything, even when overloaded and at 20% packet loss.
+
+Too long a time sends packets to an unused address; too short a time loses packets.
+"""
 
 DOUBT_S: Final = 0.5
-"""The part of that time in which the node may still be silent; from then on its task has probably ended."""
+"""The part of LINGER_S in which the node may still be silent. After it, the endpoint is probably gone."""
 
 
 @dataclass(slots=True)
-class _Former:
-    """An endpoint that gossip did not tell of when it was last asked."""
+class _Retained:
+    """An endpoint that gossip no longer lists."""
 
     endpoint: Endpoint
     missing_since: float | None = None
-    """Since when its node speaks without telling of it."""
+    """The time since which its node has been alive without announcing it."""
 
 
 @dataclass(slots=True)
 class _Network:
-    """`believed` is all of `current` and of `former`: the same object until that changes."""
+    """The endpoints of one network. `effective` combines the other two, and is replaced only on change."""
 
     current: tuple[Endpoint, ...] = ()
-    former: list[_Former] = field(default_factory=list)
-    believed: tuple[Endpoint, ...] = ()
+    retained: list[_Retained] = field(default_factory=list)
+    effective: tuple[Endpoint, ...] = ()
 
 
 class RemoteEndpoints:
-    """What is believed of each network's endpoints. Times are in seconds, of one monotonic clock."""
+    """The current and retained remote endpoints of each network. Times are seconds on a monotonic clock."""
 
-    def __init__(self, remembered: Iterable[Endpoint] = ()) -> None:
+    def __init__(self, saved: Iterable[Endpoint] = ()) -> None:
         self._networks: defaultdict[str, _Network] = defaultdict(_Network)
-        for endpoint in remembered:
+        for endpoint in saved:
             network = self._networks[endpoint.network_id]
-            network.former.append(_Former(endpoint))
-            network.believed += (endpoint,)
+            network.retained.append(_Retained(endpoint))
+            network.effective += (endpoint,)
 
     def update(
         self,
         network_id: str,
-        heard: tuple[Endpoint, ...],
+        listed: tuple[Endpoint, ...],
         peers: frozenset[str],
-        speaking: frozenset[str],
+        alive: frozenset[str],
         now: float,
     ) -> tuple[Endpoint, ...]:
-        """What to believe. `heard` is what gossip tells now, `speaking` the nodes that gossip can ask."""
+        """Return the endpoints to program, given those that gossip lists now and the nodes that it sees
+        alive.
+        """
         network = self._networks[network_id]
-        if heard is not network.current:
-            same = set(map(id, heard))
-            network.former += [_Former(each) for each in network.current if id(each) not in same]
-            network.current = heard
-        elif not network.former:
-            return network.believed
-        if network.former:
-            taken = _taken(heard)
-            network.former = [
-                former
-                for former in network.former
-                if former.endpoint.node_id in peers
-                and not _is_taken(taken, former.endpoint)
-                and _holds(former, former.endpoint.node_id in speaking, now)
+        if listed is not network.current:
+            same = set(map(id, listed))
+            network.retained += [_Retained(each) for each in network.current if id(each) not in same]
+            network.current = listed
+        elif not network.retained:
+            return network.effective
+        if network.retained:
+            taken = _highest_numbers(listed)
+            network.retained = [
+                retained
+                for retained in network.retained
+                if retained.endpoint.node_id in peers
+                and not _is_taken(taken, retained.endpoint)
+                and _should_retain(retained, retained.endpoint.node_id in alive, now)
             ]
-        believed = latest((*heard, *(each.endpoint for each in network.former)))
-        if believed != network.believed:
-            network.believed = believed
-        return network.believed
+        effective = latest((*listed, *(each.endpoint for each in network.retained)))
+        if effective != network.effective:
+            network.effective = effective
+        return network.effective
 
     def doubtful(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
-        """The believed endpoints that gossip does not tell of now, and that may well be there."""
+        """Return the retained endpoints that may well still exist, because their nodes are or just were
+        silent.
+        """
         return tuple(
-            former.endpoint
-            for former in self._networks[network_id].former
-            if former.missing_since is None or now - former.missing_since < DOUBT_S
+            retained.endpoint
+            for retained in self._networks[network_id].retained
+            if retained.missing_since is None or now - retained.missing_since < DOUBT_S
         )
 
     def keep_only(self, network_ids: Iterable[str]) -> None:
@@ -107,19 +112,19 @@ class RemoteEndpoints:
             del self._networks[gone]
 
     def next_end(self, now: float) -> float | None:
-        """When the next endpoint is in doubt no more, or believed no more, if nothing is heard of it."""
-        former = (each for network in self._networks.values() for each in network.former)
-        since = [each.missing_since for each in former if each.missing_since is not None]
+        """Return the next time at which a retained endpoint loses its traffic or expires, or None."""
+        retained = (each for network in self._networks.values() for each in network.retained)
+        since = [each.missing_since for each in retained if each.missing_since is not None]
         return min((s + (LINGER_S if s + DOUBT_S <= now else DOUBT_S) for s in since), default=None)
 
     def everything(self) -> tuple[Endpoint, ...]:
-        return tuple(chain.from_iterable(network.believed for network in self._networks.values()))
+        return tuple(chain.from_iterable(network.effective for network in self._networks.values()))
 
 
-def _taken(heard: Iterable[Endpoint]) -> dict[object, int]:
-    """The number of the latest endpoint that has an address or a MAC, by that address or MAC."""
+def _highest_numbers(listed: Iterable[Endpoint]) -> dict[object, int]:
+    """Return the highest assignment number for each IP address and MAC among the endpoints."""
     numbers: dict[object, int] = {}
-    for endpoint in heard:
+    for endpoint in listed:
         for address in (endpoint.ip, endpoint.mac):
             numbers[address] = max(endpoint.number, numbers.get(address, 0))
     return numbers
@@ -129,14 +134,14 @@ def _is_taken(taken: Mapping[object, int], endpoint: Endpoint) -> bool:
     return any(taken.get(address, -1) >= endpoint.number for address in (endpoint.ip, endpoint.mac))
 
 
-def _holds(former: _Former, speaks: bool, now: float) -> bool:
-    """Whether it is still believed; also notes since when its node speaks."""
-    former.missing_since = (former.missing_since or now) if speaks else None
-    return former.missing_since is None or now - former.missing_since < LINGER_S
+def _should_retain(retained: _Retained, is_alive: bool, now: float) -> bool:
+    """Update the endpoint's timer from its node's liveness, and report whether to keep retaining it."""
+    retained.missing_since = (retained.missing_since or now) if is_alive else None
+    return retained.missing_since is None or now - retained.missing_since < LINGER_S
 
 
 def load(path: Path) -> RemoteEndpoints:
-    """What the predecessor of this process believed; nothing if the host restarted or it is unreadable."""
+    """Return the endpoints that the previous process saved; none if the file is missing or unreadable."""
     try:
         return RemoteEndpoints(
             Endpoint(network_id, id_, ip_address(ip), mac, node_id, bool(serving), *number)
@@ -147,6 +152,6 @@ def load(path: Path) -> RemoteEndpoints:
 
 
 def save(path: Path, endpoints: Iterable[Endpoint]) -> None:
-    """Replace the file; like the kernel's state that it mirrors, it need not outlive the host."""
+    """Replace the file, without fsync: like the kernel state it mirrors, it need not survive a reboot."""
     rows = [[e.network_id, e.id, str(e.ip), e.mac, e.node_id, e.serving, e.number] for e in endpoints]
     replace_file(path, json.dumps(rows).encode(), durable=False)

@@ -1,4 +1,4 @@
-"""Tells the managers in time that the disk of this worker's state directory is nearly full."""
+"""Detection of low disk space in the worker's state directory, for the report to the managers."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Final
 
 from swarmnet.host.system import disk
 
-_LOOK_S: Final = 30.0
+_POLL_S: Final = 30.0
 _MARGIN: Final = 1.1
-"""The trouble ends when this many times the limit is free, so that single files do not change the report."""
+"""The hysteresis: the warning clears only at this multiple of the limit, so that it does not flap."""
 
 
 class DiskWatch:
-    """`trouble` is empty while there is room; `changed` is called when it is another one."""
+    """Polls free disk space. `warning` is empty unless space is low; `changed` is called when it changes."""
 
     def __init__(self, folder: Path, changed: Callable[[], None]) -> None:
         self._folder = folder
@@ -34,5 +34,5 @@ class DiskWatch:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             self.look()

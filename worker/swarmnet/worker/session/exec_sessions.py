@@ -1,7 +1,7 @@
-"""Programs in this node's tasks that operators talk with, and the streams to managers that connect them.
+"""Interactive exec sessions: programs started in this node's tasks, each connected to a manager by a stream.
 
-A stream has a connection of its own: what a program writes can fill that, and never what carries keys and
-heartbeats. The program waits then.
+Each stream has its own connection, so a program's output cannot delay keys or heartbeats. When that
+connection is full, the program blocks.
 """
 
 from __future__ import annotations
@@ -22,83 +22,84 @@ from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error
 from swarmnet.worker.jobs import Jobs
 
-_UNHEARD_PAUSE_S: Final = 0.05
-"""The pause after each piece that a program writes while nobody listens: so it costs this worker little."""
+_DISCARD_PAUSE_S: Final = 0.05
+"""The pause after each chunk of output that has no reader, which limits the CPU spent on discarding it."""
 
 
 class Program(Protocol):
     """A program that runs in a task."""
 
     async def run(self, say: Callable[[ExecOutput], Awaitable[None]]) -> int:
-        """Returns the exit status, after `say` got all output. `say` returns when there may be more."""
+        """Pass all output to `say`, which applies backpressure, and return the exit status."""
 
     async def take(self, message: ExecInput) -> None:
-        """Returns when there may be another one."""
+        """Deliver one input message, returning when the program can accept the next."""
 
     def leave(self) -> bool:
-        """Nobody talks with it any more. Whether it goes on to its end."""
+        """Handle the client's disconnection. Report whether the program keeps running until it exits."""
 
     async def close(self) -> None:
-        """Called once nothing else of the program is under way."""
+        """Release the program's resources. Called after all other calls have finished."""
 
 
 class ExecSessions:
-    """`place`: the address of the manager that this node has its session with; `start` runs a program."""
+    """Runs exec sessions. `manager_address` returns the session's manager, and `start` starts a program."""
 
     def __init__(
         self,
-        place: Callable[[], str],
+        manager_address: Callable[[], str],
         connect: Callable[[str], grpc.aio.Channel],
         start: Callable[[ExecSpec], Awaitable[Program]],
     ) -> None:
-        self._place, self._connect, self._start = place, connect, start
+        self._manager_address, self._connect, self._start = manager_address, connect, start
         self._jobs = Jobs()
         self._open = 0
 
     async def begin(self, question: dispatcher.ExecQuestion) -> None:
-        """Returns when the program runs, and is connected with who asked for it. SwarmnetError."""
+        """Start a program and return once it is connected to the client. Raise SwarmnetError on failure."""
         if self._open >= MAX_EXEC_SESSIONS:
             raise ResourceExhausted(
-                f"its node has {MAX_EXEC_SESSIONS} such commands already", hint="Wait until one has ended."
+                f"the task's node already has {MAX_EXEC_SESSIONS} exec sessions",
+                hint="Wait until one has ended.",
             )
-        begun: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._jobs.start(self._carry(question, begun))
-        await begun
+        started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._jobs.start(self._run_session(question, started))
+        await started
 
     async def close(self) -> None:
-        """Ends the input and output of all programs."""
+        """Close the input and output of all programs."""
         await self._jobs.cancel()
 
-    async def _carry(self, question: dispatcher.ExecQuestion, begun: asyncio.Future[None]) -> None:
-        talk = None
+    async def _run_session(self, question: dispatcher.ExecQuestion, started: asyncio.Future[None]) -> None:
+        relay = None
         try:
-            talk = await self._connected(question, begun)
-            await talk.run_on()
+            relay = await self._serve(question, started)
+            await relay.wait_detached()
         except Exception as error:
-            if begun.done():
+            if started.done():
                 raise
-            begun.set_exception(error)
+            started.set_exception(error)
         finally:
-            if talk is not None:
-                await talk.close()
+            if relay is not None:
+                await relay.close()
 
-    async def _connected(self, question: dispatcher.ExecQuestion, begun: asyncio.Future[None]) -> _Talk:
-        """Returns when the program has ended and that is told, or when nobody is there to be told."""
+    async def _serve(self, question: dispatcher.ExecQuestion, started: asyncio.Future[None]) -> _Relay:
+        """Open the stream, start the program, and relay until it exits or the client disconnects."""
         self._open += 1
         try:
-            address = self._place()
+            address = self._manager_address()
             async with self._connect(address) as channel:
                 call = preserve_status(dispatcher_pb2_grpc.DispatcherStub(channel).ServeExec())
                 await _join(call, question.session_id, address)
-                talk = _Talk(call, await self._start(question.spec))
-                if not begun.done():
-                    begun.set_result(None)
+                relay = _Relay(call, await self._start(question.spec))
+                if not started.done():
+                    started.set_result(None)
                 try:
-                    await talk.until_over(detach=question.spec.detach)
+                    await relay.run_attached(detach=question.spec.detach)
                 except BaseException:
-                    await talk.close()
+                    await relay.close()
                     raise
-                return talk
+                return relay
         finally:
             self._open -= 1
 
@@ -108,42 +109,44 @@ async def _join(call: Any, session_id: str, address: str) -> None:
         async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
             await call.write(ExecOutput(session_id=session_id))
             if await call.read() is grpc.aio.EOF:
-                raise Unavailable(f"the manager at {address} joined nobody with it", hint="Try again.")
+                raise Unavailable(f"the manager at {address} closed the exec session", hint="Try again.")
     except grpc.aio.AioRpcError as error:
         raise translate_rpc_error(error, address) from None
     except (TimeoutError, asyncio.InvalidStateError):
         raise Unavailable(f"the manager at {address} does not answer", hint="Try again.") from None
 
 
-class _Talk:
-    """Carries what a program and the other end of a stream say to each other."""
+class _Relay:
+    """Relays input and output between a program and a stream."""
 
     def __init__(self, call: Any, program: Program) -> None:
         self._call, self._program = call, program
-        self._turn = asyncio.Lock()
-        self._heard = True
-        self._running = asyncio.create_task(program.run(self._say))
+        self._write_lock = asyncio.Lock()
+        self._has_reader = True
+        self._running = asyncio.create_task(program.run(self._send))
 
-    async def until_over(self, *, detach: bool) -> None:
-        """Returns when the other end knows how the program ended, or is gone."""
-        listening = asyncio.create_task(self._listen())
+    async def run_attached(self, *, detach: bool) -> None:
+        """Relay until the exit status has been delivered or the stream has ended."""
+        listening = asyncio.create_task(self._receive())
         over = asyncio.create_task(self._call.code())
         try:
             if not detach:
                 await asyncio.wait((self._running, over), return_when=asyncio.FIRST_COMPLETED)
             if detach or self._running.done():
-                await self._say(ExecOutput(exit_code=0) if detach else _last(self._running))
+                await self._send(ExecOutput(exit_code=0) if detach else _final_message(self._running))
                 with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                     await self._call.done_writing()
                 await over
         finally:
-            self._heard = False
+            self._has_reader = False
             for each in (listening, over):
                 each.cancel()
             await asyncio.gather(listening, over, return_exceptions=True)
 
-    async def run_on(self) -> None:
-        """Nobody listens any more. A program without a terminal goes on."""
+    async def wait_detached(self) -> None:
+        """Wait for the program to exit if it survives the client's disconnection, as one without a terminal
+        does.
+        """
         if self._program.leave():
             await asyncio.wait((self._running,))
 
@@ -152,24 +155,24 @@ class _Talk:
         await asyncio.gather(self._running, return_exceptions=True)
         await self._program.close()
 
-    async def _say(self, output: ExecOutput) -> None:
-        if self._heard:
+    async def _send(self, output: ExecOutput) -> None:
+        if self._has_reader:
             try:
-                async with self._turn:
+                async with self._write_lock:
                     await self._call.write(output)
             except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                self._heard = False
+                self._has_reader = False
             else:
                 return
-        await asyncio.sleep(_UNHEARD_PAUSE_S)
+        await asyncio.sleep(_DISCARD_PAUSE_S)
 
-    async def _listen(self) -> None:
+    async def _receive(self) -> None:
         with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while (message := await self._call.read()) is not grpc.aio.EOF:
                 await self._program.take(message)
 
 
-def _last(running: asyncio.Task[int]) -> ExecOutput:
+def _final_message(running: asyncio.Task[int]) -> ExecOutput:
     if (error := running.exception()) is None:
         return ExecOutput(exit_code=running.result())
     return ExecOutput(error=error.message if isinstance(error, SwarmnetError) else repr(error))

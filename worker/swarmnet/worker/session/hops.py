@@ -1,4 +1,4 @@
-"""Hops on the way to a service, tried as clients take them: in a task's network namespace, or the host's."""
+"""Connectivity checks of each hop to a service, run from a task's network namespace or the host's."""
 
 from __future__ import annotations
 
@@ -18,38 +18,40 @@ from swarmnet.worker.network.interface import SandboxRunner
 from swarmnet.worker.network.netlink.netlink import family_of
 
 _TIMEOUT_S: Final = 2.0
-_AT_ONCE: Final = 256
+_MAX_CONCURRENT: Final = 256
 _ANSWER_BYTES: Final = 4096
 _RESOLVER: Final = (RESOLVER_ADDRESS, 53)
 
 
 async def try_hops(sandboxes: SandboxRunner, question: health.HopsQuestion) -> health.NodeHops:
-    """Each with what came of it; takes up to some seconds."""
-    limit = asyncio.Semaphore(_AT_ONCE)
+    """Check each hop by a DNS lookup or TCP connection, and return the hops with their results. Takes
+    seconds.
+    """
+    limit = asyncio.Semaphore(_MAX_CONCURRENT)
 
     async def one(hop: health.Hop) -> health.Hop:
         async with limit:
-            return await _try(sandboxes, hop)
+            return await _check_hop(sandboxes, hop)
 
     return health.NodeHops(hops=await asyncio.gather(*map(one, question.hops)))
 
 
-async def _try(sandboxes: SandboxRunner, hop: health.Hop) -> health.Hop:
-    tried = health.Hop()
-    tried.CopyFrom(hop)
+async def _check_hop(sandboxes: SandboxRunner, hop: health.Hop) -> health.Hop:
+    result = health.Hop()
+    result.CopyFrom(hop)
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             if hop.kind == health.HOP_KIND_NAME:
-                tried.error = await _look_up(sandboxes, hop)
+                result.error = await _look_up(sandboxes, hop)
             else:
                 await _connect(sandboxes, hop)
     except TimeoutError:
-        tried.error = "no answer"
+        result.error = "no answer"
     except ConnectionRefusedError:
-        tried.error, tried.refused = "refused", True
+        result.error, result.refused = "refused", True
     except OSError as error:
-        tried.error = error.strerror or str(error)
-    return tried
+        result.error = error.strerror or str(error)
+    return result
 
 
 async def _connect(sandboxes: SandboxRunner, hop: health.Hop) -> None:
@@ -59,11 +61,11 @@ async def _connect(sandboxes: SandboxRunner, hop: health.Hop) -> None:
 
 
 async def _look_up(sandboxes: SandboxRunner, hop: health.Hop) -> str:
-    """What is wrong with the answer, if anything."""
+    """Resolve the hop's name. Return an error if the answer is missing or wrong, else an empty string."""
     addresses = {
         address
         for kind in (dns.rdatatype.A, dns.rdatatype.AAAA)
-        for address in await _ask(sandboxes, hop, dns.message.make_query(hop.to, kind))
+        for address in await _query(sandboxes, hop, dns.message.make_query(hop.to, kind))
     }
     if not addresses:
         return "there is no such name"
@@ -72,7 +74,7 @@ async def _look_up(sandboxes: SandboxRunner, hop: health.Hop) -> str:
     return ""
 
 
-async def _ask(sandboxes: SandboxRunner, hop: health.Hop, query: dns.message.Message) -> list[object]:
+async def _query(sandboxes: SandboxRunner, hop: health.Hop, query: dns.message.Message) -> list[object]:
     loop = asyncio.get_running_loop()
     with await _open(sandboxes, hop.task_id, _RESOLVER[0], socket.SOCK_DGRAM) as client:
         await loop.sock_connect(client, _RESOLVER)
@@ -81,13 +83,13 @@ async def _ask(sandboxes: SandboxRunner, hop: health.Hop, query: dns.message.Mes
     try:
         answer = dns.message.from_wire(raw)
     except dns.exception.DNSException as error:
-        raise OSError(f"the answer makes no sense: {error}") from None
+        raise OSError(f"invalid DNS response: {error}") from None
     return [ip_address(each.address) for rows in answer.answer for each in rows if hasattr(each, "address")]
 
 
 async def _open(
     sandboxes: SandboxRunner, task_id: str, address: str, kind: socket.SocketKind
 ) -> socket.socket:
-    """A socket of the task's namespace, or of the host's."""
+    """Open a socket in the task's network namespace, or in the host's if `task_id` is empty."""
     make = partial(socket.socket, family_of(address), kind | socket.SOCK_NONBLOCK)
     return await sandboxes.run_in_sandbox(task_id, make) if task_id else make()

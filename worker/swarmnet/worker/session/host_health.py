@@ -1,4 +1,4 @@
-"""How this node's host is, for whoever asks: its clock, what it has in use, and whom gossip knows."""
+"""The health report of this host: clock, disk, CPU and memory use, and gossip members."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ from swarmnet.host.system import disk
 
 _PROC: Final = Path("/proc")
 _IDLE: Final = (3, 4)
-"""The places of idle time and of waiting for a disk among the numbers after `cpu` in /proc/stat. The time of
-guests is counted there twice."""
+"""The indices of idle and iowait on the `cpu` line of /proc/stat. The guest columns repeat others."""
 
 
 async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeHealth:
-    """OSError if the state directory cannot be written."""
+    """Return this host's health report. Raise OSError if the state directory is not writable."""
     sync_s = await asyncio.to_thread(disk.measure_sync_s, state_dir)
     return health.NodeHealth(
         disk_sync=duration(sync_s),
@@ -37,18 +36,18 @@ async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeH
         ],
         version=version("swarmnet"),
         clock=stamp(time.time()),
-        disk=_room(state_dir),
+        disk=_disk_space(state_dir),
         use=use_of(_PROC),
     )
 
 
-def _room(state_dir: Path) -> health.DiskRoom:
+def _disk_space(state_dir: Path) -> health.DiskRoom:
     room = disk.room(state_dir)
     return health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes, total_bytes=room.total_bytes)
 
 
 def use_of(proc: Path) -> health.HostUse:
-    """The load of the host's processors and memory, as the kernel tells it in `proc`."""
+    """Return the host's CPU time and memory use, read from the procfs mounted at `proc`."""
     ticks = [int(each) for each in (proc / "stat").read_text().partition("\n")[0].split()[1:9]]
     idle = sum(ticks[i] for i in _IDLE)
     lines = (line.split() for line in (proc / "meminfo").read_text().splitlines())
@@ -63,5 +62,5 @@ def use_of(proc: Path) -> health.HostUse:
 
 
 def _version(meta: bytes) -> str:
-    """What a member says of itself, if it can be shown to people."""
+    """Return the version in a member's gossip metadata, or an empty string if it is not printable ASCII."""
     return meta.decode() if meta.isascii() and meta.decode().isprintable() else ""

@@ -1,5 +1,7 @@
-"""Answers to what operators ask of this node through the managers. Only commands inside of tasks, volumes to
-remove and images change anything here."""
+"""Answers to node queries, which operators send through the managers.
+
+Only exec, volume removal and image management change anything on the node.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,7 @@ _ROLES: Final = {
 
 
 class Kernel(Protocol):
-    """What is asked of the data path."""
+    """The data path operations that answer queries about encryption."""
 
     @property
     def firewall(self) -> str: ...
@@ -46,7 +48,7 @@ class Kernel(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Others:
-    """Who answers what the data path does not know."""
+    """The handlers of all queries that the data path does not answer."""
 
     read_logs: Callable[[dispatcher.LogQuestion], Awaitable[dispatcher.LogAnswer]]
     read_health: Callable[[], Awaitable[health.NodeHealth]]
@@ -59,7 +61,7 @@ class Others:
     manage_images: Callable[[images.ImagesQuestion], Awaitable[images.NodeImages]]
 
     def by_kind(self) -> Mapping[str, Callable[[Any], Awaitable[Any]]]:
-        """The functions whose answers have the same names as their questions."""
+        """Return the handlers whose Question and Answer fields share a name, keyed by that name."""
         return {
             "logs": self.read_logs,
             "execution": self.execute,
@@ -70,25 +72,27 @@ class Others:
         }
 
 
-async def answer(question: dispatcher.Question, kernel: Kernel, others: Others) -> dispatcher.Answer:
-    """Whatever happens is in the answer. A question that a disk or an engine leaves open is given up when the
-    manager gives it up: it would keep its place from others."""
+async def answer(question: dispatcher.Question, kernel: Kernel, handlers: Others) -> dispatcher.Answer:
+    """Answer a query. Never raise: any failure becomes the answer's `error`.
+
+    The timeout is the manager's, so that a query stuck on a disk or engine does not keep its slot.
+    """
     reply = dispatcher.Answer(id=question.id)
     try:
         async with asyncio.timeout(NODE_QUERY_TIMEOUT_S):
-            await _look_up(question, reply, kernel, others)
+            await _dispatch(question, reply, kernel, handlers)
     except TimeoutError:
-        reply.error = f"this node did not find the answer within {NODE_QUERY_TIMEOUT_S:g} s"
+        reply.error = f"this node could not answer within {NODE_QUERY_TIMEOUT_S:g} s"
     except (SwarmnetError, OSError) as error:
         reply.error = str(error)
-    except Exception as error:  # else nobody answers, and a command that ran is taken for one that did not
-        log.exception("question not answered", question=question.WhichOneof("question"))
-        reply.error = f"its swarmnet-worker failed on the question ({type(error).__name__}): its log says why"
+    except Exception as error:  # without an answer, a command that ran would look as if it had not
+        log.exception("failed to answer a node query", question=question.WhichOneof("question"))
+        reply.error = f"internal error in the node's swarmnet-worker ({type(error).__name__}): see its log"
     return reply
 
 
-async def _look_up(
-    question: dispatcher.Question, reply: dispatcher.Answer, kernel: Kernel, others: Others
+async def _dispatch(
+    question: dispatcher.Question, reply: dispatcher.Answer, kernel: Kernel, handlers: Others
 ) -> None:
     if question.HasField("encryption"):
         wanted = frozenset(question.encryption.network_ids)
@@ -100,14 +104,15 @@ async def _look_up(
         probed = await kernel.probe(question.probe.network_id)
         reply.probes.CopyFrom(encryption.NodeProbes(peers=[_probes(each) for each in probed]))
     elif question.HasField("exec"):
-        await others.begin_exec(question.exec)
+        await handlers.begin_exec(question.exec)
     elif question.HasField("health"):
-        reply.health.CopyFrom(await others.read_health())
+        reply.health.CopyFrom(await handlers.read_health())
     elif question.HasField("reach"):
-        reply.reach.CopyFrom(await others.try_reach(question.reach.network_ids))
-    elif (kind := question.WhichOneof("question") or "") in (known := others.by_kind()):
+        reply.reach.CopyFrom(await handlers.try_reach(question.reach.network_ids))
+    elif (kind := question.WhichOneof("question") or "") in (known := handlers.by_kind()):
         getattr(reply, kind).CopyFrom(await known[kind](getattr(question, kind)))
     else:
+        # Managers match this text.
         reply.error = "this node's swarmnet-worker does not know that question"
 
 
@@ -129,7 +134,7 @@ def _encryption(
 
 
 def _sums(tunnels: Sequence[Tunnel]) -> encryption.TunnelSums:
-    """Many tunnels: no message is made of each."""
+    """Summarize tunnels, which is cheaper than a message for each when there are many."""
     inbound = [each.inbound for each in tunnels if each.inbound is not None]
     broken = {each.peer for each in tunnels if each.outbound is None or each.inbound is None}
     return encryption.TunnelSums(
@@ -146,11 +151,11 @@ def _tunnel(tunnel: Tunnel) -> encryption.Tunnel:
     ends = ((message.outbound, tunnel.outbound), (message.inbound, tunnel.inbound))
     for spi, (end, use) in zip(tunnel.spis, ends, strict=True):
         if use is not None:
-            end.CopyFrom(_end(spi, use))
+            end.CopyFrom(_tunnel_end(spi, use))
     return message
 
 
-def _end(spi: int, use: SaUse) -> encryption.TunnelEnd:
+def _tunnel_end(spi: int, use: SaUse) -> encryption.TunnelEnd:
     return encryption.TunnelEnd(
         spi=spi,
         packets=use.packets,
@@ -162,14 +167,14 @@ def _end(spi: int, use: SaUse) -> encryption.TunnelEnd:
     )
 
 
-def _probes(of: PeerProbes) -> encryption.PeerProbes:
+def _probes(probes: PeerProbes) -> encryption.PeerProbes:
     return encryption.PeerProbes(
-        peer_node_id=of.peer,
-        sent=of.sent,
-        encrypted=of.encrypted,
-        decrypted=of.decrypted,
-        seen_out=of.seen_out,
-        seen_in=of.seen_in,
-        plaintext_out=of.plaintext_out,
-        plaintext_in=of.plaintext_in,
+        peer_node_id=probes.peer,
+        sent=probes.sent,
+        encrypted=probes.encrypted,
+        decrypted=probes.decrypted,
+        seen_out=probes.seen_out,
+        seen_in=probes.seen_in,
+        plaintext_out=probes.plaintext_out,
+        plaintext_in=probes.plaintext_in,
     )

@@ -1,7 +1,7 @@
-"""The worker's part in becoming a manager: hand this node's identity to the manager daemon on its host.
+"""The worker's side of a promotion: handing the node's identity to the manager daemon on the same host.
 
-The managers say when, after the node's last task. Until they count the manager as theirs this worker stays
-what it is, and every step can be taken again; then they tell it so over its session, and it is no worker.
+The managers request the handover after the node's last task has ended. Every step can be repeated. The node
+stays a worker until the managers accept the new manager and end the worker's session.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 LOOK_S: Final = 10.0
-"""How often it is looked whether the manager daemon on this host could take over."""
+"""The interval between checks of whether the local manager daemon could take over."""
 _RETRY_S: Final = 1.0
-_GLANCE_S: Final = 2.0
-_CALL_S: Final = 10.0
+_INFO_TIMEOUT_S: Final = 2.0
+_CALL_TIMEOUT_S: Final = 10.0
 
 
 class Readiness(NamedTuple):
-    """Whether this host's manager daemon could take over, else why not."""
+    """The ability of the local manager daemon to take over this node, with the reason if it cannot."""
 
     ready: bool
     reason: str
 
 
 class Promotion:
-    """`socket` is the manager daemon's; `changed` is called when its readiness has. `sign` signs with the
-    worker's key of this boot."""
+    """Hands this node over to the manager daemon at `socket` when the managers request it.
+
+    `changed` is called when `readiness` changes. `sign` signs with the worker's boot key.
+    """
 
     def __init__(
         self,
@@ -59,25 +61,25 @@ class Promotion:
         self._sign = sign
         self._wanted = False
         self._wake = asyncio.Event()
-        self.readiness = Readiness(ready=False, reason="not looked at yet")
+        self.readiness = Readiness(ready=False, reason="not checked yet")
         self.last_error = ""
-        """What keeps this node from becoming the manager that it is wanted to be."""
+        """The error of the last failed handover."""
 
     def want(self, wanted: bool) -> None:
-        """What the newest assignment says."""
+        """Record whether the newest assignment requests the promotion."""
         if wanted and not self._wanted:
             self._wake.set()
         self._wanted = wanted
 
     async def look(self) -> None:
-        """Ask the manager daemon what it is."""
-        readiness = await self._look()
+        """Query the manager daemon and update `readiness`."""
+        readiness = await self._read_readiness()
         if readiness != self.readiness:
             self.readiness = readiness
             self._changed()
 
     async def run(self) -> None:
-        """Never returns: the managers end it by ending this worker's membership."""
+        """Poll the manager daemon, and attempt the handover while it is requested. Never returns."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_RETRY_S if self._wanted else LOOK_S):
@@ -94,23 +96,25 @@ class Promotion:
             log.info("handed over to the manager daemon")
         except SwarmnetError as error:
             self.last_error = error.message
-            log.warning("not handed over to the manager daemon", error=error.message)
+            log.warning("failed to hand over to the manager daemon", error=error.message)
 
     async def _hand_over(self) -> None:
-        async with self._manager() as channel:
+        async with self._daemon_channel() as channel:
             daemon = local_pb2_grpc.LocalStub(channel)
             prepare = local_pb2.PrepareTakeOverRequest()
-            offer = await self._told(daemon.PrepareTakeOver(prepare, timeout=_CALL_S))
-            issued = await self._certified(offer)
-            taking = local_pb2.TakeOverRequest(
+            offer = await self._call_daemon(daemon.PrepareTakeOver(prepare, timeout=_CALL_TIMEOUT_S))
+            issued = await self._request_certificate(offer)
+            request = local_pb2.TakeOverRequest(
                 certificate_pem=issued.certificate_pem,
                 root_certificate_pem=issued.root_certificate_pem,
                 manager_addresses=issued.manager_addresses,
             )
-            await self._told(daemon.TakeOver(taking, timeout=_CALL_S))
+            await self._call_daemon(daemon.TakeOver(request, timeout=_CALL_TIMEOUT_S))
 
-    async def _certified(self, offer: local_pb2.PrepareTakeOverResponse) -> ca_pb2.IssueCertificateResponse:
-        """A manager's certificate for the offered key. The first manager that can be reached decides."""
+    async def _request_certificate(
+        self, offer: local_pb2.PrepareTakeOverResponse
+    ) -> ca_pb2.IssueCertificateResponse:
+        """Obtain a manager certificate for the offered key from the first reachable manager."""
         request = ca_pb2.RenewCertificateRequest(
             csr_pem=offer.csr_pem, role=types.ROLE_MANAGER, bootstrap_address=offer.bootstrap_address
         )
@@ -119,17 +123,19 @@ class Promotion:
             self._managers.to_ask(),
             self._connect,
             lambda channel: ca_pb2_grpc.CertificateAuthorityStub(channel).RenewCertificate(
-                request, timeout=_CALL_S
+                request, timeout=_CALL_TIMEOUT_S
             ),
         )
 
-    async def _look(self) -> Readiness:
+    async def _read_readiness(self) -> Readiness:
         if not self._socket.exists():
             return Readiness(ready=False, reason="no swarmnet-manager runs on its host")
-        async with self._manager() as channel:
+        async with self._daemon_channel() as channel:
             stub = local_pb2_grpc.LocalStub(channel)
             try:
-                info = await self._told(stub.GetInfo(local_pb2.GetInfoRequest(), timeout=_GLANCE_S))
+                info = await self._call_daemon(
+                    stub.GetInfo(local_pb2.GetInfoRequest(), timeout=_INFO_TIMEOUT_S)
+                )
             except SwarmnetError:
                 return Readiness(ready=False, reason="the swarmnet-manager on its host does not answer")
         if info.state != "inactive":
@@ -138,10 +144,10 @@ class Promotion:
             )
         return Readiness(ready=True, reason="")
 
-    def _manager(self) -> Any:
+    def _daemon_channel(self) -> Any:
         return grpc.aio.insecure_channel(f"unix:{self._socket}", options=(DIRECT,))
 
-    async def _told(self, call: Awaitable[T]) -> T:
+    async def _call_daemon(self, call: Awaitable[T]) -> T:
         try:
             return await call
         except grpc.aio.AioRpcError as error:

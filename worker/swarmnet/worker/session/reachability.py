@@ -1,6 +1,6 @@
-"""Whom this node's tasks reach: tried when somebody asks, from a task's own network namespace.
+"""On-demand pings from a local task's network namespace to a task on each other node.
 
-So whatever is between two tasks is tried: tunnel, keys, forwarding and neighbour entries, and the MTU.
+They test everything between two tasks: tunnel, keys, forwarding and neighbour entries, and the MTU.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from swarmnet.worker.network.netlink.netlink import family_of
 from swarmnet.worker.network.overlay.pathmtu import Echo
 
 SMALL_BYTES: Final = 100
-_AT_ONCE: Final = 64
+_MAX_CONCURRENT: Final = 64
 _MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
 """IP_MTU and IPV6_MTU of a connected socket: ip(7), ipv6(7)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A task here, and one of another node on the same network."""
+    """A local task and a remote address on the same network to ping from it."""
 
     network_id: str
     task_id: str
@@ -41,24 +41,26 @@ class Pair:
 class Reachability:
     def __init__(self, sandboxes: SandboxRunner) -> None:
         self._sandboxes = sandboxes
-        self._here: tuple[DesiredSandbox, ...] = ()
+        self._local: tuple[DesiredSandbox, ...] = ()
         self._endpoints: dict[str, tuple[Endpoint, ...]] = {}
         """The endpoints of other nodes, by network."""
         self._mesh: dict[str, frozenset[str]] = {}
 
-    def look(self, wish: Desired) -> None:
-        """The data path is this now. It has keys in it, which nobody may keep."""
-        self._here = wish.sandboxes
-        self._endpoints = {network.id: network.endpoints for network in wish.networks}
-        self._mesh = {network.id: network.mesh for network in wish.networks if network.mesh is not None}
+    def look(self, desired: Desired) -> None:
+        """Record the sandboxes and endpoints of a desired state. The state itself holds keys, so it is not
+        kept.
+        """
+        self._local = desired.sandboxes
+        self._endpoints = {network.id: network.endpoints for network in desired.networks}
+        self._mesh = {network.id: network.mesh for network in desired.networks if network.mesh is not None}
 
     async def test(self, network_ids: Collection[str]) -> health.NodeReach:
-        """Tests these networks, or all if none is named; takes up to some seconds."""
-        limit = asyncio.Semaphore(_AT_ONCE)
+        """Ping each other node on these networks, or on all networks if none is given. Takes seconds."""
+        limit = asyncio.Semaphore(_MAX_CONCURRENT)
 
         async def one(pair: Pair) -> health.Reach:
             async with limit:
-                return await self._try(pair)
+                return await self._ping(pair)
 
         wanted = [
             pair
@@ -69,15 +71,15 @@ class Reachability:
         return health.NodeReach(reaches=await asyncio.gather(*map(one, wanted)))
 
     def _pairs_on(self, network_id: str) -> Iterator[Pair]:
-        """On the ingress network only the tasks of the routing mesh can ping each other."""
-        here, endpoints = self._here, self._endpoints[network_id]
+        """Return the pairs to test on a network. On the ingress network only mesh tasks answer pings."""
+        local, endpoints = self._local, self._endpoints[network_id]
         if (mesh := self._mesh.get(network_id)) is not None:
-            here = tuple(task for task in here if task.is_mesh)
+            local = tuple(task for task in local if task.is_mesh)
             endpoints = tuple(each for each in endpoints if each.mac in mesh)
-        return _pairs(here, network_id, endpoints)
+        return _pairs(local, network_id, endpoints)
 
-    async def _try(self, pair: Pair) -> health.Reach:
-        """A task that has just gone is one that reaches nobody."""
+    async def _ping(self, pair: Pair) -> health.Reach:
+        """Ping with a small and a full-sized packet. A task that has just exited counts as unanswered."""
         reach = health.Reach(
             network_id=pair.network_id,
             peer_node_id=pair.peer,
@@ -100,18 +102,18 @@ class Reachability:
 
 
 def _open(source: str, destination: str) -> tuple[Echo, int]:
-    """An echo socket in the namespace of the calling thread, and the MTU on the way."""
+    """Return an ICMP echo socket in the calling thread's network namespace, and the route's MTU."""
     with socket.socket(family_of(destination), socket.SOCK_DGRAM) as probe:
         probe.connect((destination, 9))
         mtu = probe.getsockopt(*_MTU_OPTION[ip_address(destination).version])
     return Echo(source, destination), mtu
 
 
-def _pairs(here: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
-    """One task here, and one on each other node, which can speak to each other."""
+def _pairs(local: Sequence[DesiredSandbox], network_id: str, endpoints: Sequence[Endpoint]) -> Iterator[Pair]:
+    """Yield, for each other node, one of its addresses and a local task with the same IP version."""
     sources = {
         ip_interface(address).version: (task.id, str(ip_interface(address).ip))
-        for task in reversed(here)
+        for task in reversed(local)
         for attachment in task.endpoints
         for address in attachment.addresses
         if attachment.network_id == network_id

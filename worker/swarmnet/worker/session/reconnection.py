@@ -1,4 +1,4 @@
-"""Managers that an operator knows of: all may have other addresses than the ones this worker was told."""
+"""Validation of the manager addresses that an operator supplies after all managers have moved."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.core.text import hostport
 from swarmnet.host.node.channel import await_response
 
 MAX_ADDRESSES: Final = 16
-_ANSWER_S: Final = 5.0
+_TIMEOUT_S: Final = 5.0
 
 
 async def check(
@@ -23,30 +23,32 @@ async def check(
     connect: Callable[[str], grpc.aio.Channel],
     explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]],
 ) -> list[str]:
-    """host:port of those at which a manager of this swarm answers.
+    """Return the addresses (host:port) at which a manager of this swarm answers.
 
-    InvalidArgument for what is no address; why the first one does not answer if none does."""
+    Raise InvalidArgument for a malformed address, or the first address's error if no manager answers.
+    """
     if not 0 < len(addresses) <= MAX_ADDRESSES:
         raise InvalidArgument(
             f"{len(addresses)} addresses of managers were given",
-            hint=f"Give one to {MAX_ADDRESSES}: `swarmnet swarm reconnect HOST[:PORT]...`.",
+            hint=f"Give 1 to {MAX_ADDRESSES}: `swarmnet swarm reconnect HOST[:PORT]...`.",
         )
-    places = list(dict.fromkeys(hostport.with_port(each, MANAGER_PORT) for each in addresses))
-    refusals = await asyncio.gather(*(_refusal(each, connect) for each in places))
-    answered = [place for place, refusal in zip(places, refusals, strict=True) if refusal is None]
-    if not answered and (first := refusals[0]) is not None:
-        raise await explain(places[0], first)
+    normalized = list(dict.fromkeys(hostport.with_port(each, MANAGER_PORT) for each in addresses))
+    errors = await asyncio.gather(*(_probe(each, connect) for each in normalized))
+    answered = [address for address, error in zip(normalized, errors, strict=True) if error is None]
+    if not answered and (first := errors[0]) is not None:
+        raise await explain(normalized[0], first)
     return answered
 
 
-async def _refusal(address: str, connect: Callable[[str], grpc.aio.Channel]) -> Unavailable | None:
-    """Why no manager of this swarm answers there; None if one does, whatever it says."""
+async def _probe(address: str, connect: Callable[[str], grpc.aio.Channel]) -> Unavailable | None:
+    """Return the connection error for an address, or None if a manager of this swarm gives any reply."""
     async with connect(address) as channel:
         stub = ca_pb2_grpc.CertificateAuthorityStub(channel)
         try:
-            await await_response(stub.GetRole(ca_pb2.GetRoleRequest(), timeout=_ANSWER_S), address)
+            await await_response(stub.GetRole(ca_pb2.GetRoleRequest(), timeout=_TIMEOUT_S), address)
         except Unavailable as error:
-            return error if type(error) is Unavailable else None  # a manager without a leader says that
+            # a subclass comes from a manager without a leader
+            return error if type(error) is Unavailable else None
         except SwarmnetError:
             return None
     return None

@@ -1,7 +1,7 @@
-"""What is in the key-value store that hosts without managers share, as one of them has been told.
+"""One host's cached copy of the cluster store, parsed into networks, hosts, endpoints and keys.
 
-shared.proto has the keys. What somebody else wrote there and makes no sense is left out, and named in
-`strange`. Times are those of one monotonic clock, in seconds, which stands still while the store is away.
+shared.proto lists the keys. Entries that cannot be parsed are skipped and listed in `invalid`. Times are
+seconds on a monotonic clock that stops while the store is unreachable.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ PRESENT: Final = "present/"
 KEYS: Final = "keys/"
 KEEPER: Final = "keeper"
 SILENT_S: Final = 600.0
-"""How long a host without a lease keeps its addresses and names, and packets go to it: only its worker may be
-away, for an upgrade. Names lead there no longer."""
+"""The time for which a host without a lease keeps its addresses and names and still receives packets.
+
+Its worker may only be down for an upgrade. Its names stop resolving immediately.
+"""
 
 Row: TypeAlias = tuple[bytes, int]
 """A value and its version."""
@@ -35,7 +37,7 @@ M = TypeVar("M", bound=Message)
 
 
 class StoreCache:
-    """Keys are those below ROOT. Attributes are not to be changed from outside."""
+    """The parsed contents of the store, with keys relative to ROOT. The attributes are read-only."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
@@ -47,37 +49,37 @@ class StoreCache:
         self.keys: dict[str, shared.SharedKeys] = {}
         self.strange: set[str] = set()
         self.behind: set[str] = set()
-        """Keys with an earlier value in the store than here, where the later one stays."""
-        self._ends: dict[str, dict[str, Endpoint]] = {}
+        """The keys for which the store has an older value than the cache, which keeps the newer one."""
+        self._parsed_endpoints: dict[str, dict[str, Endpoint]] = {}
         self._remote_endpoints: dict[str, tuple[Endpoint, ...]] = {}
         self._gone_at: dict[int, float] = {}
         self._claims: dict[str, dict[str, str]] = {}
-        """The task behind each claimed key, by host id."""
+        """The endpoint id behind each claimed key, by host id."""
         self._claimants: dict[str, str] = {}
         """The host that claims each key."""
 
     def see(self, changes: Mapping[str, Row | None], now: float, *, whole: bool = False) -> None:
-        """`whole`: there is nothing else."""
+        """Apply changed entries, where None is a deletion. With `whole`, delete all others too."""
         gone = dict.fromkeys(self.rows.keys() - changes.keys()) if whole else {}
         for key, change in {**gone, **changes}.items():
             if self.rows.get(key) == change:
                 continue
-            row = self._latest(key, change)
+            row = self._newer_row(key, change)
             if row is None:
                 del self.rows[key]
             else:
                 self.rows[key] = row
-            self._take(key, row[0] if row is not None else None, now)
+            self._parse(key, row[0] if row is not None else None, now)
 
     def host_of(self, host_id: str) -> shared.SharedHost | None:
         return next((each for each in self.hosts.values() if each.id == host_id), None)
 
     def is_present(self, host_id: str) -> bool:
-        """Whether it holds its lease."""
+        """Report whether the host holds its lease."""
         return any(each.host_id == host_id for each in self.present.values())
 
     def dead(self, now: float) -> list[shared.SharedHost]:
-        """The hosts that have been without a lease for SILENT_S, as far as this one has seen."""
+        """Return the hosts that this cache has seen without a lease for at least SILENT_S."""
         return [
             host
             for index, host in self.hosts.items()
@@ -85,14 +87,16 @@ class StoreCache:
         ]
 
     def on_network(self, network_id: str) -> list[shared.SharedHost]:
-        """The hosts that have endpoints there."""
+        """Return the hosts that have endpoints on the network."""
         ids = {each.task.node_id for each in self.endpoints.get(network_id, {}).values()}
         return [host for host in self.hosts.values() if host.id in ids]
 
     def others(self, network_id: str, host_id: str) -> tuple[Endpoint, ...]:
-        """The endpoints of other hosts that are present: the same object as long as they are the same."""
-        there = {each.host_id for each in self.present.values()} - {host_id}
-        endpoints = tuple(each for each in self._ends.get(network_id, {}).values() if each.node_id in there)
+        """Return the network's endpoints on other present hosts; the same object while they are unchanged."""
+        entries = {each.host_id for each in self.present.values()} - {host_id}
+        endpoints = tuple(
+            each for each in self._parsed_endpoints.get(network_id, {}).values() if each.node_id in entries
+        )
         if endpoints != self._remote_endpoints.get(network_id, ()):
             self._remote_endpoints[network_id] = endpoints
         return self._remote_endpoints.get(network_id, ())
@@ -100,26 +104,28 @@ class StoreCache:
     def of_host(self, host_id: str) -> list[shared.SharedEndpoint]:
         return [
             endpoint
-            for there in self.endpoints.values()
-            for endpoint in there.values()
+            for entries in self.endpoints.values()
+            for endpoint in entries.values()
             if endpoint.task.node_id == host_id
         ]
 
     def claims_of(self, host_id: str) -> dict[str, str]:
-        """The addresses and then the names that a host has: the task of each, by key."""
+        """Return the endpoint id for each key that a host has claimed, addresses before names."""
         return dict(sorted(self._claims.get(host_id, {}).items()))
 
     def lasting(self) -> dict[str, bytes]:
-        """All but what is under leases."""
+        """Return the entries that are not bound to a lease."""
         return {
             key: value
             for key, (value, _) in self.rows.items()
             if key != KEEPER and not key.startswith(PRESENT)
         }
 
-    def _latest(self, key: str, row: Row | None) -> Row | None:
-        """The row as it counts here. A network's keys never go back, as after a store was restored: what was
-        sent with an earlier key nobody remembers, and its sequence numbers would be used a second time."""
+    def _newer_row(self, key: str, row: Row | None) -> Row | None:
+        """Return the row to cache, keeping the known one if `row` would roll back a network's keys.
+
+        That happens after a store is restored. Reusing an old key would repeat its sequence numbers.
+        """
         self.behind.discard(key)
         known = self.rows.get(key)
         if row is None or known is None or not key.startswith(KEYS):
@@ -130,7 +136,7 @@ class StoreCache:
                 return known[0], row[1]
         return row
 
-    def _take(self, key: str, value: bytes | None, now: float) -> None:
+    def _parse(self, key: str, value: bytes | None, now: float) -> None:
         self.strange.discard(key)
         try:
             self._put(key, value, now)
@@ -145,10 +151,10 @@ class StoreCache:
             case "networks":
                 self.networks = _read(shared.SharedNetworks, value) or shared.SharedNetworks()
             case "hosts":
-                _keep(self.hosts, int(rest), _read(shared.SharedHost, value), lambda each: each.index)
+                _set_entry(self.hosts, int(rest), _read(shared.SharedHost, value), lambda each: each.index)
                 self._gone_at.pop(int(rest), None)
             case "present":
-                _keep(self.present, int(rest), _read(shared.SharedPresence, value))
+                _set_entry(self.present, int(rest), _read(shared.SharedPresence, value))
                 if value is None:
                     self._gone_at[int(rest)] = now
                 else:
@@ -159,7 +165,7 @@ class StoreCache:
             case "names":
                 self._put_claim(key, value)
             case "keys":
-                _keep(self.keys, rest, _read(shared.SharedKeys, value), _scope_id)
+                _set_entry(self.keys, rest, _read(shared.SharedKeys, value), _scope_id)
             case "keeper":
                 pass
             case _:
@@ -167,35 +173,40 @@ class StoreCache:
 
     def _put_endpoint(self, key: str, endpoint: shared.SharedEndpoint | None) -> None:
         network_id, _, address = key.partition("/")
-        endpoints, ends = self.endpoints.setdefault(network_id, {}), self._ends.setdefault(network_id, {})
+        endpoints, parsed = (
+            self.endpoints.setdefault(network_id, {}),
+            self._parsed_endpoints.setdefault(network_id, {}),
+        )
         if endpoint is None:
             endpoints.pop(address, None)
-            ends.pop(address, None)
+            parsed.pop(address, None)
             return
-        (place,) = endpoint.task.attachments
-        ip = ip_of(place.address)
-        if str(ip) != address or place.network_id != network_id:
+        (attachment,) = endpoint.task.attachments
+        ip = ip_of(attachment.address)
+        if str(ip) != address or attachment.network_id != network_id:
             raise ValueError(address)
         endpoints[address] = endpoint
-        ends[address] = Endpoint(network_id, endpoint.task.meta.id, ip, place.mac, endpoint.task.node_id)
+        parsed[address] = Endpoint(
+            network_id, endpoint.task.meta.id, ip, attachment.mac, endpoint.task.node_id
+        )
 
     def _put_claim(self, key: str, value: bytes | None) -> None:
         if key in self._claimants:
             del self._claims[self._claimants.pop(key)][key]
         if value is not None:
-            host_id, task_id = claimant(key, value)
+            host_id, endpoint_id = claimant(key, value)
             self._claimants[key] = host_id
-            self._claims.setdefault(host_id, {})[key] = task_id
+            self._claims.setdefault(host_id, {})[key] = endpoint_id
 
 
 K = TypeVar("K", int, str)
 
 
-def _keep(into: dict[K, M], key: K, value: M | None, named: Callable[[M], K] | None = None) -> None:
-    """ValueError for one that does not name its own key."""
+def _set_entry(into: dict[K, M], key: K, value: M | None, key_of: Callable[[M], K] | None = None) -> None:
+    """Store `value` under `key`, or delete the key for None. Raise ValueError if `key_of(value)` differs."""
     if value is None:
         into.pop(key, None)
-    elif named is not None and named(value) != key:
+    elif key_of is not None and key_of(value) != key:
         raise ValueError(key)
     else:
         into[key] = value

@@ -1,10 +1,10 @@
-"""Changes of the networks that hosts without managers share: a new value out of the one that was read.
+"""Pure changes to the cluster store's table of networks: each function derives a new value from the old.
 
-The caller writes it by compare-and-swap, and begins again if somebody else was faster. So no name, index, VNI
-or subnet is given out twice. Addresses are claims of their own, one key each.
+The caller writes the result by compare-and-swap and retries on conflict, so no name, index, VNI or subnet is
+allocated twice. Addresses are claimed separately, with one key each.
 
-A network is removed in two steps, so that nobody joins one that is gone: it is marked as leaving, and taken
-out if it has no endpoints then. Whoever claims an address looks at the mark afterwards.
+A network is removed in two steps, so that no endpoint joins a removed network: it is marked as leaving, and
+then deleted if it has no endpoints. A host that claims an address checks the mark afterwards.
 """
 
 from __future__ import annotations
@@ -21,18 +21,21 @@ from swarmnet.core.network.networks import check_request, give_numbers, is_encry
 from swarmnet.core.text.timestamps import stamp
 
 
-def check(request: control.CreateNetworkRequest, why_plain: str) -> None:
-    """Refuse what no network of a cluster store can be. `why_plain`: why it cannot be encrypted; or empty."""
+def check(request: control.CreateNetworkRequest, no_encryption_reason: str) -> None:
+    """Raise an error if a cluster store cannot provide the requested network.
+
+    `no_encryption_reason` is the reason that this host cannot encrypt networks, or empty if it can.
+    """
     check_request(request)
     if request.ingress:
         raise InvalidArgument(
-            "a network of the cluster store cannot be the routing mesh's",
-            hint="Published ports are of swarm mode: `swarmnet swarm init`.",
+            "a network of the cluster store cannot be an ingress network",
+            hint="Published ports require swarm mode: run `swarmnet swarm init`.",
         )
-    if why_plain and is_encrypted(request.options, by_default=False):
+    if no_encryption_reason and is_encrypted(request.options, by_default=False):
         raise FailedPrecondition(
             f"network {request.name} cannot be encrypted: its keys would come from managers, and there are "
-            f"none. The cluster store can keep them, but {why_plain}",
+            f"none. The cluster store can keep them, but {no_encryption_reason}",
             hint="Use swarm mode (`swarmnet swarm init`), or start each swarmnet-worker with "
             "--cluster-store-keys FILE and a store that asks for client certificates.",
         )
@@ -45,13 +48,13 @@ def with_network(
     underlay: Iterable[str],
     now: float,
 ) -> shared.SharedNetworks:
-    """The networks with the new one, which is complete; `underlay`: addresses that its subnet must not hold.
+    """Return the table with a new, fully allocated network. Its subnet avoids the `underlay` addresses.
 
-    AlreadyExists, InvalidArgument for a subnet that overlaps, ResourceExhausted.
+    Raise AlreadyExists, InvalidArgument for an overlapping subnet, or ResourceExhausted.
     """
     encrypted = is_encrypted(request.options, by_default=False)
     network = requested(request, network_id, stored.networks, encrypted=encrypted, scope="global")
-    changed = _next(stored)
+    changed = _next_revision(stored)
     used = {each.index for each in stored.networks}
     changed.last_network_index = next_index(used, stored.last_network_index, MAX_NETWORKS, "networks")
     give_numbers(network, changed.last_network_index)
@@ -67,10 +70,10 @@ def with_network(
 def marked(
     stored: shared.SharedNetworks, network: types.Network, *, leaving: bool
 ) -> shared.SharedNetworks | None:
-    """The network with the mark, or without it; None if nothing changes."""
+    """Return the table with the network's leaving mark set or cleared, or None if nothing changes."""
     if (network.meta.id in stored.leaving) is leaving:
         return None
-    changed = _next(stored)
+    changed = _next_revision(stored)
     if leaving:
         changed.leaving.append(network.meta.id)
     else:
@@ -79,8 +82,8 @@ def marked(
 
 
 def without(stored: shared.SharedNetworks, network: types.Network) -> shared.SharedNetworks:
-    """The networks that are left when one that was marked is removed."""
-    changed = _next(stored)
+    """Return the table without the network and its leaving mark."""
+    changed = _next_revision(stored)
     kept = [each for each in stored.networks if each.meta.id != network.meta.id]
     del changed.networks[:], changed.leaving[:]
     changed.networks.extend(kept)
@@ -89,38 +92,41 @@ def without(stored: shared.SharedNetworks, network: types.Network) -> shared.Sha
 
 
 def check_empty(network: types.Network, endpoints: Mapping[str, shared.SharedEndpoint]) -> None:
-    """InUse, with docker's words, while something is on it."""
+    """Raise InUse, with docker's message, if the network has endpoints."""
     if endpoints:
         names = ", ".join(sorted(each.name for each in endpoints.values())[:5])
         raise InUse(
             f"error while removing network: network {network.name} id {network.meta.id} has active endpoints",
-            hint=f"On it: {names}. End them, or `swarmnet network disconnect {network.name} NAME`.",
+            hint=f"Connected: {names}. Stop them, or run `swarmnet network disconnect {network.name} NAME`.",
         )
 
 
 def find(networks: Iterable[types.Network], ref: str) -> types.Network:
-    """The network with that name or id, or whose id alone begins so. NotFound, InvalidArgument."""
+    """Return the network with that name, id or unique id prefix.
+
+    Raise NotFound if there is none, or InvalidArgument if the prefix is ambiguous.
+    """
     known = list(networks)
     exact = [each for each in known if ref in (each.name, each.meta.id)]
     matches = exact or [each for each in known if ref and each.meta.id.startswith(ref)]
     if len(matches) > 1:
         raise InvalidArgument(f"network {ref} is ambiguous", hint="Use more of the id, or the name.")
     if not matches:
-        raise NotFound(f"network {ref} not found", hint="`swarmnet network ls` shows those that there are.")
+        raise NotFound(f"network {ref} not found", hint="Run `swarmnet network ls` to list networks.")
     return matches[0]
 
 
 def joinable(stored: shared.SharedNetworks, ref: str) -> types.Network:
-    """The network, unless it is being removed."""
+    """Return the network that `ref` names. Raise FailedPrecondition if it is being removed."""
     network = find(stored.networks, ref)
     if network.meta.id in stored.leaving:
         raise FailedPrecondition(
-            f"network {network.name} is being removed", hint="`swarmnet network rm` again finishes that."
+            f"network {network.name} is being removed", hint="Run `swarmnet network rm` again to finish."
         )
     return network
 
 
-def _next(stored: shared.SharedNetworks) -> shared.SharedNetworks:
+def _next_revision(stored: shared.SharedNetworks) -> shared.SharedNetworks:
     changed = shared.SharedNetworks()
     changed.CopyFrom(stored)
     changed.revision += 1

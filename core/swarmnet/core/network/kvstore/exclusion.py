@@ -1,4 +1,4 @@
-"""Swarm mode and a cluster store exclude each other on a host, in docker's words."""
+"""The errors, with docker's message, for combining swarm mode and a cluster store on one host."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ def incompatible(hint: str) -> FailedPrecondition:
 
 
 def store_in_use() -> FailedPrecondition:
-    """The refusal for a host with a cluster store that is to join a swarm."""
+    """Return the error for a swarm operation on a host that uses a cluster store."""
     return incompatible(
-        "The swarmnet-worker of this host keeps its networks in a cluster store. `swarmnet network migrate` "
-        "takes them over; then start it without --cluster-store."
+        "The swarmnet-worker of this host keeps its networks in a cluster store. Move them with "
+        "`swarmnet network migrate`, then restart it without --cluster-store."
     )
 
 
 def swarm_in_use() -> FailedPrecondition:
-    """The refusal for a host of a swarm that is to use a cluster store."""
-    return incompatible("This host is part of a swarm: `swarmnet swarm leave` first.")
+    """Return the error for using a cluster store on a host that is in a swarm."""
+    return incompatible("This host is part of a swarm: run `swarmnet swarm leave` first.")

@@ -1,12 +1,12 @@
-"""Epoch secrets on their way through a store that must not read them.
+"""Encryption of epoch secrets for a cluster store that must not be able to read them.
 
     line of the key file   32 random bytes, base64
-    key of a scope         HKDF-SHA256 of it, info = "swarmnet/1 shared keys" . scope id
+    key of a scope         HKDF-SHA256 of the line, info = "swarmnet/1 shared keys" . scope id
     sealed                 nonce (12 random bytes) . AES-256-GCM of a ScopeSecrets
-    authenticated with it  the KeyScope as it stands beside it: numbers and roles cannot be changed
+    associated data        the serialized KeyScope, so that epoch numbers and roles cannot be changed
 
-The first line seals and every line opens, so a file is replaced without a pause: add the new line at the end
-on every host, then put it first on every host, then drop the old one once all scopes have rotated.
+The first line encrypts and every line decrypts. To replace a key without downtime, append the new line on
+every host, then move it to the top on every host, and drop the old line once all scopes have rotated.
 """
 
 from __future__ import annotations
@@ -30,18 +30,19 @@ from swarmnet.core.secret import SecretBytes
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 _LABEL: Final = b"swarmnet/1 shared keys"
-_MAKE: Final = "Make one with `head -c 32 /dev/urandom | base64`, and give every host the same file."
+_KEY_FILE_HINT: Final = "Make one with `head -c 32 /dev/urandom | base64`, and give every host the same file."
 
 
 def parse_keys(text: bytes) -> tuple[SecretBytes, ...]:
-    """The lines of a key file. InvalidArgument for what is none."""
+    """Return the keys in a key file. Raise InvalidArgument unless each line is 32 bytes in base64."""
     try:
         raw = [b64decode(line, validate=True) for line in text.split()]
     except Error:
         raw = []
     if not raw or any(len(each) != KEY_BYTES for each in raw):
         raise InvalidArgument(
-            f"the keys for the cluster store are not lines of {KEY_BYTES} bytes", hint=_MAKE
+            f"invalid cluster store key file: each line must be {KEY_BYTES} bytes in base64",
+            hint=_KEY_FILE_HINT,
         )
     return tuple(map(SecretBytes, raw))
 
@@ -49,7 +50,7 @@ def parse_keys(text: bytes) -> tuple[SecretBytes, ...]:
 def seal(
     keys: Sequence[SecretBytes], scope: types.KeyScope, secrets: Mapping[int, bytes], nonce: bytes
 ) -> shared.SharedKeys:
-    """`secrets`: 32 bytes for each epoch of the scope."""
+    """Encrypt a scope's epoch secrets (32 bytes each, by epoch number) with the first key."""
     public = scope.SerializeToString(deterministic=True)
     plain = store.ScopeSecrets(secrets=secrets).SerializeToString()
     return shared.SharedKeys(
@@ -58,18 +59,18 @@ def seal(
 
 
 def read_scope(stored: shared.SharedKeys) -> types.KeyScope:
-    """What anybody can read of it."""
+    """Return the unencrypted part of a stored key entry."""
     return types.KeyScope.FromString(stored.scope)
 
 
 def is_earlier(stored: bytes, known: bytes) -> bool:
-    """Whether these SharedKeys are from before those. DecodeError for what are none."""
+    """Report whether `stored` is an older SharedKeys than `known`. Raise DecodeError if either is invalid."""
     then, now = (read_scope(shared.SharedKeys.FromString(each)) for each in (stored, known))
     return progress(then) < progress(now)
 
 
 def unseal(keys: Sequence[SecretBytes], stored: shared.SharedKeys) -> dict[int, bytes]:
-    """The secrets by epoch. FailedPrecondition if none of the keys opens it."""
+    """Return the decrypted secrets by epoch number. Raise FailedPrecondition if no key decrypts them."""
     scope = read_scope(stored)
     nonce, rest = stored.sealed[:NONCE_BYTES], stored.sealed[NONCE_BYTES:]
     for key in keys:

@@ -47,7 +47,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
     monkeypatch.setattr(registry, "_FIRST_RETRY_S", 0.01)
     monkeypatch.setattr(registry, "_LONGEST_RETRY_S", 0.02)
     monkeypatch.setattr(presence, "_RETRY_S", 0.01)
-    monkeypatch.setattr(reaper, "_LOOK_S", 0.01)
+    monkeypatch.setattr(reaper, "_POLL_S", 0.01)
     monkeypatch.setattr(local_endpoints, "YIELD_S", 0.05)
     return MemoryStore()
 
@@ -231,7 +231,7 @@ async def test_a_store_set_up_anew_by_others_is_left_alone(store: MemoryStore, h
     other = shared.SharedNetworks(cluster_id=make_id(bytes(16)), revision=1).SerializeToString()
     store.away = False
     await store.put("here/swarmnet/1/networks", other, expect=0)
-    with pytest.raises(FailedPrecondition, match="other networks than those that this host is on"):
+    with pytest.raises(FailedPrecondition, match="networks of another cluster"):
         await create(host, "red")
     assert store.rows["here/swarmnet/1/networks"].value == other
     assert [each.name for each in host.registry.picture.networks.networks] == ["blue"]
@@ -458,7 +458,7 @@ async def test_a_host_whose_clock_is_ahead_drops_no_keys_of_a_network_that_is_be
     await host.keyring.create_keys("about to be")
     later = time.time() + 7200
     monkeypatch.setattr(time, "time", lambda: later)
-    await host.keyring._drop_strays()
+    await host.keyring._drop_orphans()
     assert "about to be" in host.registry.picture.keys
 
 
@@ -507,7 +507,7 @@ async def test_a_host_with_a_full_disk_goes_on_and_takes_no_new_endpoint(
             await a.run("blue")
     await a.run("blue")
     await a.registry.save()
-    assert b"blue" in (a.registry._memory.read_bytes())
+    assert b"blue" in (a.registry._cache_file.read_bytes())
 
 
 async def test_a_memory_that_a_power_cut_has_damaged_is_made_anew(hosts: Hosts, tmp_path: Path) -> None:
@@ -529,7 +529,7 @@ async def test_a_network_that_could_not_be_made_leaves_no_keys(
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     with monkeypatch.context() as impatient:
-        impatient.setattr(keyring, "_STRAY_S", -1)
+        impatient.setattr(keyring, "_ORPHAN_S", -1)
         await host.keyring.create_keys("given up before it was made")
         await host.until(lambda: not any("/keys/" in key for key in store.rows))
     await create(host, "secret", "encrypted")

@@ -188,7 +188,7 @@ async def test_slow_start_reports_its_current_step(bench: Bench, monkeypatch: py
 
 
 async def test_hanging_threads_do_not_block_other_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "_TURN_S", 0.05)
+    monkeypatch.setattr(threads, "_SLOT_S", 0.05)
     pool, hang = Threads(at_once=2), threading.Event()
     stuck = [asyncio.create_task(pool.run(hang.wait, TIMEOUT_S)) for _ in range(6)]
     async with asyncio.timeout(TIMEOUT_S / 2):

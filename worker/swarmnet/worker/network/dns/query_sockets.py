@@ -1,7 +1,7 @@
-"""Sockets in which tasks' questions for names wait while the worker is started again.
+"""DNS sockets that survive a worker restart in systemd's file descriptor store.
 
-systemd holds them meanwhile. What was asked is answered by the next worker at once, and not only when the
-task asks again, which takes the C library 5 s. Started by anybody else, a worker opens new ones.
+Queries wait in the sockets and the next worker answers them immediately; otherwise the C library would retry
+only after 5 s. Without systemd, each worker opens new sockets.
 """
 
 from __future__ import annotations
@@ -24,37 +24,37 @@ _KINDS: Final = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
 
 
 class QuerySockets:
-    """`inside` calls something in a task's namespace. OSError if there is none."""
+    """Provides each sandbox's DNS sockets. `run_in_sandbox` calls a function in a sandbox's namespace."""
 
-    def __init__(self, inside: Inside) -> None:
-        self._inside = inside
+    def __init__(self, run_in_sandbox: Inside) -> None:
+        self._run_in_sandbox = run_in_sandbox
         held = systemd.inherited_descriptors(os.environ)
         mine = {name.removeprefix(_PREFIX): held[name] for name in held if name.startswith(_PREFIX)}
-        self._entrusted = set(mine)
-        self._waiting = {task_id: pair for task_id in mine if (pair := _adopted(mine[task_id]))}
+        self._stored = set(mine)
+        self._inherited = {sandbox_id: pair for sandbox_id in mine if (pair := _adopt(mine[sandbox_id]))}
 
-    async def sockets(self, task_id: str, listen: Callable[[], Sockets]) -> Sockets:
-        """The sockets that the last worker listened at, else new ones."""
-        if (waiting := self._waiting.pop(task_id, None)) is not None:
-            return waiting
-        if task_id in self._entrusted:  # else their port is taken
-            _tell(systemd.remove_descriptors, _PREFIX + task_id)
-        sockets = await self._inside(task_id, listen)
-        self._entrusted.add(task_id)
-        _tell(systemd.store_descriptors, _PREFIX + task_id, [each.fileno() for each in sockets])
+    async def sockets(self, sandbox_id: str, listen: Callable[[], Sockets]) -> Sockets:
+        """Return the sockets inherited from the previous worker, or open new ones with `listen`."""
+        if (inherited := self._inherited.pop(sandbox_id, None)) is not None:
+            return inherited
+        if sandbox_id in self._stored:  # a stored socket would still occupy the port
+            _notify_systemd(systemd.remove_descriptors, _PREFIX + sandbox_id)
+        sockets = await self._run_in_sandbox(sandbox_id, listen)
+        self._stored.add(sandbox_id)
+        _notify_systemd(systemd.store_descriptors, _PREFIX + sandbox_id, [each.fileno() for each in sockets])
         return sockets
 
-    def keep_only(self, task_ids: Collection[str]) -> None:
-        """The others ask no more. A socket that is held keeps its namespace."""
-        for gone in self._entrusted - set(task_ids):
-            for each in self._waiting.pop(gone, ()):
+    def keep_only(self, sandbox_ids: Collection[str]) -> None:
+        """Release the sockets of all other sandboxes, because an open socket keeps its namespace alive."""
+        for gone in self._stored - set(sandbox_ids):
+            for each in self._inherited.pop(gone, ()):
                 each.close()
-            self._entrusted.discard(gone)
-            _tell(systemd.remove_descriptors, _PREFIX + gone)
+            self._stored.discard(gone)
+            _notify_systemd(systemd.remove_descriptors, _PREFIX + gone)
 
 
-def _adopted(descriptors: Iterable[int]) -> Sockets | None:
-    """UDP first, as `Sockets` has it. None unless both are there: who holds them takes only so many."""
+def _adopt(descriptors: Iterable[int]) -> Sockets | None:
+    """Return the inherited UDP and TCP sockets, or None if the size-limited store did not keep both."""
     sockets = {each.type: each for each in (socket.socket(fileno=number) for number in descriptors)}
     for sock in sockets.values():
         sock.setblocking(False)
@@ -66,9 +66,9 @@ def _adopted(descriptors: Iterable[int]) -> Sockets | None:
     return None
 
 
-def _tell(what: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-    """A worker without this is as good, but for its restarts."""
+def _notify_systemd(call: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    """Call systemd, only logging a failure: it affects nothing but DNS latency during a restart."""
     try:
-        what(*args, **kwargs)
+        call(*args, **kwargs)
     except OSError as error:
-        log.warning("sockets not entrusted to the supervisor", error=str(error))
+        log.warning("failed to update systemd's file descriptor store", error=str(error))

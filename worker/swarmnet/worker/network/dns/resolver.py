@@ -1,7 +1,7 @@
-"""A resolver in every task's network namespace, at 127.0.0.11: the swarm's names, and the host's resolvers.
+"""The DNS server at 127.0.0.11 in each sandbox, which answers swarm names and forwards other queries.
 
-The sockets are opened in the namespace by the data path's thread; all the rest is one asyncio process. What a
-task asks is hostile until it is parsed, and nobody may keep the worker busy with it.
+The data path's thread opens the sockets in the namespace; everything else runs on the event loop. Queries are
+untrusted, and rate limits keep one sandbox from occupying the worker.
 """
 
 from __future__ import annotations
@@ -27,30 +27,30 @@ from swarmnet.worker.network.dns.upstream import Outside, framed, read_framed
 log = structlog.get_logger()
 
 Sockets: TypeAlias = tuple[socket.socket, socket.socket]
-"""UDP, and TCP that listens."""
+"""A UDP socket and a listening TCP socket."""
 Inside: TypeAlias = Callable[[str, Callable[[], Sockets]], Awaitable[Sockets]]
-"""Calls something in the namespace of the task with that id. OSError if there is none."""
+"""Calls a function in the namespace of the sandbox with that id. Raises OSError if there is none."""
 
-_MOST_OUTSIDE: Final = 64
-"""Questions of one task that wait for an answer from outside; more are dropped, and asked again."""
-_MOST_CONNECTIONS: Final = 64
+_MAX_FORWARDED: Final = 64
+"""The limit on one sandbox's pending upstream queries. Further ones are dropped, and the client retries."""
+_MAX_CONNECTIONS: Final = 64
 _IDLE_S: Final = 10.0
-_MOST_BYTES: Final = 4096
-_TURN: Final = 16
+_MAX_QUERY_BYTES: Final = 4096
+_BURST: Final = 16
 _PAUSE_S: Final = 0.02
-"""A task is answered _TURN questions in a row, and then no more for that long: others have a worker, too."""
-_MOST_REMEMBERED: Final = 256
+"""The pause after _BURST consecutive queries from one sandbox, which leaves time for other work."""
+_MAX_CACHED: Final = 256
 
 
 def listen() -> Sockets:
-    """Opens the sockets in the network namespace of the calling thread."""
+    """Open the DNS sockets in the calling thread's network namespace."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         for each in (udp, tcp):
             each.bind((RESOLVER_ADDRESS, RESOLVER_PORT))
-        tcp.listen(_MOST_CONNECTIONS)
+        tcp.listen(_MAX_CONNECTIONS)
     except OSError:
         udp.close()
         tcp.close()
@@ -59,63 +59,62 @@ def listen() -> Sockets:
 
 
 class Resolvers:
-    """`serve` says for which tasks there are to be resolvers, and what each of them may know; `memory` is a
-    file for that, from which the next process `resume`s."""
+    """Runs a DNS server in each sandbox. The views are saved in `views_file` for the next process."""
 
-    def __init__(self, inside: Inside, outside: Outside, memory: Path) -> None:
-        self._inside = inside
-        self._outside = outside
-        self._path = memory
-        self._memory = BackgroundWriter[Mapping[str, View]](partial(save, memory), {})
+    def __init__(self, open_sockets: Inside, upstream: Outside, views_file: Path) -> None:
+        self._open_sockets = open_sockets
+        self._upstream = upstream
+        self._path = views_file
+        self._writer = BackgroundWriter[Mapping[str, View]](partial(save, views_file), {})
         self._running: dict[str, _Resolver] = {}
-        self._refused: set[str] = set()
-        """Tasks that cannot have one, as those in a namespace where another task's answers."""
+        self._failed: set[str] = set()
+        """Sandboxes whose sockets could not be opened, for example because another one shares the namespace.
+        """
 
     async def resume(self) -> None:
-        """Answer as the process before this one did, until there is something newer."""
+        """Serve the views that the previous process saved, until `serve` provides newer ones."""
         known = await asyncio.to_thread(load, self._path)
-        self._memory = BackgroundWriter[Mapping[str, View]](partial(save, self._path), known)
+        self._writer = BackgroundWriter[Mapping[str, View]](partial(save, self._path), known)
         await self._run(known)
 
     async def serve(self, views: Mapping[str, View]) -> None:
-        """Serves these tasks, by task id, and no others. One whose namespace is gone by now has no
-        resolver."""
+        """Serve exactly these views, keyed by sandbox id. A sandbox whose namespace is gone is skipped."""
         await self._run(views)
-        self._memory.keep(views)
+        self._writer.keep(views)
 
     async def _run(self, views: Mapping[str, View]) -> None:
-        self._refused &= views.keys()
-        for task_id in self._running.keys() - views.keys():
-            await self._running.pop(task_id).close()
-        for task_id, view in views.items():
-            if (resolver := self._running.get(task_id)) is not None:
-                resolver.show(view)
+        self._failed &= views.keys()
+        for sandbox_id in self._running.keys() - views.keys():
+            await self._running.pop(sandbox_id).close()
+        for sandbox_id, view in views.items():
+            if (resolver := self._running.get(sandbox_id)) is not None:
+                resolver.set_view(view)
                 continue
             try:
-                sockets = await self._inside(task_id, listen)
+                sockets = await self._open_sockets(sandbox_id, listen)
             except OSError as error:
-                if task_id not in self._refused:
-                    log.warning("task has no resolver", task=task_id, error=str(error))
-                self._refused.add(task_id)
+                if sandbox_id not in self._failed:
+                    log.warning("failed to start a DNS resolver", task=sandbox_id, error=str(error))
+                self._failed.add(sandbox_id)
                 continue
-            resolver = self._running[task_id] = _Resolver(sockets, view, self._outside)
+            resolver = self._running[sandbox_id] = _Resolver(sockets, view, self._upstream)
             await resolver.start()
 
     async def close(self) -> None:
-        """Questions wait for the next process, or nobody asks any more."""
+        """Stop all servers and finish saving the views."""
         await self._run({})
-        await self._memory.close()
+        await self._writer.close()
 
 
 class _Resolver:
-    """Answers the questions of one task."""
+    """The DNS server of one sandbox."""
 
-    def __init__(self, sockets: Sockets, view: View, outside: Outside) -> None:
+    def __init__(self, sockets: Sockets, view: View, upstream: Outside) -> None:
         self._udp, self._tcp = sockets
         self._view = view
-        self._outside = outside
+        self._upstream = upstream
         self._rng = random.Random()  # noqa: S311 - it shuffles addresses
-        self._answers: dict[bytes, bytes] = {}
+        self._cache: dict[bytes, bytes] = {}
         self._jobs: set[asyncio.Task[None]] = set()
         self._server: asyncio.Server | None = None
         self._connections = 0
@@ -136,47 +135,48 @@ class _Resolver:
         await asyncio.gather(*self._jobs, return_exceptions=True)
         self._udp.close()
 
-    def show(self, view: View) -> None:
+    def set_view(self, view: View) -> None:
         if view != self._view:
             self._view = view
-            self._answers.clear()
+            self._cache.clear()
 
     def _readable(self) -> None:
-        for _ in range(_TURN):
+        for _ in range(_BURST):
             try:
-                query, asker = self._udp.recvfrom(_MOST_BYTES)
+                query, client = self._udp.recvfrom(_MAX_QUERY_BYTES)
             except BlockingIOError:
                 return
             except OSError:
-                continue  # an asker that did not wait for its answer
+                continue  # ICMP error from a client that closed its socket
             try:
-                self._send(self._answer(query), asker)
+                self._send(self._answer(query), client)
             except NotHere:
-                if len(self._jobs) < _MOST_OUTSIDE:
-                    self._go(self._ask_outside(query, asker))
+                if len(self._jobs) < _MAX_FORWARDED:
+                    self._spawn(self._forward(query, client))
         loop = asyncio.get_running_loop()
         loop.remove_reader(self._udp)
         self._pause = loop.call_later(_PAUSE_S, loop.add_reader, self._udp, self._readable)
 
     def _answer(self, query: bytes) -> bytes:
-        """Most questions come again and again, each with another id."""
-        known = self._answers.get(query[2:])
+        """Answer a UDP query, from the cache if possible: most queries repeat with only a new id."""
+        known = self._cache.get(query[2:])
         if known is not None:
             return query[:2] + known
         response = answer(query, self._view, self._rng)
-        if response and response[6:8] <= b"\0\1" and len(self._answers) < _MOST_REMEMBERED:
-            self._answers[query[2:]] = response[2:]  # of several addresses the order changes each time
+        if response and response[6:8] <= b"\0\1" and len(self._cache) < _MAX_CACHED:
+            # several addresses are not cached, so that they are shuffled
+            self._cache[query[2:]] = response[2:]
         return response
 
-    def _send(self, response: bytes, asker: tuple[str, int]) -> None:
+    def _send(self, response: bytes, client: tuple[str, int]) -> None:
         if response:
             with suppress(OSError):
-                self._udp.sendto(response, asker)
+                self._udp.sendto(response, client)
 
-    async def _ask_outside(self, query: bytes, asker: tuple[str, int]) -> None:
-        self._send(await self._outside.ask(query, self._view.resolvers, tcp=False) or failure(query), asker)
+    async def _forward(self, query: bytes, client: tuple[str, int]) -> None:
+        self._send(await self._upstream.ask(query, self._view.resolvers, tcp=False) or failure(query), client)
 
-    def _go(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         job = asyncio.create_task(work)
         self._jobs.add(job)
         job.add_done_callback(self._jobs.discard)
@@ -187,13 +187,13 @@ class _Resolver:
         self._jobs.add(task)
         self._connections += 1
         try:
-            while self._connections <= _MOST_CONNECTIONS:
+            while self._connections <= _MAX_CONNECTIONS:
                 async with asyncio.timeout(_IDLE_S):
                     query = await read_framed(reader)
                     writer.write(framed(await self._answer_by_tcp(query)))
                     await writer.drain()
         except (OSError, EOFError, TimeoutError, asyncio.CancelledError):
-            pass  # the task has all that it wanted, or the resolver ends
+            pass  # the client is done, or the resolver is closing
         finally:
             self._connections -= 1
             self._jobs.discard(task)
@@ -203,4 +203,4 @@ class _Resolver:
         try:
             return answer(query, self._view, self._rng, tcp=True)
         except NotHere:
-            return await self._outside.ask(query, self._view.resolvers, tcp=True) or failure(query)
+            return await self._upstream.ask(query, self._view.resolvers, tcp=True) or failure(query)

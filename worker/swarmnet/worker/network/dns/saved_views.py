@@ -1,4 +1,4 @@
-"""What tasks could look up last, as a file, so that a new worker answers them before it hears of managers."""
+"""The file of DNS views, from which a restarted worker answers queries before it reaches a manager."""
 
 from __future__ import annotations
 
@@ -13,40 +13,44 @@ from swarmnet.host.system.files import replace_file
 
 
 def load(path: Path) -> dict[str, View]:
-    """The views that were kept, by task id; none if the host restarted or the file is unreadable."""
+    """Return the saved views by sandbox id; none if the file is missing or unreadable."""
     try:
         stored = json.loads(path.read_bytes())
         zones = [_zone(*each) for each in stored["zones"]]
         return {
-            task_id: View(
-                hostname, _addresses(addresses), tuple(zones[n] for n in numbers), bool(forwards), tuple(more)
+            sandbox_id: View(
+                hostname,
+                _addresses(addresses),
+                tuple(zones[n] for n in numbers),
+                bool(forwards),
+                tuple(resolvers),
             )
-            for task_id, (hostname, addresses, numbers, forwards, more) in stored["tasks"].items()
+            for sandbox_id, (hostname, addresses, numbers, forwards, resolvers) in stored["tasks"].items()
         }
     except (FileNotFoundError, ValueError, TypeError, LookupError, AttributeError):
         return {}
 
 
 def save(path: Path, views: Mapping[str, View]) -> None:
-    """Replace the file. Zones that tasks share are written once."""
+    """Replace the file. A zone that several sandboxes share is written once."""
     zones = list({id(zone): zone for view in views.values() for zone in view.zones}.values())
     numbers = {id(zone): number for number, zone in enumerate(zones)}
     tasks = {
-        task_id: [
+        sandbox_id: [
             view.hostname,
-            _texts(view.addresses),
+            _strings(view.addresses),
             [numbers[id(zone)] for zone in view.zones],
             view.forwards,
             view.resolvers,
         ]
-        for task_id, view in views.items()
+        for sandbox_id, view in views.items()
     }
     content = {"zones": [_row(zone) for zone in zones], "tasks": tasks}
-    replace_file(path, json.dumps(content).encode(), durable=False)  # it goes with the host's memory
+    replace_file(path, json.dumps(content).encode(), durable=False)  # it need not survive a reboot
 
 
 def _row(zone: Zone) -> list[Any]:
-    addresses = {name: _texts(each) for name, each in zone.addresses.items()}
+    addresses = {name: _strings(each) for name, each in zone.addresses.items()}
     return [zone.network, zone.subnets, addresses, {str(ip): name for ip, name in zone.names.items()}]
 
 
@@ -59,7 +63,7 @@ def _zone(network: str, subnets: list[str], addresses: dict[str, list[str]], nam
     )
 
 
-def _texts(addresses: Iterable[Address]) -> list[str]:
+def _strings(addresses: Iterable[Address]) -> list[str]:
     return [str(each) for each in addresses]
 
 

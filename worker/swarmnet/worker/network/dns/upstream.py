@@ -1,4 +1,4 @@
-"""Names that nobody has here are asked of the resolvers that the host has, from the host's network."""
+"""Forwarding of DNS queries to upstream servers, from the host's network namespace."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from swarmnet.core.limits import RESOLVER_ADDRESS
 
 _PORT: Final = 53
 _TIMEOUT_S: Final = 2.0
-"""The limit for each resolver; whoever asks waits five seconds, by default."""
-_MOST_RESOLVERS: Final = 3
+"""The timeout for each server. Clients wait five seconds by default."""
+_MAX_RESOLVERS: Final = 3
 _ID_BYTES: Final = 2
 _FLAGS_AT, _QUESTION_AT = 2, 12
 _REFUSALS: Final = (2, 4, 5)
-"""SERVFAIL, NOTIMP and REFUSED (RFC 1035): as the C library does, the next resolver is asked."""
-_KNOWS_OR_ASKS: Final = 0x0480
-"""The flags of a server that is responsible for the name, or asks others for whoever wants to know it."""
+"""SERVFAIL, NOTIMP and REFUSED (RFC 1035), after which the next server is tried, as the C library does."""
+_AA_OR_RA: Final = 0x0480
+"""The AA and RA flags: the server is authoritative for the name, or offers recursion."""
 
 
-def task_resolv_conf(hosts: str, search: Sequence[str] = (), options: Sequence[str] = ()) -> str:
-    """A task's resolv.conf(5), of the host's: its search list and options, unless the service has others, and
-    the task's own resolver.
+def task_resolv_conf(host_conf: str, search: Sequence[str] = (), options: Sequence[str] = ()) -> str:
+    """Return a task's resolv.conf(5), derived from the text of the host's.
 
-    Names are looked up as they are before the search list is tried, unless one of them says otherwise.
+    It names the embedded resolver, and keeps the host's search list and options unless others are given.
+    `ndots` defaults to 0, so that a name is tried as it is before the search list.
     """
     replaced = ["nameserver", *(["search", "domain"] if search else []), *(["options"] if options else [])]
-    kept = [line for line in hosts.splitlines() if line.split() and line.split()[0] not in replaced]
+    kept = [line for line in host_conf.splitlines() if line.split() and line.split()[0] not in replaced]
     kept += [f"search {' '.join(search)}"] if search else []
     kept += [f"options {' '.join(options)}"] if options else []
     kept = [line for line in kept if not line.lstrip().startswith(("#", ";"))]
@@ -40,7 +40,7 @@ def task_resolv_conf(hosts: str, search: Sequence[str] = (), options: Sequence[s
 
 
 def read_resolv_conf(path: Path) -> str:
-    """The file's text; empty if there is none, which stands for a resolver on the host itself."""
+    """Return the file's text, or "" if it is missing, which implies a DNS server on the local host."""
     try:
         return path.read_text(errors="replace")
     except FileNotFoundError:
@@ -48,18 +48,18 @@ def read_resolv_conf(path: Path) -> str:
 
 
 class Outside:
-    """The host's resolvers, as its resolv.conf names them at that moment."""
+    """Forwards queries to the servers in the host's resolv.conf, which is read for each query."""
 
     def __init__(self, resolv_conf: Path) -> None:
         self._resolv_conf = resolv_conf
 
     async def ask(self, query: bytes, resolvers: Sequence[str] = (), *, tcp: bool) -> bytes:
-        """The first answer of any of them, or of `resolvers` in their place; empty if none comes.
+        """Return the first useful response from `resolvers` or else the host's servers, or b"" if none
+        replies.
 
-        One that refuses, or only names other servers, says nothing of the name: it counts only if no other
-        one knows better.
+        A refusal or referral is returned only if no server gives a better response.
         """
-        exchange = _by_tcp if tcp else _by_udp
+        exchange = _query_tcp if tcp else _query_udp
         refusal = b""
         for resolver in resolvers or self._resolvers():
             try:
@@ -67,7 +67,7 @@ class Outside:
                     answer = await exchange(resolver, query)
             except (OSError, EOFError, TimeoutError):
                 continue
-            if not _is_useless(answer):
+            if not _is_refusal_or_referral(answer):
                 return answer
             refusal = answer
         return refusal
@@ -75,11 +75,11 @@ class Outside:
     def _resolvers(self) -> list[str]:
         lines = (line.split() for line in read_resolv_conf(self._resolv_conf).splitlines())
         named = [words[1] for words in lines if len(words) > 1 and words[0] == "nameserver"]
-        return named[:_MOST_RESOLVERS] or ["127.0.0.1"]
+        return named[:_MAX_RESOLVERS] or ["127.0.0.1"]
 
 
-class _Answer(asyncio.DatagramProtocol):
-    """Waits for the response to one query: nobody else's, and none that was guessed."""
+class _ResponseWaiter(asyncio.DatagramProtocol):
+    """Waits for the response to one query, ignoring datagrams with another id or question."""
 
     def __init__(self, sent: bytes) -> None:
         self._sent = sent
@@ -87,34 +87,34 @@ class _Answer(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: object) -> None:
         if data[:_ID_BYTES] == self._sent[:_ID_BYTES] and _question(data) == _question(self._sent):
-            self._settle(data)
+            self._resolve(data)
 
     def error_received(self, exc: Exception) -> None:
         if not self.received.done():
             self.received.set_exception(exc)
 
-    def _settle(self, data: bytes) -> None:
+    def _resolve(self, data: bytes) -> None:
         if not self.received.done():
             self.received.set_result(data)
 
 
-def _is_useless(answer: bytes) -> bool:
+def _is_refusal_or_referral(answer: bytes) -> bool:
     flags, _, answers = struct.unpack_from("!HHH", answer.ljust(_QUESTION_AT, b"\0"), _FLAGS_AT)
     rcode = flags & 15
-    return rcode in _REFUSALS or (rcode == 0 and not answers and not flags & _KNOWS_OR_ASKS)
+    return rcode in _REFUSALS or (rcode == 0 and not answers and not flags & _AA_OR_RA)
 
 
 def _question(message: bytes) -> bytes:
-    """The name and type asked for, whatever the case of its letters."""
+    """Return a message's question section in lower case."""
     end = message.find(b"\0", _QUESTION_AT)
     return message[_QUESTION_AT : end + 5].lower()
 
 
-async def _by_udp(resolver: str, query: bytes) -> bytes:
-    """Asks from a port of its own and with an id of its own, so that an answer is hard to forge."""
+async def _query_udp(resolver: str, query: bytes) -> bytes:
+    """Send a query over UDP from a new port and with a random id, so that the response is hard to forge."""
     sent = secrets.token_bytes(_ID_BYTES) + query[_ID_BYTES:]
     transport, waiting = await asyncio.get_running_loop().create_datagram_endpoint(
-        lambda: _Answer(sent), remote_addr=(resolver, _PORT)
+        lambda: _ResponseWaiter(sent), remote_addr=(resolver, _PORT)
     )
     try:
         transport.sendto(sent)
@@ -123,7 +123,7 @@ async def _by_udp(resolver: str, query: bytes) -> bytes:
         transport.close()
 
 
-async def _by_tcp(resolver: str, query: bytes) -> bytes:
+async def _query_tcp(resolver: str, query: bytes) -> bytes:
     reader, writer = await asyncio.open_connection(resolver, _PORT)
     try:
         writer.write(framed(query))
@@ -134,10 +134,10 @@ async def _by_tcp(resolver: str, query: bytes) -> bytes:
 
 
 def framed(message: bytes) -> bytes:
-    """The message as it goes over TCP: with its length before it (RFC 1035, 4.2.2)."""
+    """Prefix a DNS message with its length, for TCP (RFC 1035, 4.2.2)."""
     return len(message).to_bytes(2, "big") + message
 
 
 async def read_framed(reader: asyncio.StreamReader) -> bytes:
-    """One message. IncompleteReadError at the end."""
+    """Read one length-prefixed DNS message. Raise IncompleteReadError at the end of the stream."""
     return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))

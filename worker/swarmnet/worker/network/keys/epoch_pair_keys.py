@@ -1,12 +1,11 @@
-"""This worker's private pair keys for the epochs of its encrypted networks
-(core/network/keys/epoch_pair_keys.py).
+"""This worker's private pair keys for each epoch of its encrypted networks.
 
-They are kept in the run directory, so that a restarted worker derives the SAs that the kernel already has.
-There is one file for each network:
+core/network/keys/epoch_pair_keys.py describes the protocol. The keys are kept in the run directory, so that a
+restarted worker derives the SAs that the kernel already has. There is one file for each network:
 
     public boot key (32 bytes), then for each key: epoch (u64, big-endian; 0 = the spare) . private key
 
-A file of another boot key is ignored: after a reboot nobody knows how far its ESP keys were used.
+A file with another boot key is ignored: after a reboot, the sequence numbers used with its keys are unknown.
 """
 
 from __future__ import annotations
@@ -45,7 +44,10 @@ def _key(private: bytes) -> _Key:
 
 
 class EpochPairKeys:
-    """Without `folder` the keys last as long as the process; without `boot_key` there are none."""
+    """Creates, saves and erases this worker's pair keys for each epoch.
+
+    Without `folder` the keys last as long as the process. Without `boot_key` none are created.
+    """
 
     def __init__(self, folder: Path | None, boot_key: PairKey | None) -> None:
         self._folder = folder
@@ -53,7 +55,9 @@ class EpochPairKeys:
         self._keys: dict[str, dict[int, _Key]] = {}
         self._has_cleaned = False
         self.unpublished: dict[str, dict[int, bytes]] = {}
-        """Public keys that the managers have yet to publish, by network and epoch. No task starts there."""
+        """Public keys that the managers have yet to publish, by network and epoch. New sandboxes wait for
+        them.
+        """
 
     def assign(
         self, assignment: NetworkAssignment, keys: Mapping[str, Epochs], in_use: Collection[str]
@@ -89,7 +93,7 @@ class EpochPairKeys:
             published = epoch.pair_keys.get(node_index, b"")
             key = by_public.get(published) or before.get(epoch.number)
             if key is None and not published and in_use:
-                continue  # tasks from before the upgrade use the boot key: a change would lose packets
+                continue  # sandboxes from before the upgrade use the boot key: a change would lose packets
             after[epoch.number] = key = key or _key(os.urandom(PAIR_KEY_BYTES))
             if key.pair.public != published:
                 self.unpublished.setdefault(scope, {})[epoch.number] = key.pair.public

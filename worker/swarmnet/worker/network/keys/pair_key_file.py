@@ -1,10 +1,10 @@
-"""The worker's boot key (core/network/keys/pair_key.py): pair.key in its run directory, 0600.
+"""The worker's boot key (core/network/keys/pair_key.py): pair.key in its run directory, mode 0600.
 
     offset   0           32             48
-             private key  boot id       of the boot that it was made in
+             private key  boot id       (of the boot in which the key was created)
 
-Each boot of the host has another key, even if the run directory survives, and so other ESP keys with each
-peer: nobody knows how far the former ones were used, as the disk may be of an earlier moment.
+Each boot gets a new key, even if the run directory survives, and therefore new ESP keys for each peer. The
+disk may have been restored from a snapshot, so the sequence numbers used with the old keys are unknown.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class PairKeyFile:
-    """All methods block, for as long as a disk takes to sync."""
+    """Loads, creates and erases the boot key. All methods block on disk I/O."""
 
     def __init__(self, run_dir: Path, state_dir: Path) -> None:
         self._path = run_dir / "pair.key"
         self._legacy = LegacyPairKeyFile(state_dir)
 
     def load(self) -> PairKey:
-        """Return the key of this boot, which is made if there is none."""
+        """Return the key of this boot, creating it if necessary."""
         boot = UUID(BOOT_ID.read_text().strip()).bytes
         legacy = self._legacy.read(boot)
         saved = self._path.read_bytes() if self._path.exists() else b""

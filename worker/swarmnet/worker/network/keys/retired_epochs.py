@@ -38,7 +38,7 @@ class RetiredEpochs:
         self.refused: dict[str, int] = {}
         """The highest retired epoch of each scope for which the last assignment contained a retired one."""
         self.error = ""
-        """Why the record is not on disk; each call of `admit` tries again."""
+        """The error of the last failed save. Each call of `admit` retries."""
 
     async def admit(
         self, node_id: str, offered: Mapping[str, Epochs], held: Mapping[str, Epochs]

@@ -1,4 +1,4 @@
-"""Where the agent hears of other hosts' endpoints without gossip: in the store, as the watch tells it."""
+"""Endpoint discovery without gossip, from the cached cluster store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarmnet.worker.network.kvstore.registry import Registry
 
 
 class StoreRumours:
-    """This host's own endpoints are in the store before the agent knows of them."""
+    """The Discovery of store mode. Publishing does nothing: local endpoints are already in the store."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -21,9 +21,9 @@ class StoreRumours:
         return self._registry.picture.others(network_id, self._registry.host_id)
 
     def members(self) -> tuple[Rumor, ...]:
-        """The hosts that hold their leases."""
-        there = self._registry.picture.present.values()
-        return tuple(Rumor(each.host_id, "", 0, State.ALIVE) for each in there)
+        """Return the hosts that hold their leases, as live members."""
+        present = self._registry.picture.present.values()
+        return tuple(Rumor(each.host_id, "", 0, State.ALIVE) for each in present)
 
     def set_epochs(self, epochs: Epochs) -> None:
         self._epochs[epochs.scope] = epochs
@@ -32,13 +32,13 @@ class StoreRumours:
         self._epochs.pop(scope, None)
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """All that this host was given: the kernel is what counts."""
+        """Return the scope's epochs and its current epoch as assigned, leaving the verdict to the kernel."""
         if (epochs := self._epochs.get(scope)) is None:
             return (), 0
         return epochs.numbers(), epochs.current.number if epochs.current is not None else 0
 
     def set_endpoint_key(self, *public: bytes) -> None:
-        """Nobody signs endpoints here: who can write to the store is believed."""
+        """Do nothing: endpoints are not signed, and every writer of the store is trusted."""
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None: ...
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...

@@ -1,9 +1,9 @@
-"""Keys of encrypted networks in the cluster store: sealed there, and rotated by one host at a time.
+"""The keys of encrypted networks in the cluster store: stored encrypted, and rotated by one host at a time.
 
-The steps are core/network/keys/rotation.py's, as in swarm mode; hosts acknowledge them with their
-presence. Whoever has
-`keeper` under its lease takes them. Each host that has --cluster-store-keys could read all keys, so fencing
-one would keep nothing from it: one that does not follow in time is left behind, and catches up by itself.
+Rotation follows core/network/keys/rotation.py as in swarm mode, and hosts acknowledge its steps in their
+presence entries. The host that holds the `keeper` key under its lease drives it. Every host with
+--cluster-store-keys can read all keys, so fencing would achieve nothing: a host that misses the deadline is
+skipped and catches up on its own.
 """
 
 from __future__ import annotations
@@ -36,11 +36,14 @@ log = structlog.get_logger()
 _TERMS: Final = Terms(KEY_ROTATION_PERIOD_S, ROTATION_DEADLINE_S)
 _LONGEST_WAIT_S: Final = 30.0
 _RETRY_S: Final = 1.0
-_STRAY_S: Final = 3600.0
+_ORPHAN_S: Final = 3600.0
 
 
 class Keyring:
-    """`sealing` is empty on a host that has no encrypted networks; `lease` says which one it holds now."""
+    """Reads, creates and rotates network keys in the store.
+
+    `sealing` holds the --cluster-store-keys, if any. `lease` returns this host's current lease.
+    """
 
     def __init__(
         self, registry: Registry, sealing: tuple[SecretBytes, ...], lease: Callable[[], str]
@@ -48,13 +51,15 @@ class Keyring:
         self._registry, self._sealing, self._lease = registry, sealing, lease
         self._wake = asyncio.Event()
         self._last_steps = LastSteps()
-        self._strays: dict[str, float] = {}
-        """Since when this host has seen keys without a network, by a clock that nobody sets."""
+        self._orphans: dict[str, float] = {}
+        """The monotonic time at which each key entry without a network was first seen."""
         self.last_error = ""
 
     def of(self, network_ids: Iterable[str]) -> list[dispatcher.ScopeKeys]:
-        """What this host sends and receives with on these networks. One that cannot be opened is left out, so
-        that nothing goes through it."""
+        """Return the decrypted keys of these networks.
+
+        Keys that cannot be decrypted are omitted, so that their network carries no traffic.
+        """
         keys, self.last_error = [], ""
         for network_id in network_ids:
             if (row := self._registry.picture.keys.get(network_id)) is None:
@@ -72,7 +77,7 @@ class Keyring:
         return keys
 
     async def create_keys(self, network_id: str) -> None:
-        """The first epoch of a network that is about to be."""
+        """Store the first epoch of a network that is about to be created."""
         scope = rotation.first_epoch(network_id, time.time(), _TERMS.period_s)
         await self._put(scope, {}, create=1, expect=ABSENT)
 
@@ -80,7 +85,7 @@ class Keyring:
         await self._registry.delete(KEYS + network_id)
 
     async def rotate(self, network_id: str) -> None:
-        """Has the keys rotated as soon as possible; after the rotation that is in progress, if any."""
+        """Request a rotation of the network's keys, to follow any that is in progress."""
         while (row := await self._registry.get(KEYS + network_id)) is not None:
             stored = shared.SharedKeys.FromString(row[0])
             scope = read_scope(stored)
@@ -90,22 +95,22 @@ class Keyring:
                 return
 
     def wake(self) -> None:
-        """Something is different in the store."""
+        """Check the rotations again, because the store has changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Rotates keys while it is this host's turn. Returns only if there is no key to seal them with."""
+        """Advance rotations while this host is the keeper. Return only if it has no --cluster-store-keys."""
         while self._sealing:
             wait_s = _LONGEST_WAIT_S
             try:
                 if self._registry.connected.is_set() and await self._is_keeper():
                     wait_s = min(wait_s, await self._advance_all())
-            except FailedPrecondition as error:  # others may be able to
-                log.warning("keys cannot be rotated by this host", error=error.message)
+            except FailedPrecondition as error:  # another host may be able to decrypt them
+                log.warning("this host cannot rotate keys", error=error.message)
                 await self._registry.give_up(KEEPER)
                 await asyncio.sleep(_LONGEST_WAIT_S)
             except SwarmnetError as error:
-                log.warning("keys not looked after", error=error.message)
+                log.warning("failed to advance key rotations", error=error.message)
                 wait_s = _RETRY_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
@@ -113,7 +118,7 @@ class Keyring:
             self._wake.clear()
 
     async def _is_keeper(self) -> bool:
-        """Take the place if it is free."""
+        """Report whether this host drives rotations, taking the role if it is vacant."""
         host_id = self._registry.host_id.encode()
         if (row := self._registry.picture.rows.get(KEEPER)) is not None:
             return row[0] == host_id
@@ -121,32 +126,32 @@ class Keyring:
         return bool(lease) and await self._registry.put(KEEPER, host_id, expect=ABSENT, lease=lease)
 
     async def _advance_all(self) -> float:
-        """Takes the next step of every rotation that is due; returns in how many seconds to look again."""
-        await self._drop_strays()
-        there = self._registry.picture.keys.keys()
-        self._last_steps.keep_only(there)
-        waits, refusals = [_LONGEST_WAIT_S], list[FailedPrecondition]()
-        for network_id in list(there):
+        """Take every rotation step that is due, and return the seconds until the next check."""
+        await self._drop_orphans()
+        network_ids = self._registry.picture.keys.keys()
+        self._last_steps.keep_only(network_ids)
+        waits, errors = [_LONGEST_WAIT_S], list[FailedPrecondition]()
+        for network_id in list(network_ids):
             try:
                 waits.append(await self._advance(network_id))
-            except FailedPrecondition as error:  # the other networks' keys rotate all the same
-                refusals.append(error)
-        if refusals:
-            raise refusals[0]
+            except FailedPrecondition as error:  # the other networks' keys still rotate
+                errors.append(error)
+        if errors:
+            raise errors[0]
         return min(waits)
 
-    async def _drop_strays(self) -> None:
-        """Keys of networks that were never made, or are gone: whoever asked for that got no answer."""
+    async def _drop_orphans(self) -> None:
+        """Delete old keys without a network, which an interrupted creation or removal left behind."""
         picture, now = self._registry.picture, time.monotonic()
-        strays = picture.keys.keys() - {each.meta.id for each in picture.networks.networks}
-        self._strays = {network_id: self._strays.get(network_id, now) for network_id in strays}
-        old = {network_id for network_id, since in self._strays.items() if now - since > _STRAY_S}
-        if old:  # the store itself may know better than this host
+        orphans = picture.keys.keys() - {each.meta.id for each in picture.networks.networks}
+        self._orphans = {network_id: self._orphans.get(network_id, now) for network_id in orphans}
+        old = {network_id for network_id, since in self._orphans.items() if now - since > _ORPHAN_S}
+        if old:  # confirm with the store, since the cache may lag
             for each in old - {known.meta.id for known in (await self._registry.networks()).networks}:
                 await self.drop(each)
 
     async def _advance(self, network_id: str) -> float:
-        """All steps of one network that can be taken now; how long the next one is to wait."""
+        """Take all rotation steps of one network that are due, and return the seconds until the next."""
         left_behind: frozenset[str] = frozenset()
         while (stored := self._registry.picture.keys.get(network_id)) is not None:
             scope, now = read_scope(stored), Moment(time.time(), time.monotonic())
@@ -167,11 +172,11 @@ class Keyring:
             if not await self._put(
                 step.scope, unseal(self._sealing, stored), create=step.create, expect=version
             ):
-                return _RETRY_S  # somebody has changed it, and the watch is about to tell
+                return _RETRY_S  # a concurrent change, which the watch is about to deliver
         return _LONGEST_WAIT_S
 
     def holders(self, network_id: str) -> tuple[frozenset[str], dict[str, Ack]]:
-        """The hosts on the network that are present, and what each of them has of its keys."""
+        """Return the ids of the present hosts on a network, and the hosts' acknowledgements of its keys."""
         picture = self._registry.picture
         on = {each.task.node_id for each in picture.endpoints.get(network_id, {}).values()}
         reports = {}
@@ -186,7 +191,10 @@ class Keyring:
     async def _put(
         self, scope: types.KeyScope, secrets: dict[int, bytes], *, create: int, expect: int
     ) -> bool:
-        """Writes the scope with exactly the secrets of its live epochs; the new one is made here."""
+        """Write the scope with the secrets of its live epochs, generating one for epoch `create` if not 0.
+
+        Report whether the entry was still at version `expect`.
+        """
         kept = rotation.kept_secrets(scope, secrets, create, os.urandom(EPOCH_SECRET_BYTES))
         sealed = seal(self._sealing, scope, kept, os.urandom(NONCE_BYTES))
         return await self._registry.put(KEYS + scope.meta.id, sealed.SerializeToString(), expect=expect)

@@ -1,8 +1,8 @@
-"""The endpoints of this host on networks of the cluster store: claimed, kept there, and released.
+"""This host's endpoints in the cluster store: claiming, maintaining and releasing their addresses and names.
 
-`by_id` is what is to be on this host, and the store follows: a claim that got lost there is made again, one
-of a task that is gone, or never came to be, is released, after the kernel has let go of it. If somebody else
-has the address or the name by then, as an operator gave it away, and keeps it, the task ends.
+`by_id` is the desired state, and the store is reconciled with it. A lost claim is made again. A claim without
+an endpoint is released once the kernel no longer has the endpoint. If an operator has given a claim to
+another endpoint, which keeps it, the local endpoint ends.
 """
 
 from __future__ import annotations
@@ -30,20 +30,25 @@ from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
 
 log = structlog.get_logger()
-_MOST_AMONG: Final = 256
-_CALMER: Final = 0.8
-"""Twice as many after each address that was lost, a fifth less after each that was not."""
+_MAX_CANDIDATES: Final = 256
+_NARROWING: Final = 0.8
+"""The factor by which the choice of addresses narrows after a success. It doubles after a conflict."""
 _RETRY_S: Final = 1.0
 YIELD_S: Final = 15.0
-"""A task ends once another has its address or name for so long. In a store that was restored, claims of tasks
-come back that are over: their hosts release them as soon as they see that."""
+"""The time for which another endpoint must hold a local one's claim before the local one ends.
+
+A restored store brings back claims of ended endpoints, which their hosts need time to release.
+"""
 PAUSE_S: Final = 0.05
-"""The store tells each of a thousand changes by itself: they are looked at together."""
+"""The pause between passes, so that a burst of store changes is handled in batches."""
 
 
 class LocalEndpoints:
-    """`changed` is called when `by_id` has; `is_held` says whether the kernel has something of a task,
-    `check` refuses a network that this host cannot have."""
+    """This host's endpoints and their claims in the store.
+
+    `changed` is called when the endpoints change. `is_held` reports whether the kernel still has an endpoint,
+    and `check` raises an error for a network that this host cannot join.
+    """
 
     def __init__(
         self,
@@ -54,18 +59,18 @@ class LocalEndpoints:
     ) -> None:
         self._registry, self._changed, self._is_held, self._check = registry, changed, is_held, check
         self.by_id: dict[str, shared.SharedEndpoint] = {}
-        """The endpoints of this host, by task id."""
+        """This host's endpoints."""
         self.ending: set[str] = set()
         """The ids of the endpoints whose commands are to be stopped. Each stays until `remove` is called."""
         self._claiming: set[str] = set()
         self._disputed: dict[str, float] = {}
-        """Since when another has what this host claims, by key, as of the last look."""
-        self._among = 1.0
-        """How many free addresses one is chosen from: the more others are after them, the more."""
+        """The time since which another endpoint has held each of this host's claims, by key."""
+        self._candidates = 1.0
+        """The number of free addresses from which one is picked at random. It grows with contention."""
         self._wake = asyncio.Event()
 
     def resume(self, is_alive: Callable[[shared.SharedEndpoint], bool]) -> None:
-        """Go on with the endpoints of an earlier process that are still used."""
+        """Adopt the previous process's endpoints that are still in use."""
         known = self._registry.picture.of_host(self._registry.host_id)
         self.by_id = {each.task.meta.id: each for each in known if is_alive(each)}
 
@@ -80,8 +85,8 @@ class LocalEndpoints:
         endpoint.task.spec.networks.append(network.meta.id)
         self._claiming.add(id_)
         try:
-            await self._take_name(endpoint, network)
-            await self._take_address(endpoint, network)
+            await self._claim_name(endpoint, network)
+            await self._claim_address(endpoint, network)
             joinable(await self._registry.networks(), network.meta.id)  # not removed meanwhile
             await self._registry.save()  # a worker that is killed now finds the endpoint again
             self.by_id[id_] = endpoint
@@ -108,11 +113,11 @@ class LocalEndpoints:
             self.wake()
 
     def wake(self) -> None:
-        """Something may be different here or in the store."""
+        """Request a pass, because the endpoints or the store may have changed."""
         self._wake.set()
 
     async def run(self) -> None:
-        """Keeps this host's claims in the store up to date. Never returns."""
+        """Keep this host's claims in the store up to date. Never returns."""
         while True:
             await self._wake.wait()
             await self._registry.connected.wait()
@@ -121,33 +126,35 @@ class LocalEndpoints:
                 await self._follow()
                 await asyncio.sleep(PAUSE_S)
             except SwarmnetError as error:
-                log.warning("the cluster store does not follow yet", error=error.message)
+                log.warning("failed to update claims in the cluster store", error=error.message)
                 self._wake.set()
                 await asyncio.sleep(_RETRY_S)
 
     async def _follow(self) -> None:
-        there = self._registry.picture.claims_of(self._registry.host_id)
-        held = Counter(there.values())
+        claimed = self._registry.picture.claims_of(self._registry.host_id)
+        held = Counter(claimed.values())
         disputed, self._disputed = self._disputed, {}
-        for task_id, endpoint in list(self.by_id.items()):
-            if held[task_id] == CLAIMS or task_id in self.ending:
+        for id_, endpoint in list(self.by_id.items()):
+            if held[id_] == CLAIMS or id_ in self.ending:
                 continue
             for key, value in claims(endpoint).items():
-                if key not in there:
-                    await self._claim_again(key, value, task_id, disputed.get(key))
-        for key, task_id in there.items():
-            if task_id not in self.by_id.keys() | self._claiming and not self._is_held(task_id):
+                if key not in claimed:
+                    await self._claim_again(key, value, id_, disputed.get(key))
+        for key, id_ in claimed.items():
+            if id_ not in self.by_id.keys() | self._claiming and not self._is_held(id_):
                 await self._registry.release(key)
 
-    async def _claim_again(self, key: str, value: bytes, task_id: str, since: float | None) -> None:
-        """The store has lost it, or an operator has given it away. `since`: when another was first seen to
-        have it."""
+    async def _claim_again(self, key: str, value: bytes, id_: str, since: float | None) -> None:
+        """Restore a claim that is missing, or end the endpoint if another has held the claim for YIELD_S.
+
+        `since` is the time at which the conflict was first seen.
+        """
         if await self._registry.put(key, value, expect=ABSENT):
             return
-        row, holder = await self._registry.get(key), task_id
-        with suppress(DecodeError):  # somebody else writes there, and is no endpoint
-            holder = claimant(key, row[0])[1] if row is not None else task_id
-        if holder == task_id:
+        row, holder = await self._registry.get(key), id_
+        with suppress(DecodeError):  # another program wrote the key
+            holder = claimant(key, row[0])[1] if row is not None else id_
+        if holder == id_:
             return
         loop = asyncio.get_running_loop()
         since = loop.time() if since is None else since
@@ -155,40 +162,44 @@ class LocalEndpoints:
             self._disputed[key] = since
             loop.call_later(left_s, self.wake)
         else:
-            log.error("address or name was given to another: the task ends", task=task_id, claim=key)
-            self.end(task_id)
+            log.error("address or name was reassigned; ending the endpoint", task=id_, claim=key)
+            self.end(id_)
 
-    async def _take_name(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
-        """AlreadyExists if somebody has it there."""
+    async def _claim_name(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
+        """Claim the endpoint's name. Raise AlreadyExists if it is taken on the network."""
         key, value = name_claim(endpoint, network.meta.id)
         if not await self._registry.put(key, value, expect=ABSENT):
             raise AlreadyExists(
                 f"endpoint with name {endpoint.name} already exists in network {network.name}",
-                hint="Use another --name; `swarmnet network inspect` shows those that there are.",
+                hint="Use another --name. Run `swarmnet network inspect` to see the names in use.",
             )
 
-    async def _take_address(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
-        """Takes an address that nobody else has, as the store says: the first, or one of the first while
-        others are after them, too."""
+    async def _claim_address(self, endpoint: shared.SharedEndpoint, network: types.Network) -> None:
+        """Claim the first free address, or under contention a random one of the first few.
+
+        Raise ResourceExhausted if the network is full.
+        """
         used = set(self._registry.picture.endpoints.get(network.meta.id, ()))
         free = free_places(network.subnets, used, set())
-        while some := list(islice(free, int(self._among))):
-            random.shuffle(some)
-            for place in some:
-                if await self._take(endpoint, network.meta.id, place):
-                    self._among = max(self._among * _CALMER, 1)
+        while candidates := list(islice(free, int(self._candidates))):
+            random.shuffle(candidates)
+            for addresses in candidates:
+                if await self._try_claim(endpoint, network.meta.id, addresses):
+                    self._candidates = max(self._candidates * _NARROWING, 1)
                     return
-                self._among = min(self._among * 2, _MOST_AMONG)
+                self._candidates = min(self._candidates * 2, _MAX_CANDIDATES)
         cidrs = ", ".join(each.cidr for each in network.subnets)
         raise ResourceExhausted(
             f"no free address on network {network.name} ({cidrs})",
-            hint="`swarmnet network inspect` shows who has them. A silent host keeps its own for 10 minutes, "
-            "or until `swarmnet network disconnect --force`.",
+            hint="Run `swarmnet network inspect` to see the addresses in use. A silent host keeps its own "
+            "for 10 minutes, or until `swarmnet network disconnect --force`.",
         )
 
-    async def _take(self, endpoint: shared.SharedEndpoint, network_id: str, place: tuple[str, ...]) -> bool:
-        """Whether nobody has it, and now this endpoint does. `place`: an address of each IP version."""
-        first, second = (*place, "")[:2]
+    async def _try_claim(
+        self, endpoint: shared.SharedEndpoint, network_id: str, addresses: tuple[str, ...]
+    ) -> bool:
+        """Try to claim `addresses`, one for each IP version, for the endpoint. Return True on success."""
+        first, second = (*addresses, "")[:2]
         del endpoint.task.attachments[:]
         endpoint.task.attachments.add(
             network_id=network_id, address=first, address_v6=second, mac=mac_of(bare(first))
@@ -200,11 +211,11 @@ class LocalEndpoints:
 def find_endpoint(
     endpoints: Iterable[shared.SharedEndpoint], network: types.Network, ref: str
 ) -> shared.SharedEndpoint:
-    """The endpoint with that name or task id. FailedPrecondition if none there has it."""
+    """Return the endpoint with that name or id. Raise FailedPrecondition if there is none."""
     for endpoint in endpoints:
         if ref in (endpoint.name, endpoint.task.meta.id):
             return endpoint
     raise FailedPrecondition(
         f"{ref} is not connected to network {network.name}",
-        hint=f"`swarmnet network inspect {network.name}` shows what is.",
+        hint=f"Run `swarmnet network inspect {network.name}` to list its endpoints.",
     )

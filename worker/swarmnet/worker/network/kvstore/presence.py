@@ -1,4 +1,4 @@
-"""This host among those that share the store: its index, and the lease that says that it is there."""
+"""This host's registration in the cluster store: its index, and the lease that shows that it is alive."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _RETRY_S: Final = 1.0
 
 
 class Presence:
-    """`host` is this one as the store knew it last; index 0: it has none yet."""
+    """Registers this host and keeps its lease. `host` is its record, with index 0 until one is allocated."""
 
     def __init__(
         self, registry: Registry, store: KeyValueStore, host: shared.SharedHost, ttl_s: float
@@ -34,94 +34,97 @@ class Presence:
         host.index = known.index if known is not None else 0
         self.host = host
         self.lease = ""
-        """Empty while there is none."""
+        """The current lease id; empty while there is none."""
         self._scopes: tuple[dispatcher.ScopeReport, ...] = ()
         self._wake = asyncio.Event()
         self.last_error = ""
-        self._refusal: SwarmnetError | None = None
+        self._error: SwarmnetError | None = None
 
     def check(self) -> None:
-        """Raise why this host has no index; nothing while it may get one at once."""
-        if self._refusal is not None and not self.host.index:
-            raise self._refusal
+        """Raise the registration error, if one keeps this host from getting an index."""
+        if self._error is not None and not self.host.index:
+            raise self._error
 
     def report(self, scopes: Iterable[dispatcher.ScopeReport]) -> None:
-        """What this host really has of the keys: others wait for it."""
-        if (told := tuple(scopes)) != self._scopes:
-            self._scopes = told
+        """Publish this host's key acknowledgements, which a rotation waits for."""
+        if (reported := tuple(scopes)) != self._scopes:
+            self._scopes = reported
             self._wake.set()
 
     async def run(self) -> None:
-        """Keeps this host registered in the store. Never returns."""
+        """Keep this host registered in the store. Never returns."""
         while True:
             await self._registry.connected.wait()
             try:
                 await self._register()
-                await self._hold()
+                await self._hold_lease()
             except SwarmnetError as error:
                 if error.message != self.last_error:
-                    log.warning("not present in the cluster store", error=error.message)
-                self.last_error, self._refusal = error.message, error
+                    log.warning("failed to register in the cluster store", error=error.message)
+                self.last_error, self._error = error.message, error
                 await asyncio.sleep(_RETRY_S)
 
     async def _register(self) -> None:
-        """Have an index, and tell how this host is reached."""
+        """Write this host's record, allocating an index if it has none."""
         while True:
-            there = await self._registry.look(HOSTS)
-            await self._take_over(list(there.hosts.values()))
-            mine = there.host_of(self.host.id)
+            stored = await self._registry.look(HOSTS)
+            await self._replace_predecessor(list(stored.hosts.values()))
+            mine = stored.host_of(self.host.id)
             if mine is None:
-                indices = (key.removeprefix(HOSTS) for key in there.rows)
-                used = {int(each) for each in indices if each.isdecimal()}  # also by what makes no sense
+                indices = (key.removeprefix(HOSTS) for key in stored.rows)
+                used = {int(each) for each in indices if each.isdecimal()}  # including invalid entries
                 free = self.host.index not in used and self.host.index
                 self.host.index = free or next_index(used, 0, MAX_NODES, "hosts")
             else:
                 self.host.index = mine.index
             key = f"{HOSTS}{self.host.index}"
-            _, version = there.rows.get(key, (b"", ABSENT))
-            # Written also as it was: whoever holds this host for dead sees that it is not (reaper.py).
+            _, version = stored.rows.get(key, (b"", ABSENT))
+            # Written even if unchanged: the new version stops a host that is reaping this one (reaper.py).
             if await self._registry.put(key, self.host.SerializeToString(), expect=version):
                 return
 
-    async def _take_over(self, hosts: Iterable[shared.SharedHost]) -> None:
-        """A host that was set up anew is another one at the same address: the old one's places are free."""
+    async def _replace_predecessor(self, hosts: Iterable[shared.SharedHost]) -> None:
+        """Release the claims and record of an earlier host with this address, as after a reinstallation.
+
+        Raise FailedPrecondition if that host is still present.
+        """
         for other in hosts:
             if other.id == self.host.id or other.data_path_address != self.host.data_path_address:
                 continue
             if await self._registry.get(f"{PRESENT}{other.index}") is not None:
                 raise FailedPrecondition(
                     f"host {other.hostname} has the address {other.data_path_address} already",
-                    hint="Give each host its own: --cluster-advertise ADDR. If this is that host, set up "
-                    "anew, it goes on by itself when the old lease is over.",
+                    hint="Give each host its own address with --cluster-advertise ADDR. If this host was "
+                    "reinstalled, it registers automatically when the old lease expires.",
                 )
-            log.info("replaces a host that had this address", host=other.id)
+            log.info("replacing a host that had this address", host=other.id)
             for key in self._registry.picture.claims_of(other.id):
                 await self._registry.release(key)
             await self._registry.delete(f"{HOSTS}{other.index}")
 
-    async def _hold(self) -> None:
-        """Keeps the lease alive. Returns when it is over."""
+    async def _hold_lease(self) -> None:
+        """Take a lease and renew it. Return when it has expired."""
         self.lease = await self._store.grant(self._ttl_s)
         try:
-            await self._tell()
+            await self._publish()
             self.last_error = ""
             while True:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(self._ttl_s / 3):
                         await self._wake.wait()
                 if self._wake.is_set():
-                    await self._tell()
+                    await self._publish()
                 if not await self._store.keep(self.lease):
-                    log.warning("the lease in the cluster store was over: taking another one")
+                    log.warning("cluster store lease expired; taking a new one")
                     return
         finally:
             self.lease = ""
 
-    async def _tell(self) -> None:
+    async def _publish(self) -> None:
         self._wake.clear()
         key = f"{PRESENT}{self.host.index}"
         presence = shared.SharedPresence(host_id=self.host.id, scopes=self._scopes).SerializeToString()
         row = await self._registry.get(key)
         version = row[1] if row is not None else ABSENT
         if not await self._registry.put(key, presence, expect=version, lease=self.lease):
-            self._wake.set()  # an older lease of ours has just ended
+            self._wake.set()  # this host's previous lease has just expired

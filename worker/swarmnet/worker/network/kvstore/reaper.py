@@ -1,7 +1,7 @@
-"""What dead hosts had in the cluster store: their addresses and names are free again.
+"""Release of the addresses and names that dead hosts hold in the cluster store.
 
-Every host sees who is silent; of those that are there, the one with the lowest index acts. A host that comes
-back meanwhile takes again what is still free, and gives up the rest (places.py).
+Every host tracks which hosts are silent, and the present host with the lowest index acts. A host that returns
+reclaims what is still free and ends its other endpoints (local_endpoints.py).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from swarmnet.core.network.kvstore.cache import HOSTS, PRESENT
 from swarmnet.worker.network.kvstore.registry import Registry
 
 log = structlog.get_logger()
-_LOOK_S: Final = 10.0
+_POLL_S: Final = 10.0
 
 
 class Reaper:
@@ -25,16 +25,16 @@ class Reaper:
         self._registry = registry
 
     async def run(self) -> None:
-        """Looks again and again who is dead. Never returns."""
+        """Periodically release the claims of dead hosts. Never returns."""
         while True:
             await self._registry.connected.wait()
             try:
-                await self._look()
+                await self._reap()
             except SwarmnetError as error:
-                log.warning("dead hosts not looked after", error=error.message)
-            await asyncio.sleep(_LOOK_S)
+                log.warning("failed to release the claims of dead hosts", error=error.message)
+            await asyncio.sleep(_POLL_S)
 
-    async def _look(self) -> None:
+    async def _reap(self) -> None:
         picture = self._registry.picture
         dead = picture.dead(self._registry.now())
         first = picture.present.get(min(picture.present, default=0))
@@ -47,14 +47,14 @@ class Reaper:
         known = picture.rows.get(key)
         is_present = await self._registry.get(f"{PRESENT}{host.index}") is not None
         if is_present or await self._registry.get(key) != known:
-            return  # it is back, or was: this process was paused, and has not been told yet
+            return  # the host has returned, and this process's cache is behind
         claims = picture.claims_of(host.id)
         log.warning(
-            "host silent for too long: its addresses and names are free",
+            "releasing the addresses and names of a silent host",
             host=host.hostname,
             claims=len(claims),
         )
-        for taken in (*claims, key):
-            if picture.rows.get(key) != known:  # it returns
+        for claim in (*claims, key):
+            if picture.rows.get(key) != known:  # the host has just registered again
                 return
-            await self._registry.release(taken)
+            await self._registry.release(claim)

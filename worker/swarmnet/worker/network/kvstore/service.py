@@ -1,4 +1,4 @@
-"""What operators ask of a host without managers: networks, and who is on them."""
+"""The API of a store-mode worker: networks, keys and endpoints."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Request = TypeVar("Request", bound=Message)
 
 
 class StoreModeService:
-    """Each answer is of the store as it is then; Unavailable while it cannot be reached."""
+    """Handles network, key and endpoint requests. Those that read the store raise Unavailable without it."""
 
     def __init__(
         self,
@@ -48,15 +48,15 @@ class StoreModeService:
         endpoints: LocalEndpoints,
         keyring: Keyring,
         adopt_namespace: Callable[[str, int], Awaitable[None]],
-        why_plain: str,
+        no_encryption_reason: str,
     ) -> None:
-        """`why_plain`: what networks cannot be encrypted for; empty if they can."""
+        """`no_encryption_reason` is the reason that this host cannot encrypt networks, or empty if it can."""
         self._registry, self._local, self._keyring = registry, endpoints, keyring
         self._adopt_namespace = adopt_namespace
-        self._why_plain = why_plain
+        self._no_encryption_reason = no_encryption_reason
 
     async def create_network(self, request: control.CreateNetworkRequest) -> control.CreateNetworkResponse:
-        changes.check(request, self._why_plain)
+        changes.check(request, self._no_encryption_reason)
         network_id = id_of_request(request.request_id, secrets.token_bytes(16))
         underlay = [each.data_path_address for each in self._registry.picture.hosts.values()]
 
@@ -69,14 +69,14 @@ class StoreModeService:
                 return changes.with_network(stored, request, network_id, underlay, time.time())
             if not is_as_requested(existing, request):
                 raise reused(request.request_id)
-            return None  # a retry of what took effect
+            return None  # a retry of a request that succeeded
 
         encrypted = is_encrypted(request.options, by_default=False)
         if encrypted:
             await self._keyring.create_keys(network_id)
         try:
             await self._registry.change_networks(add)
-        except (Unavailable, OutcomeUnknown):  # it may be there
+        except (Unavailable, OutcomeUnknown):  # the network may exist, so keep its keys
             raise
         except SwarmnetError:
             if encrypted and not (existing is not None and existing.encrypted):
@@ -93,12 +93,14 @@ class StoreModeService:
         return changes.find((await self._registry.networks()).networks, request.ref)
 
     async def remove_network(self, request: control.GetRequest) -> control.RemoveResponse:
-        """Marked first, so that nobody joins; the mark goes again if it is in use."""
+        """Remove a network, first marking it so that no endpoint joins. Raise InUse and unmark it if it has
+        any.
+        """
         network = changes.find((await self._registry.networks()).networks, request.ref)
         await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=True))
-        there = await self._endpoints(network)
+        stored = await self._endpoints(network)
         try:
-            changes.check_empty(network, {each.task.meta.id: each for each in there})
+            changes.check_empty(network, {each.task.meta.id: each for each in stored})
         except FailedPrecondition:
             await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=False))
             raise
@@ -107,7 +109,7 @@ class StoreModeService:
         return control.RemoveResponse(id=network.meta.id)
 
     async def list_keys(self, request: control.ListKeysRequest) -> control.ListKeysResponse:
-        """The keys of the encrypted networks, as this host has been told of them."""
+        """Return the rotation status of each encrypted network, from the cache."""
         picture, answer = self._registry.picture, control.ListKeysResponse()
         names = {each.meta.id: each.name for each in picture.networks.networks}
         for network_id, scope in self._scopes().items():
@@ -119,10 +121,10 @@ class StoreModeService:
         return answer
 
     async def rotate_keys(self, request: control.RotateKeysRequest) -> control.RotateKeysResponse:
-        """Has the keys rotated of one network, or of all that are encrypted."""
+        """Request a key rotation for one network, or for all encrypted networks."""
         known = (await self._registry.networks()).networks
-        meant = [changes.find(known, request.ref)] if request.ref else known
-        scopes = [each.meta.id for each in meant if each.encrypted]
+        selected = [changes.find(known, request.ref)] if request.ref else known
+        scopes = [each.meta.id for each in selected if each.encrypted]
         if not scopes:
             what = f"network {request.ref} is not" if request.ref else "no network is"
             raise FailedPrecondition(f"{what} encrypted", hint="There are no keys to rotate.")
@@ -131,13 +133,13 @@ class StoreModeService:
         return control.RotateKeysResponse(scopes=scopes)
 
     async def watch(self, request: control.WatchRequest) -> AsyncGenerator[control.WatchEvent]:
-        """Changes of keys, as this host is told of them. InvalidArgument for what only managers have."""
+        """Yield an event for each change of a key scope. Raise InvalidArgument for other kinds of object."""
         if set(request.kinds) - {control.OBJECT_KIND_KEY_SCOPE}:
             raise InvalidArgument("only keys can be watched in a cluster store", hint="`swarmnet key rotate`")
         known = self._scopes()
-        yield control.WatchEvent()  # it has begun
+        yield control.WatchEvent()  # signals that the watch has started
         while True:
-            news, now = self._registry.changed, self._scopes()
+            changed, now = self._registry.changed, self._scopes()
             for network_id in known.keys() | now.keys():
                 if (scope := now.get(network_id)) is None:
                     gone = types.KeyScope(meta=types.Meta(id=network_id))
@@ -145,10 +147,10 @@ class StoreModeService:
                 elif scope != known.get(network_id):
                     yield control.WatchEvent(action=control.WatchEvent.UPDATED, key_scope=scope)
             known = now
-            await news.wait()
+            await changed.wait()
 
     def _scopes(self) -> dict[str, types.KeyScope]:
-        """The key scopes by network id, with versions: who is told of one later knows which is newer."""
+        """Return the key scopes by network id, with store versions by which clients can order them."""
         picture = self._registry.picture
         scopes = {network_id: read_scope(each) for network_id, each in picture.keys.items()}
         for network_id, scope in scopes.items():
@@ -177,9 +179,9 @@ class StoreModeService:
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
         network = await self.get_network(control.GetRequest(ref=request.network))
         endpoint = find_endpoint(await self._endpoints(network), network, request.name)
-        host_id, task_id = endpoint.task.node_id, endpoint.task.meta.id
+        host_id, endpoint_id = endpoint.task.node_id, endpoint.task.meta.id
         if host_id == self._registry.host_id:
-            self._local.end(task_id)
+            self._local.end(endpoint_id)
             return local.DisconnectResponse()
         host = self._registry.picture.host_of(host_id)
         where = host.hostname if host is not None else host_id
@@ -190,31 +192,31 @@ class StoreModeService:
         if not request.force:
             raise FailedPrecondition(
                 f"{endpoint.name} is on host {where}, which is silent and may still use its address",
-                hint="After 10 minutes of silence its address is free for others, with --force at once. Only "
-                "do that if the host will not come back with it running.",
+                hint="Its address is released after 10 minutes of silence, or immediately with --force. Use "
+                "--force only if the host will not return with the endpoint running.",
             )
         for key in claims(endpoint):
             await self._registry.delete(key)
         return local.DisconnectResponse()
 
     async def _endpoints(self, network: types.Network) -> list[shared.SharedEndpoint]:
-        """The network's endpoints as they are in the store now."""
-        there = await self._registry.look(f"{ENDPOINTS}{network.meta.id}/")
-        return list(there.endpoints.get(network.meta.id, {}).values())
+        """Read the network's endpoints from the store."""
+        stored = await self._registry.look(f"{ENDPOINTS}{network.meta.id}/")
+        return list(stored.endpoints.get(network.meta.id, {}).values())
 
 
-def network_rpcs(desk: Callable[[], StoreModeService]) -> grpc.GenericRpcHandler:
-    """Answers these RPCs by the names that managers have for them; leaves all others to the next handler."""
+def network_rpcs(service: Callable[[], StoreModeService]) -> grpc.GenericRpcHandler:
+    """Return a handler that serves the control API's network and key RPCs, and passes on all others."""
     return grpc.method_handlers_generic_handler(
         _SERVICE,
         {
-            "CreateNetwork": _rpc(control.CreateNetworkRequest, lambda r: desk().create_network(r)),
-            "ListNetworks": _rpc(control.ListRequest, lambda r: desk().list_networks(r)),
-            "GetNetwork": _rpc(control.GetRequest, lambda r: desk().get_network(r)),
-            "ListKeys": _rpc(control.ListKeysRequest, lambda r: desk().list_keys(r)),
-            "RotateKeys": _rpc(control.RotateKeysRequest, lambda r: desk().rotate_keys(r)),
-            "Watch": _stream(control.WatchRequest, lambda r: desk().watch(r)),
-            "RemoveNetwork": _rpc(control.GetRequest, lambda r: desk().remove_network(r)),
+            "CreateNetwork": _rpc(control.CreateNetworkRequest, lambda r: service().create_network(r)),
+            "ListNetworks": _rpc(control.ListRequest, lambda r: service().list_networks(r)),
+            "GetNetwork": _rpc(control.GetRequest, lambda r: service().get_network(r)),
+            "ListKeys": _rpc(control.ListKeysRequest, lambda r: service().list_keys(r)),
+            "RotateKeys": _rpc(control.RotateKeysRequest, lambda r: service().rotate_keys(r)),
+            "Watch": _stream(control.WatchRequest, lambda r: service().watch(r)),
+            "RemoveNetwork": _rpc(control.GetRequest, lambda r: service().remove_network(r)),
         },
     )
 

@@ -1,4 +1,4 @@
-"""Where the cluster store is, and how to get in: `--cluster-store` and its `--cluster-store-opt`s."""
+"""The cluster store's address and credentials, parsed from --cluster-store and --cluster-store-opt."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _CA, _CERTIFICATE, _KEY = "kv.cacertfile", "kv.certfile", "kv.keyfile"
 _USER, _PASSWORD, _PATH = "kv.user", "kv.passwordfile", "kv.path"
 _TTL: Final = "discovery.ttl"
 OPTIONS: Final = (_CA, _CERTIFICATE, _KEY, _USER, _PASSWORD, _PATH, _TTL)
-"""docker's own, and those for a user."""
+"""The accepted options: docker's, plus a user name and password."""
 _TTL_S: Final = 15.0
 SHORTEST_TTL_S: Final = {"etcd": 2, "zk": 4, "consul": 10}
 _LONGEST_TTL_S: Final = 600
@@ -25,14 +25,14 @@ _LONGEST_TTL_S: Final = 600
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Files, PEM. The last two are None without a certificate of our own."""
+    """The PEM files for TLS to the store. The certificate and key are None without a client certificate."""
 
     root_file: Path
     certificate_file: Path | None = None
     key_file: Path | None = None
 
     def context(self) -> ssl.SSLContext:
-        """InvalidArgument for what is no certificate, or a key that is another's."""
+        """Return a client TLS context. Raise InvalidArgument for an invalid certificate or a wrong key."""
         try:
             context = ssl.create_default_context(cafile=self.root_file)
             # Set since Python 3.13. It refuses roots without a key usage extension, as `openssl req -x509`
@@ -50,7 +50,10 @@ class Tls:
 
 @dataclass(frozen=True, slots=True)
 class StoreAddress:
-    """`places` are host:port; `prefix` has no slash at its ends; `ttl_s`: how long a silent host is there."""
+    """The location of a cluster store and the credentials for it.
+
+    `servers` are host:port, `prefix` has no outer slashes, and `ttl_s` is the lifetime of a host's lease.
+    """
 
     kind: str
     servers: tuple[str, ...]
@@ -65,35 +68,36 @@ class StoreAddress:
 
     @property
     def proves_itself(self) -> bool:
-        """Whether both ends have certificates."""
+        """True if the connection uses TLS with a client certificate."""
         return self.tls is not None and self.tls.certificate_file is not None
 
 
 def parse(url: str, options: Sequence[str]) -> StoreAddress:
-    """InvalidArgument for what is no such address, an unknown option, or a file that cannot be read."""
+    """Parse a store URL and its options.
+
+    Raise InvalidArgument for a malformed URL, an unknown option or an unreadable file.
+    """
     kind, separator, rest = url.partition("://")
     where, _, path = rest.partition("/")
     if not separator or kind not in PORTS or not where:
         raise InvalidArgument(
-            f"invalid cluster store {url!r}", hint="For instance --cluster-store etcd://192.0.2.1:2379/prefix"
+            f"invalid cluster store {url!r}", hint="Example: --cluster-store etcd://192.0.2.1:2379/prefix"
         )
-    places = tuple(hostport.with_port(each, PORTS[kind]) for each in where.split(","))
-    given = _given(options)
+    servers = tuple(hostport.with_port(each, PORTS[kind]) for each in where.split(","))
+    given = _parse_options(options)
     prefix = (path or given.get(_PATH, "")).strip("/")
     if any(not part or part in (".", "..") for part in prefix.split("/")) and prefix:
-        raise InvalidArgument(
-            f"invalid prefix {prefix!r} of the cluster store", hint="For instance: prod/net"
-        )
+        raise InvalidArgument(f"invalid prefix {prefix!r} of the cluster store", hint="Example: prod/net")
     user, password = given.get(_USER, ""), _read(given, _PASSWORD)
-    if bool(user) != bool(password) and not (password and kind == "consul"):  # whose tokens name their user
+    if bool(user) != bool(password) and not (password and kind == "consul"):  # a Consul token needs no user
         raise InvalidArgument(
-            f"{_USER} and {_PASSWORD} go together", hint="The password is the file's first line."
+            f"{_USER} and {_PASSWORD} must be given together", hint="The password is the file's first line."
         )
     secret = SecretBytes((password or b"").splitlines()[0] if password else b"")
-    return StoreAddress(kind, places, prefix, _tls(given), user, secret, _ttl(given, kind))
+    return StoreAddress(kind, servers, prefix, _tls(given), user, secret, _ttl(given, kind))
 
 
-def _given(options: Sequence[str]) -> dict[str, str]:
+def _parse_options(options: Sequence[str]) -> dict[str, str]:
     values = {}
     for option in options:
         key, separator, value = option.partition("=")
@@ -113,7 +117,7 @@ def _tls(given: Mapping[str, str]) -> Tls | None:
     if root is None or (certificate is None) != (key is None):
         raise InvalidArgument(
             f"TLS to the cluster store needs {_CA}, and {_CERTIFICATE} and {_KEY} together",
-            hint="Without a root certificate anybody could be the store.",
+            hint="Without a root certificate the store cannot be authenticated.",
         )
     tls = Tls(root, certificate, key)
     tls.context()
@@ -121,7 +125,7 @@ def _tls(given: Mapping[str, str]) -> Tls | None:
 
 
 def _file(given: Mapping[str, str], name: str) -> Path | None:
-    """The path of a file that can be read; None if none is named."""
+    """Return the absolute path that a file option names, which must be readable; None if unset."""
     return Path(given[name]).absolute() if _read(given, name) is not None else None
 
 
@@ -132,7 +136,7 @@ def _read(given: Mapping[str, str], name: str) -> bytes | None:
         return Path(given[name]).read_bytes()
     except OSError as error:
         raise InvalidArgument(
-            f"cannot read {given[name]}: {error.strerror}", hint=f"It was named by {name}."
+            f"cannot read {given[name]}: {error.strerror}", hint=f"Check the option {name}."
         ) from None
 
 

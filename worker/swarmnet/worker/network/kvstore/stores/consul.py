@@ -1,7 +1,7 @@
-"""Consul as a cluster store, by its documented HTTP API: /v1/kv, /v1/txn and /v1/session.
+"""The Consul client, using the HTTP API: /v1/kv, /v1/txn and /v1/session.
 
-A version is the key's ModifyIndex. A lease is a session that deletes the keys which it has locked. The
-password of `--cluster-store-opt` is an ACL token.
+A version is the key's ModifyIndex. A lease is a session that deletes its locked keys when it expires. The
+password of --cluster-store-opt is an ACL token.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ from swarmnet.worker.network.kvstore.stores.store import (
 )
 
 _WAIT_S: Final = 60
-"""How long Consul holds an answer back when nothing has changed; it adds up to a sixteenth."""
+"""The wait time of a blocking query. Consul adds up to a sixteenth as jitter."""
 _ROWS_PER_S: Final = 2000
-"""Each answer to a watch has all rows, changed or not: the more there are, the more seldom it is asked."""
+"""The rate limit of a watch. Each response contains all rows, so a larger store is polled less often."""
 _ABORTED: Final = 409
 _REFUSED: Final = "Permission denied"
-"""Among the reasons for that, this one does not depend on what is there."""
+"""The one reason for an aborted transaction that is an error rather than a failed precondition."""
 _NOT_FOUND: Final = 404
-_MEANT: Final = (200, _ABORTED, _NOT_FOUND)
-"""Answers that tell about the store's content."""
+_EXPECTED: Final = (200, _ABORTED, _NOT_FOUND)
+"""The statuses that describe the store's contents rather than a failure."""
 _BUSY: Final = 429
 
 
 class _Answer(NamedTuple):
     status: int
     position: int
-    """The newest change that Consul knows of, for `index` of the next question."""
+    """The X-Consul-Index header, for the `index` of the next blocking query."""
     body: Any
 
 
 class Consul:
-    """Several places are tried in turn, another one after each that fails or is of no use."""
+    """A KeyValueStore on Consul. It switches to the next server after a failure."""
 
     def __init__(self, address: StoreAddress) -> None:
         self._address = address
-        self._turn = 0
+        self._server_index = 0
         self._session: aiohttp.ClientSession | None = None
 
     async def get(self, key: str) -> Entry | None:
@@ -71,14 +71,14 @@ class Consul:
             return await self._transact([{"Verb": "check-not-exists", "Key": key}, lock])
         known = await self._transact([{"Verb": "check-index", "Key": key, "Index": expect}, lock])
         if known is not None:
-            return known  # else an older session of ours may have it
+            return known  # otherwise an older session of this host may hold the lock
         return await self._transact([{"Verb": "delete-cas", "Key": key, "Index": expect}, lock])
 
     async def delete(self, key: str, *, expect: int) -> bool:
         return await self._transact([{"Verb": "delete-cas", "Key": key, "Index": expect}]) is not None
 
     async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
-        """Consul answers with everything each time: what has changed is found here."""
+        """Yield all entries and then each change, found by comparing Consul's complete responses."""
         known, index = await self._scan(prefix)
         yield Seen(whole=True, entries=known)
         while True:
@@ -111,7 +111,9 @@ class Consul:
         return {each["Key"]: _entry(each) for each in rows}, answer.position
 
     async def _transact(self, operations: Sequence[Mapping[str, Any]]) -> int | None:
-        """The last one's ModifyIndex, 1 for a deletion; None if one of them does not hold."""
+        """Run a transaction. Return the last result's ModifyIndex (1 for a deletion), or None if a check
+        failed.
+        """
         answer = await self._call("PUT", "txn", json=[{"KV": each} for each in operations], changes=True)
         if answer.status == _ABORTED:
             reasons = [each["What"] for each in answer.body["Errors"]]
@@ -124,43 +126,43 @@ class Consul:
     async def _call(
         self, method: str, path: str, *, json: Any = None, waits: bool = False, changes: bool = False
     ) -> _Answer:
-        """A question goes on to the next server where one is of no use; a change is sent once."""
+        """Send a request. A read is retried on other servers after a server error; a write is sent once."""
         within_s = _WAIT_S * 1.2 + CALL_S if waits else CALL_S
-        others = 0 if changes else len(self._address.servers) - 1
+        retries = 0 if changes else len(self._address.servers) - 1
         try:
             async with asyncio.timeout(within_s):
-                answer = await self._ask(method, path, json)
-                while _is_useless(answer) and others:
-                    others -= 1
-                    answer = await self._ask(method, path, json)
+                answer = await self._request(method, path, json)
+                while _is_server_error(answer) and retries:
+                    retries -= 1
+                    answer = await self._request(method, path, json)
         except (aiohttp.ClientError, TimeoutError, asyncio.IncompleteReadError) as error:
-            self._turn += 1
+            self._server_index += 1
             refused = isinstance(error, aiohttp.ClientConnectorError)
             if changes and not refused:
                 raise unanswered(str(self._address)) from None
             if isinstance(error, TimeoutError):
                 raise slow(str(self._address), within_s) from None
             raise unreachable(str(self._address), str(error) or type(error).__name__) from None
-        if answer.status in _MEANT:
+        if answer.status in _EXPECTED:
             return answer
-        said = f"{answer.status} {answer.body}"
-        if changes and _is_useless(answer):  # perhaps it lost its leader while that was written
-            raise unanswered(str(self._address), f"answered a change with: {said}")
-        raise unreachable(str(self._address), said)
+        detail = f"{answer.status} {answer.body}"
+        if changes and _is_server_error(answer):  # the server may have lost its leader during the write
+            raise unanswered(str(self._address), f"answered a change with: {detail}")
+        raise unreachable(str(self._address), detail)
 
-    async def _ask(self, method: str, path: str, json: Any) -> _Answer:
-        """Asks one server, once. The body is text where the status is none of `_MEANT`."""
-        place = self._address.servers[self._turn % len(self._address.servers)]
+    async def _request(self, method: str, path: str, json: Any) -> _Answer:
+        """Send one request to the current server. The body is text unless the status is in _EXPECTED."""
+        server = self._address.servers[self._server_index % len(self._address.servers)]
         scheme = "https" if self._address.tls is not None else "http"
-        async with self._open().request(method, f"{scheme}://{place}/v1/{path}", json=json) as answer:
+        async with self._open().request(method, f"{scheme}://{server}/v1/{path}", json=json) as answer:
             index = int(answer.headers.get("X-Consul-Index", "0"))
-            if answer.status not in _MEANT:
+            if answer.status not in _EXPECTED:
                 result = _Answer(answer.status, index, (await answer.text())[:200].strip())
             else:
                 body = await answer.json(content_type=None) if answer.status != _NOT_FOUND else None
                 result = _Answer(answer.status, index, body)
-        if _is_useless(result):
-            self._turn += 1
+        if _is_server_error(result):
+            self._server_index += 1
         return result
 
     def _open(self) -> aiohttp.ClientSession:
@@ -169,13 +171,13 @@ class Consul:
             headers = {"X-Consul-Token": token} if token else {}
             tls = self._address.tls.context() if self._address.tls is not None else True
             self._session = aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=tls))
-            # It would send a change again after a broken connection, which then fails because it is there.
+            # aiohttp would resend a write after a broken connection, and the repeat would fail its check.
             self._session._retry_connection = False  # noqa: SLF001
         return self._session
 
 
-def _is_useless(answer: _Answer) -> bool:
-    """Another server may do better: this one knows no leader, say, or has too much to do."""
+def _is_server_error(answer: _Answer) -> bool:
+    """Report whether the server is overloaded or failing, for example because it has no leader."""
     return answer.status == _BUSY or answer.status >= 500
 
 

@@ -1,6 +1,6 @@
-"""etcd 3 as a cluster store, by its gRPC API.
+"""The etcd 3 client, using the gRPC API directly.
 
-grpcio speaks it: the clients on PyPI are older than the protobuf that we use, or synchronous.
+The clients on PyPI are either synchronous or need an older protobuf.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from swarmnet.worker.network.kvstore.stores.store import (
 
 T = TypeVar("T")
 _PAGE: Final = 1000
-"""Entries of one answer."""
+"""The number of entries in one range response."""
 _MAX_MESSAGE_BYTES: Final = 64 * 1024 * 1024
 _OPTIONS: Final = (
     DIRECT,
@@ -49,18 +49,18 @@ _BROKEN: Final = (
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.UNKNOWN,
 )
-"""What was asked for may have been done nevertheless, unless no connection was made."""
+"""The codes after which a request may still have been applied, unless no connection was made."""
 _NOT_SENT: Final = "failed to connect to all addresses"
-_ANOTHER: Final = "another server is asked from now on"
-_LOGGED_OUT: Final = ("invalid auth token", "revision of auth store is old")
+_SWITCHING: Final = "switching to another server"
+_TOKEN_EXPIRED: Final = ("invalid auth token", "revision of auth store is old")
 
 
 class Etcd:
-    """Several places of one cluster are tried in turn, another one after each that fails."""
+    """A KeyValueStore on etcd. It switches to the next server after a failure."""
 
     def __init__(self, address: StoreAddress) -> None:
         self._address = address
-        self._turn = 0
+        self._server_index = 0
         self._channel: grpc.aio.Channel | None = None
         self._token = ""
 
@@ -76,7 +76,7 @@ class Etcd:
         change = pb.PutRequest(key=key.encode(), value=value, lease=int(lease or "0"))
         try:
             answer = await self._swap(key, expect, pb.RequestOp(request_put=change))
-        except _LeaseOver:
+        except _LeaseExpired:
             return None
         return answer.header.revision if answer.succeeded else None
 
@@ -88,9 +88,12 @@ class Etcd:
         found, revision = await self._scan(prefix)
         yield Seen(whole=True, entries=found)
         create = pb.WatchCreateRequest(
-            key=prefix.encode(), range_end=_end(prefix), start_revision=revision + 1, progress_notify=True
+            key=prefix.encode(),
+            range_end=_range_end(prefix),
+            start_revision=revision + 1,
+            progress_notify=True,
         )
-        requests = _endless(pb.WatchRequest(create_request=create))
+        requests = _open_ended(pb.WatchRequest(create_request=create))
         call = preserve_status(rpc.WatchStub(self._open()).Watch(requests, metadata=self._metadata()))
         try:
             async for answer in call:
@@ -103,11 +106,11 @@ class Etcd:
                     yield Seen(whole=False, entries=dict(map(_entry_of, answer.events)))
             raise unreachable(str(self._address), "it ended the watch")
         except asyncio.CancelledError:
-            if _is_asked_to_end():
+            if _is_cancelled():
                 raise
-            raise unreachable(str(self._address), _ANOTHER) from None
+            raise unreachable(str(self._address), _SWITCHING) from None
         except grpc.aio.AioRpcError as error:
-            raise await self._failed(error) from None
+            raise await self._convert_error(error) from None
         finally:
             call.cancel()
 
@@ -120,7 +123,7 @@ class Etcd:
         request = pb.LeaseKeepAliveRequest(ID=int(lease))
 
         async def ask(channel: grpc.aio.Channel, options: Any) -> pb.LeaseKeepAliveResponse:
-            call = preserve_status(rpc.LeaseStub(channel).LeaseKeepAlive(_endless(request), **options))
+            call = preserve_status(rpc.LeaseStub(channel).LeaseKeepAlive(_open_ended(request), **options))
             try:
                 async for each in call:
                     return each
@@ -136,11 +139,11 @@ class Etcd:
             await channel.close()
 
     async def _scan(self, prefix: str) -> tuple[dict[str, Entry], int]:
-        """All of it as of one revision, and that revision."""
+        """Return all entries under the prefix at one revision, and that revision."""
         start, revision = prefix.encode(), 0
         entries: dict[str, Entry] = {}
         while True:
-            request = pb.RangeRequest(key=start, range_end=_end(prefix), limit=_PAGE, revision=revision)
+            request = pb.RangeRequest(key=start, range_end=_range_end(prefix), limit=_PAGE, revision=revision)
             answer = await self._read(request)
             entries |= {each.key.decode(): Entry(each.value, each.mod_revision) for each in answer.kvs}
             revision = revision or answer.header.revision
@@ -152,14 +155,14 @@ class Etcd:
         return await self._call(lambda c, o: rpc.KVStub(c).Range(request, **o))
 
     async def _swap(self, key: str, expect: int, change: pb.RequestOp) -> pb.TxnResponse:
-        is_there = pb.Compare(target=pb.Compare.MOD, key=key.encode(), mod_revision=expect)
-        request = pb.TxnRequest(compare=[is_there], success=[change])
+        at_version = pb.Compare(target=pb.Compare.MOD, key=key.encode(), mod_revision=expect)
+        request = pb.TxnRequest(compare=[at_version], success=[change])
         return await self._call(lambda c, o: rpc.KVStub(c).Txn(request, **o), changes=True)
 
     async def _call(
         self, ask: Callable[[grpc.aio.Channel, Any], Awaitable[T]], *, changes: bool = False
     ) -> T:
-        """Ask once; after a login that had run out once more, as nothing was done then."""
+        """Make a call. It is repeated only after an expired auth token, since nothing was applied then."""
         while True:
             token = ""
             try:
@@ -168,12 +171,12 @@ class Etcd:
                 token = self._token
                 return await ask(self._open(), {"timeout": CALL_S, "metadata": self._metadata()})
             except asyncio.CancelledError:
-                if _is_asked_to_end():
+                if _is_cancelled():
                     raise
                 where = str(self._address)
-                raise (unanswered(where) if changes else unreachable(where, _ANOTHER)) from None
+                raise (unanswered(where) if changes else unreachable(where, _SWITCHING)) from None
             except grpc.aio.AioRpcError as error:
-                failure = await self._failed(error, changes=changes)
+                failure = await self._convert_error(error, changes=changes)
                 if not (token and not self._token):
                     raise failure from None
 
@@ -184,34 +187,34 @@ class Etcd:
         try:
             self._token = (await rpc.AuthStub(self._open()).Authenticate(request, timeout=CALL_S)).token
         except grpc.aio.AioRpcError as error:
-            raise await self._failed(error) from None
+            raise await self._convert_error(error) from None
 
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
-            place = self._address.servers[self._turn % len(self._address.servers)]
+            server = self._address.servers[self._server_index % len(self._address.servers)]
             tls = self._address.tls
             if tls is None:
-                self._channel = grpc.aio.insecure_channel(place, _OPTIONS)
+                self._channel = grpc.aio.insecure_channel(server, _OPTIONS)
             else:
                 files = (tls.root_file, tls.key_file, tls.certificate_file)
                 pem = [each.read_bytes() if each is not None else None for each in files]
                 credentials = grpc.ssl_channel_credentials(*pem)
-                self._channel = grpc.aio.secure_channel(place, credentials, _OPTIONS)
+                self._channel = grpc.aio.secure_channel(server, credentials, _OPTIONS)
         return self._channel
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         return (("token", self._token),) if self._token else ()
 
-    async def _failed(self, error: grpc.aio.AioRpcError, *, changes: bool = False) -> Exception:
-        """What it means; the next call goes to another place."""
+    async def _convert_error(self, error: grpc.aio.AioRpcError, *, changes: bool = False) -> Exception:
+        """Return the exception for a gRPC error, switching to the next server if the connection is broken."""
         code, details = error.code(), error.details() or ""
         if "requested lease not found" in details:
-            return _LeaseOver(details)
-        if any(each in details for each in _LOGGED_OUT):
+            return _LeaseExpired(details)
+        if any(each in details for each in _TOKEN_EXPIRED):
             self._token = ""
             return unreachable(str(self._address), details)
         if code in _BROKEN and len(self._address.servers) > 1:
-            self._turn += 1
+            self._server_index += 1
             await self.close()
         if changes and code in _BROKEN and _NOT_SENT not in details:
             return unanswered(str(self._address))
@@ -225,25 +228,27 @@ class Etcd:
         return unreachable(str(self._address), reason or f"{code.name.lower()}: {details}")
 
 
-class _LeaseOver(Unavailable):
-    """There is no such lease any more."""
+class _LeaseExpired(Unavailable):
+    """Raised when a lease has expired."""
 
 
-def _is_asked_to_end() -> bool:
-    """Whether somebody has cancelled this task. Otherwise its channel was closed, because another call had
-    failed: grpc says so in the same way."""
+def _is_cancelled() -> bool:
+    """Report whether the current task was cancelled.
+
+    gRPC also raises CancelledError when another call's failure has closed the channel.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
 
-async def _endless(first: T) -> AsyncIterator[T]:
-    """A stream's one request: the answers end with the requests."""
+async def _open_ended(first: T) -> AsyncIterator[T]:
+    """Yield one request and keep the stream open, because closing it would end the responses."""
     yield first
     await asyncio.Event().wait()
 
 
-def _end(prefix: str) -> bytes:
-    """The first key after all that begin so."""
+def _range_end(prefix: str) -> bytes:
+    """Return the first key after all keys with the prefix."""
     raw = prefix.encode()
     return raw[:-1] + bytes([raw[-1] + 1])
 

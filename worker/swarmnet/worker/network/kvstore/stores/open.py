@@ -1,4 +1,4 @@
-"""The client for a cluster store of whatever kind."""
+"""Selection of the client for each kind of cluster store."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from swarmnet.worker.network.kvstore.stores.address import StoreAddress
 from swarmnet.worker.network.kvstore.stores.store import KeyValueStore
 
 _NEEDS: Final = {"etcd": ("grpc", "etcd"), "zk": ("kazoo", "zookeeper"), "consul": ("aiohttp", "consul")}
-"""The library that each kind of store needs, and the extra that brings it."""
+"""The library that each kind of store needs, and the package extra that installs it."""
 
 
 def check_client(address: StoreAddress) -> None:
-    """FailedPrecondition if the library for that kind of store is not installed."""
+    """Raise FailedPrecondition if the client library for the store is not installed."""
     library, extra = _NEEDS[address.kind]
     if find_spec(library) is None:
         raise FailedPrecondition(
@@ -23,7 +23,7 @@ def check_client(address: StoreAddress) -> None:
 
 
 def open_store(address: StoreAddress) -> KeyValueStore:
-    """Connects when it is first asked for something."""
+    """Return a client for the store. It connects on first use."""
     match address.kind:
         case "zk":
             from swarmnet.worker.network.kvstore.stores.zookeeper import ZooKeeper

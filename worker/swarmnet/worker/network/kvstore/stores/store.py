@@ -1,8 +1,8 @@
-"""What is asked of a key-value store: get, atomic put, watch and lease. One implementation for each kind.
+"""The interface of a cluster store client: get, compare-and-swap, watch and lease.
 
-Keys are paths without a slash at either end ("swarmnet/1/networks"), values no longer than `MAX_VALUE_BYTES`
-says. Every change is a compare-and-swap. Each call ends within `CALL_S`: Unavailable when the store cannot be
-reached or refuses this client, OutcomeUnknown when a change was sent and nobody knows what became of it.
+Keys are paths without outer slashes ("swarmnet/1/networks"), and values are limited by MAX_VALUE_BYTES. Every
+write is a compare-and-swap. Each call ends within CALL_S. It raises Unavailable if the store is unreachable
+or rejects the client, and OutcomeUnknown if a write was sent but not confirmed.
 """
 
 from __future__ import annotations
@@ -14,21 +14,23 @@ from swarmnet.core.errors import OutcomeUnknown, ResourceExhausted, Unavailable
 
 CALL_S: Final = 5.0
 ABSENT: Final = 0
-"""The version of a key that is not there."""
+"""The version of a key that does not exist."""
 MAX_VALUE_BYTES: Final = {"etcd": 500_000, "zk": 500_000, "consul": 390_000}
-"""The limit of a value, by kind of store. ZooKeeper takes 1 MiB, etcd 1.5 MiB, Consul requests of 512 KiB,
-with the value in base64."""
+"""The maximum value size by kind of store.
+
+ZooKeeper accepts 1 MiB, etcd 1.5 MiB, and Consul requests of 512 KiB with the value in base64.
+"""
 
 
 class Entry(NamedTuple):
-    """`version` is another one after each change, and above 0."""
+    """A value and its version, which is positive and changes with every write."""
 
     value: bytes
     version: int
 
 
 class Seen(NamedTuple):
-    """What a watch tells. `whole`: that is all there is now; else what has changed, None for what is gone."""
+    """One result of a watch: all entries if `whole`, otherwise the changed ones, with None for a deletion."""
 
     whole: bool
     entries: Mapping[str, Entry | None]
@@ -38,42 +40,45 @@ class KeyValueStore(Protocol):
     """A client of one store. Its methods may be called concurrently."""
 
     async def get(self, key: str) -> Entry | None:
-        """The entry as of a moment after the call; None if there is none."""
+        """Return the key's entry, or None if it does not exist. The read is never stale."""
         ...
 
     async def scan(self, prefix: str) -> Mapping[str, Entry]:
-        """All keys that begin so, as of a moment after the call."""
+        """Return all entries whose keys have the prefix. The read is never stale."""
         ...
 
     async def put(self, key: str, value: bytes, *, expect: int, lease: str = "") -> int | None:
-        """Write it if it is at that version; the new version, or None if it is not, or the lease is over."""
+        """Write a key if it is at version `expect`.
+
+        Return the new version, or None if the version differs or the lease has expired.
+        """
         ...
 
     async def delete(self, key: str, *, expect: int) -> bool:
-        """Delete it if it is at that version."""
+        """Delete a key if it is at version `expect`, and report whether it was deleted."""
         ...
 
     def watch(self, prefix: str) -> AsyncGenerator[Seen]:
-        """Everything first, then what changes; of several changes of one key perhaps only the last.
+        """Yield all entries under the prefix and then their changes, possibly skipping intermediate values.
 
-        Unavailable when it breaks, also because the store no longer has all changes: watch again, which
-        begins with everything.
+        Raise Unavailable if the watch breaks or the store has compacted needed changes; start a new watch
+        then.
         """
         ...
 
     async def grant(self, ttl_s: float) -> str:
-        """A lease. Keys written under it go when it is not kept for that long."""
+        """Create a lease. Keys written with it are deleted if it is not renewed within `ttl_s`."""
         ...
 
     async def keep(self, lease: str) -> bool:
-        """Whether it still holds; if so, for its whole time from now on."""
+        """Renew a lease for its full TTL. Return False if it has already expired."""
         ...
 
     async def close(self) -> None: ...
 
 
 def check_size(kind: str, key: str, value: bytes) -> None:
-    """ResourceExhausted for a value that this kind of store would not take."""
+    """Raise ResourceExhausted if the value is too large for this kind of store."""
     if len(value) > MAX_VALUE_BYTES[kind]:
         raise ResourceExhausted(
             f"{key} would have {len(value)} bytes; a value in {kind}:// has at most {MAX_VALUE_BYTES[kind]}",
@@ -84,19 +89,19 @@ def check_size(kind: str, key: str, value: bytes) -> None:
 def unreachable(where: str, why: str) -> Unavailable:
     return Unavailable(
         f"cannot reach the cluster store at {where}: {why}",
-        hint="Traffic goes on, and nothing can be changed until it is back. Check --cluster-store, and the "
-        "TLS files and the user of --cluster-store-opt.",
+        hint="Traffic continues, but nothing can be changed until the store is back. Check --cluster-store, "
+        "and the TLS files and user in --cluster-store-opt.",
     )
 
 
 def slow(where: str, within_s: float) -> Unavailable:
-    """The error for a question without an answer in time."""
+    """Return the error for a read that timed out."""
     return unreachable(where, f"no answer within {within_s:g} s")
 
 
 def unanswered(where: str, instead: str = "did not answer in time") -> OutcomeUnknown:
-    """The error for a change that may have been made or not. `instead`: what the store did."""
+    """Return the error for a write with an unknown outcome. `instead` describes what the store did."""
     return OutcomeUnknown(
         f"the cluster store at {where} {instead}",
-        hint="It may still do what it was asked to: look at the result before asking again.",
+        hint="The change may still take effect. Check the result before retrying.",
     )

@@ -1,8 +1,8 @@
-"""ZooKeeper as a cluster store, by kazoo, whose threads hand their answers over to the event loop.
+"""The ZooKeeper client, using kazoo, whose threads pass their results to the event loop.
 
-A key is a znode; those without data are only folders. A version is the transaction of the last change, which
-never comes again, also for a key that was deleted and made anew. The one lease of a client is its session,
-which kazoo keeps by itself.
+A key is a znode; znodes without data are only directories. A version is the id of the last modifying
+transaction, which never repeats, even if the key is deleted and recreated. A client's only lease is its
+session, which kazoo renews automatically.
 """
 
 from __future__ import annotations
@@ -39,13 +39,14 @@ from swarmnet.worker.network.kvstore.stores.store import (
 )
 
 _UNANSWERED: Final = (ConnectionLoss, OperationTimeoutError, SessionExpiredError, TimeoutError)
-_OTHERWISE: Final = (BadVersionError, NodeExistsError, NoNodeError)
-"""Answers about what is there; every other one is that the question was refused."""
-_HOW_ARE_YOU: Final = b"srvr"
+_PRECONDITION_ERRORS: Final = (BadVersionError, NodeExistsError, NoNodeError)
+"""The errors that mean a failed precondition. All others mean that the request was rejected."""
+_STATUS_COMMAND: Final = b"srvr"
 _ROWS_PER_S: Final = 20_000
-"""What is new in a folder is known by all names in it: the more there are, the more seldom they are read."""
-_AT_ONCE: Final = 200
-"""Questions that are under way when everything is read."""
+"""The rate limit of a watch. Finding a new child takes a full listing, so a larger store is read less often.
+"""
+_MAX_CONCURRENT: Final = 200
+"""The limit on concurrent reads during a scan."""
 
 
 class ZooKeeper:
@@ -54,7 +55,7 @@ class ZooKeeper:
         self._client: Any = None
         self._opening = asyncio.Lock()
         self._lost: set[Callable[[], None]] = set()
-        """Functions that are called when the connection breaks."""
+        """Callbacks for a broken connection."""
 
     async def get(self, key: str) -> Entry | None:
         found = await self._read(key)
@@ -77,12 +78,12 @@ class ZooKeeper:
                 _, stat = await self._change(
                     "create_async", path, value, ephemeral=bool(lease), makepath=True, include_data=True
                 )
-            elif lease and present[1].ephemeralOwner != int(lease):  # an older session of ours has it
+            elif lease and present[1].ephemeralOwner != int(lease):  # an older session of this host owns it
                 await self._change("delete_async", path, version=present[1].version)
                 return await self.put(key, value, expect=ABSENT, lease=lease)
             else:
                 stat = await self._change("set_async", path, value, version=present[1].version)
-        except _Otherwise:
+        except _PreconditionFailed:
             return None
         return int(stat.mzxid)
 
@@ -92,16 +93,18 @@ class ZooKeeper:
             return False
         try:
             await self._change("delete_async", f"/{key}", version=present[1].version)
-        except _Otherwise:
+        except _PreconditionFailed:
             return False
         return True
 
     async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
-        """Each watch of ZooKeeper tells once: what it was about is then read again, with a new one."""
+        """Yield all entries and then their changes. ZooKeeper's watches fire once, so each read sets a new
+        one.
+        """
         loop = asyncio.get_running_loop()
         changed: asyncio.Queue[Any] = asyncio.Queue()
 
-        def note(event: Any) -> None:
+        def on_event(event: Any) -> None:
             loop.call_soon_threadsafe(changed.put_nowait, event)
 
         def lost() -> None:
@@ -112,13 +115,13 @@ class ZooKeeper:
         try:
             await self._call("ensure_path_async", f"/{root}")
             known: dict[str, Entry] = {}
-            await self._visit(root, known, note)
+            await self._visit(root, known, on_event)
             yield Seen(whole=True, entries=dict(known))
-            while None not in (events := await _together(changed, len(known) / _ROWS_PER_S)):
+            while None not in (events := await _next_batch(changed, len(known) / _ROWS_PER_S)):
                 now: dict[str, Entry] = {}
                 for event in events:
                     visit = self._visit_below if event.type == EventType.CHILD else self._visit
-                    await visit(event.path[1:], now, note, known)
+                    await visit(event.path[1:], now, on_event, known)
                 gone = dict.fromkeys({each.path[1:] for each in events} & known.keys() - now.keys())
                 known = {key: row for key, row in known.items() if key not in gone} | now
                 if gone or now:
@@ -128,7 +131,7 @@ class ZooKeeper:
             self._lost.discard(lost)
 
     async def grant(self, ttl_s: float) -> str:
-        del ttl_s  # the session's, which is as long
+        del ttl_s  # the session timeout has the same value
         client = await self._open()
         return str(client.client_id[0])
 
@@ -137,50 +140,52 @@ class ZooKeeper:
         return client.client_id is not None and str(client.client_id[0]) == lease
 
     async def close(self) -> None:
-        """The session ends with it."""
+        """Close the connection, which ends the session and its lease."""
         client, self._client = self._client, None
         if client is not None:
             await asyncio.to_thread(_drop, client)
 
     async def _visit(
-        self, key: str, entries: dict[str, Entry], note: Callable[[Any], None] | None, known: Any = ()
+        self, key: str, entries: dict[str, Entry], on_event: Callable[[Any], None] | None, known: Any = ()
     ) -> None:
-        """Put it and all below it into `entries`, but for what is `known` below it."""
-        rows = await self._read(key, note)
+        """Read the key and its descendants into `entries`, skipping descendants that are in `known`."""
+        rows = await self._read(key, on_event)
         if rows is None:
             return
         if rows[0].value:
             entries[key] = rows[0]
         else:
-            await self._visit_below(key, entries, note, known)
+            await self._visit_below(key, entries, on_event, known)
 
     async def _visit_below(
-        self, key: str, entries: dict[str, Entry], note: Callable[[Any], None] | None, known: Any = ()
+        self, key: str, entries: dict[str, Entry], on_event: Callable[[Any], None] | None, known: Any = ()
     ) -> None:
         try:
-            children = await self._call("get_children_async", f"/{key}", watch=note)
+            children = await self._call("get_children_async", f"/{key}", watch=on_event)
         except NoNodeError:
             return
         below = [f"{key}/{name}" for name in children if f"{key}/{name}" not in known]
-        for at in range(0, len(below), _AT_ONCE):
-            some = below[at : at + _AT_ONCE]
-            await asyncio.gather(*(self._visit(each, entries, note, known) for each in some))
+        for at in range(0, len(below), _MAX_CONCURRENT):
+            batch = below[at : at + _MAX_CONCURRENT]
+            await asyncio.gather(*(self._visit(each, entries, on_event, known) for each in batch))
 
-    async def _read(self, key: str, note: Callable[[Any], None] | None = None) -> tuple[Entry, Any] | None:
+    async def _read(
+        self, key: str, on_event: Callable[[Any], None] | None = None
+    ) -> tuple[Entry, Any] | None:
         try:
-            value, stat = await self._call("get_async", f"/{key}", watch=note)
+            value, stat = await self._call("get_async", f"/{key}", watch=on_event)
         except NoNodeError:
             return None
         return Entry(value, stat.mzxid), stat
 
-    async def _change(self, what: str, *args: Any, **options: Any) -> Any:
-        """OutcomeUnknown if nobody knows whether it was done."""
+    async def _change(self, method: str, *args: Any, **options: Any) -> Any:
+        """Call a kazoo write method. Raise OutcomeUnknown if it was sent but not confirmed."""
         try:
-            return await self._call(what, *args, changes=True, **options)
-        except _OTHERWISE as error:
-            raise _Otherwise from error
+            return await self._call(method, *args, changes=True, **options)
+        except _PRECONDITION_ERRORS as error:
+            raise _PreconditionFailed from error
 
-    async def _call(self, what: str, *args: Any, changes: bool = False, **options: Any) -> Any:
+    async def _call(self, method: str, *args: Any, changes: bool = False, **options: Any) -> Any:
         client = await self._open()
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[Any] = loop.create_future()
@@ -192,19 +197,19 @@ class ZooKeeper:
                 else:
                     answer.set_result(result.value)
 
-        getattr(client, what)(*args, **options).rawlink(lambda r: loop.call_soon_threadsafe(done, r))
+        getattr(client, method)(*args, **options).rawlink(lambda r: loop.call_soon_threadsafe(done, r))
         try:
             async with asyncio.timeout(CALL_S):
                 return await answer
         except _UNANSWERED as error:
             if not client.connected:
-                self._give_up(client)
+                self._discard(client)
             if changes:
                 raise unanswered(str(self._address)) from None
             if isinstance(error, TimeoutError):
                 raise slow(str(self._address), CALL_S) from None
             raise unreachable(str(self._address), type(error).__name__) from None
-        except _OTHERWISE:
+        except _PRECONDITION_ERRORS:
             raise
         except KazooException as error:
             raise unreachable(str(self._address), type(error).__name__) from None
@@ -212,9 +217,8 @@ class ZooKeeper:
     async def _open(self) -> Any:
         async with self._opening:
             if self._client is None:
-                if reason := await connect_error(
-                    self._address, _HOW_ARE_YOU, CALL_S
-                ):  # kazoo keeps it to itself
+                # kazoo does not report why a connection failed.
+                if reason := await connect_error(self._address, _STATUS_COMMAND, CALL_S):
                     raise unreachable(str(self._address), reason)
                 client = self._make()
                 try:
@@ -222,13 +226,15 @@ class ZooKeeper:
                 except (KazooTimeoutError, KazooException, OSError) as error:
                     await asyncio.to_thread(_drop, client)
                     raise unreachable(str(self._address), str(error) or type(error).__name__) from None
-                client.add_listener(self._listen)
+                client.add_listener(self._on_state_change)
                 self._client = client
             return self._client
 
-    def _give_up(self, client: Any) -> None:
-        """Begin anew with the next question. Each client tells what it has seen last, and a server that was
-        restarted without its data turns away those that have seen more."""
+    def _discard(self, client: Any) -> None:
+        """Discard the client, so that the next request starts a new session.
+
+        A server that restarted without its data rejects clients that have seen later transactions.
+        """
         if self._client is client:
             self._client = None
             asyncio.get_running_loop().run_in_executor(None, _drop, client)
@@ -246,15 +252,15 @@ class ZooKeeper:
                 given |= {"certfile": str(tls.certificate_file), "keyfile": str(tls.key_file)}
         return KazooClient(",".join(address.servers), timeout=address.ttl_s, **given)
 
-    def _listen(self, state: str) -> None:
-        """Called on one of kazoo's threads."""
+    def _on_state_change(self, state: str) -> None:
+        """Notify the watches of a broken connection. Runs on a kazoo thread."""
         if state != "CONNECTED":
             for each in list(self._lost):
                 each()
 
 
-async def _together(queue: asyncio.Queue[Any], pause_s: float) -> list[Any]:
-    """The next one, and those that follow within the pause."""
+async def _next_batch(queue: asyncio.Queue[Any], pause_s: float) -> list[Any]:
+    """Return the next item of the queue together with those that arrive within `pause_s`."""
     items = [await queue.get()]
     await asyncio.sleep(pause_s)
     while not queue.empty():
@@ -262,8 +268,8 @@ async def _together(queue: asyncio.Queue[Any], pause_s: float) -> list[Any]:
     return items
 
 
-class _Otherwise(Exception):
-    """It is not as it was expected to be."""
+class _PreconditionFailed(Exception):
+    """Raised when a znode's existence or version is not as a write expected."""
 
 
 def _drop(client: Any) -> None:
