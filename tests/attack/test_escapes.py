@@ -38,7 +38,7 @@ def aims(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
         (here / "private").touch(0o600)
         (here / "swarmnet").mkdir()
         (here / "swarmnet/key").touch()
-        monkeypatch.setattr(private, "_USUAL", (here / "swarmnet",))
+        monkeypatch.setattr(private, "_DEFAULT_DIRECTORIES", (here / "swarmnet",))
         monkeypatch.setattr(cgroups, "_SHARES", cgroups.host_pid_limit() // PROCESSES)
         os.mknod(here / "device", 0o666 | stat.S_IFCHR, os.makedev(1, 5))
         shutil.copy(str(shutil.which("id")), here / "id")

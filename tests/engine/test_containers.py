@@ -268,7 +268,7 @@ async def test_a_task_gains_no_rights_and_sees_nothing_of_swarmnet_in_what_is_bo
 ) -> None:
     (tmp_path / "all/swarmnet/manager").mkdir(parents=True)
     (tmp_path / "all/other").mkdir()
-    monkeypatch.setattr(private, "_USUAL", (tmp_path / "all/swarmnet",))
+    monkeypatch.setattr(private, "_DEFAULT_DIRECTORIES", (tmp_path / "all/swarmnet",))
     mount = types.Mount(
         type=types.MOUNT_TYPE_BIND, source=str(tmp_path / "all"), target="/all", read_only=True
     )

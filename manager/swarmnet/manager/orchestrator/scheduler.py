@@ -1,7 +1,7 @@
 """The scheduler, which spreads pending tasks over suitable nodes, or records why no node is suitable.
 
 Tasks with the same service and spec version form a group: if one fits on no node, none does. That result is
-cached until a node changes (scheduler_stuck.py). Placing tasks has priority; the reasons for unschedulable
+cached until a node changes (unschedulable.py). Placing tasks has priority; the reasons for unschedulable
 tasks are written with whatever room is left in the batch.
 """
 
