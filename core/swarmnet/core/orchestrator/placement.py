@@ -11,19 +11,18 @@ from swarmnet.core.orchestrator.attached import task_view
 
 
 def is_on_node(task: types.Task) -> bool:
-    """Whether a node has the task: from assignment until it has really ended, also while it is being
-    stopped."""
+    """Report whether a task occupies a node: it is assigned and has not ended, even while it is stopping."""
     return bool(task.node_id) and types.TASK_STATE_ASSIGNED <= task.state <= types.TASK_STATE_RUNNING
 
 
 def host_ports(task: types.Task) -> set[tuple[int, int]]:
-    """The protocols and numbers of the ports that the task publishes on its node alone."""
+    """Return the (protocol, port) pairs that the task publishes in host mode."""
     ports = task.spec.endpoint.ports
     return {(port.protocol, port.published) for port in ports if port.mode == types.PUBLISH_MODE_HOST}
 
 
 class Load:
-    """What the tasks of a node reserved there, and how many of them publish each host port."""
+    """The total reservations of a node's tasks, and the number of its tasks that publish each host port."""
 
     def __init__(self) -> None:
         self.nano_cpus = 0
@@ -31,7 +30,7 @@ class Load:
         self.host_ports: dict[tuple[int, int], int] = {}
 
     def count(self, task: types.Task, step: int) -> None:
-        """One more task is there (`step` 1), or one fewer (-1)."""
+        """Add a task to the load (`step` 1) or remove it (`step` -1)."""
         spec = task.spec
         if spec.HasField("reservations"):
             self.nano_cpus += step * spec.reservations.nano_cpus
@@ -54,11 +53,11 @@ class Placement:
         self._unplaced: dict[str, dict[str, types.Task]] = {}
 
     def replace(self, old: types.Task | None, new: types.Task | None) -> None:
-        """Updates the placement after a task was created, changed or removed."""
+        """Update the index after a task was created, changed or removed."""
         self._replace_of_service(old, new)
         stays = old is not None and new is not None and is_on_node(old) and old.node_id == new.node_id
         if stays and new is not None and old is not None and is_on_node(new) and old.spec == new.spec:
-            self._tasks[new.node_id][new.meta.id] = new  # it only moves on in its life
+            self._tasks[new.node_id][new.meta.id] = new  # same node and spec, so the load is unchanged
             return
         if old is not None and is_on_node(old):
             del self._tasks[old.node_id][old.meta.id]
@@ -97,23 +96,23 @@ class Placement:
                 del self._unplaced[old.service_id]
 
     def unplaced(self) -> Iterable[types.Task]:
-        """The tasks that have no node yet, service by service, the oldest of each service first."""
+        """Return the unassigned tasks, grouped by service, oldest first within each."""
         return chain.from_iterable(tasks.values() for tasks in self._unplaced.values())
 
     def unplaced_of(self, service_id: str) -> Mapping[str, types.Task]:
-        """The tasks of the service that have no node yet, by id, oldest first."""
+        """Return a service's unassigned tasks by id, oldest first."""
         return self._unplaced.get(service_id, {})
 
     def services_unplaced(self) -> Iterable[str]:
-        """Ids of the services that have tasks without a node."""
+        """Return the ids of the services that have unassigned tasks."""
         return self._unplaced.keys()
 
     def tasks_of(self, service_id: str) -> Mapping[str, types.Task]:
-        """The tasks of the service by id, oldest first. Attachments are the tasks of the service ""."""
+        """Return a service's tasks by id, oldest first. The service id "" selects attachments."""
         return self._services.get(service_id, {})
 
     def services(self) -> Iterable[str]:
-        """Ids of the services that have tasks, whether these services are still there or not."""
+        """Return the ids of the services that have tasks, including services that were removed."""
         return self._services.keys()
 
     def edition(self, service_id: str) -> object:
@@ -122,11 +121,11 @@ class Placement:
         return self._editions.get(service_id)
 
     def tasks_on(self, node_id: str) -> Mapping[str, types.Task]:
-        """The tasks that the node has, by id."""
+        """Return the tasks that occupy a node, by id."""
         return self._tasks.get(node_id, {})
 
     def load_of(self, node_id: str) -> Load | None:
-        """What the node's tasks take up there; None for a node that never had any."""
+        """Return a node's load, or None if it never had a task."""
         return self._loads.get(node_id)
 
     def services_beyond(self, node_ids: Container[str]) -> set[str]:
@@ -135,5 +134,5 @@ class Placement:
         return {task.service_id for tasks in strange for task in tasks.values()}
 
     def ended_on(self, node_id: str) -> Iterable[str]:
-        """Ids of the tasks that ended there and are remembered, in the order of their ends."""
+        """Return the ids of the stored tasks that ended on a node, in the order in which they ended."""
         return self._ended.get(node_id, {}).keys()

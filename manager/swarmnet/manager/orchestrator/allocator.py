@@ -20,34 +20,36 @@ KINDS = (types.Task, types.Network, types.Service, types.NetworkEndpoint)
 
 
 class Allocator:
-    """Gives services their virtual addresses, and moves new tasks on to PENDING, each with an address on
-    every network of its service. Its queue has services; "" stands for all tasks that are of none."""
+    """The control loop that gives services their virtual IPs and new tasks an address on each network.
+
+    A task that has all its addresses moves to PENDING. The queue holds service ids; "" stands for
+    attachments.
+    """
 
     def __init__(self) -> None:
         self._queue = WorkQueue(*KINDS, concerned=self._concerned, everything=_all_services)
-        self._short: dict[str, dict[str, None]] = defaultdict(dict)
-        """Ids of the services that had no address on a network when they were looked at last, by network."""
+        self._waiting: dict[str, dict[str, None]] = defaultdict(dict)
+        """The ids of the services that are waiting for a free address, by network id."""
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
         if self._queue.begin(transaction, now):
-            self._short.clear()
-        work = _Pass(transaction, self._short)
+            self._waiting.clear()
+        work = _Pass(transaction, self._waiting)
         for service_id in islice(self._queue, SERVICES_AT_ONCE):
-            if not work.look_at(service_id):
+            if not work.allocate(service_id):
                 self._queue.settle(service_id)
             if work.batch.full:
                 break
         return self._queue.rest()
 
     def _concerned(self, change: Event, _: Transaction) -> Iterable[str]:
-        """The service itself if it may need an address, and services that wait for an address that it gives
-        back."""
+        """Yield the services to requeue for a store event: its own, and those waiting for a freed address."""
         if isinstance(new := change.new, types.Service):
             yield new.meta.id
         elif isinstance(new, types.Task) and new.state == types.TASK_STATE_NEW:
             yield new.service_id
         for network_id in _changed_networks(change):
-            yield from self._short.pop(network_id, ())
+            yield from self._waiting.pop(network_id, ())
 
 
 def _all_services(transaction: Transaction) -> Iterable[str]:
@@ -56,7 +58,7 @@ def _all_services(transaction: Transaction) -> Iterable[str]:
 
 
 def _changed_networks(change: Event) -> Iterable[str]:
-    """Ids of the networks on which there may be room now."""
+    """Return the ids of the networks on which this change may have freed an address."""
     old, new = change.old, change.new
     if isinstance(old, types.Task):
         freed = new is None or is_ended(cast("types.Task", new)) > is_ended(old)
@@ -69,21 +71,20 @@ def _changed_networks(change: Event) -> Iterable[str]:
 
 
 class _Pass:
-    """Gives out addresses in one pass. `short` is told which services found a network full."""
+    """One allocator pass. Services that find a network full are added to `waiting`."""
 
-    def __init__(self, transaction: Transaction, short: Mapping[str, dict[str, None]]) -> None:
+    def __init__(self, transaction: Transaction, waiting: Mapping[str, dict[str, None]]) -> None:
         self.batch = Batch()
         self._transaction = transaction
-        self._short = short
+        self._waiting = waiting
         self._addresses = AddressAllocator(transaction)
 
-    def look_at(self, service_id: str) -> bool:
-        """Give the service and its tasks what they lack. Returns whether anything was changed."""
+    def allocate(self, service_id: str) -> bool:
+        """Allocate the missing addresses of a service and its tasks. Report whether anything changed."""
         service = self._transaction.peek(types.Service, service_id)
         changed = service is not None and self._allocate_service(service)
         problems: dict[int, str] = {}
-        """Why tasks cannot have their addresses, by version of the spec: its tasks all have the same
-        networks."""
+        """The allocation error by spec version. Tasks of one version share their networks."""
         for task in self._transaction.get_index(Placement).unplaced_of(service_id).values():
             if self.batch.full:
                 return True
@@ -92,15 +93,17 @@ class _Pass:
         return changed
 
     def _allocate_service(self, service: types.Service) -> bool:
-        """Give the service an address on each network on which it is to be balanced. It keeps those that it
-        has; where none is left, its tasks say so."""
-        on = {each for each in _balanced_on(service) if not self._is_mesh(each)}
-        if {each.network_id for each in service.virtual_addresses} == on:
+        """Give the service a virtual IP on each load-balanced network, keeping the existing ones.
+
+        A full network is skipped here, and is reported in the tasks' status messages.
+        """
+        wanted = {each for each in _balanced_on(service) if not self._is_mesh(each)}
+        if {each.network_id for each in service.virtual_addresses} == wanted:
             return False
         kept = {each.network_id: each for each in service.virtual_addresses}
         changed = self._transaction.edit(service)
         del changed.virtual_addresses[:]
-        for network_id in filter(on.__contains__, service.spec.networks):
+        for network_id in filter(wanted.__contains__, service.spec.networks):
             if network_id in kept:
                 changed.virtual_addresses.append(kept[network_id])
             elif (taken := self._take(network_id, service.meta.id)) is not None:
@@ -110,7 +113,7 @@ class _Pass:
         return self._put(changed, service)
 
     def _allocate_task(self, task: types.Task, problems: dict[int, str]) -> bool:
-        """Give the task all its addresses, or a message why it cannot have them."""
+        """Give the task all its addresses, or none and an error message. Report whether the task changed."""
         problem = problems.get(task.spec_version, "")
         if problem and problem == task.message:
             return False
@@ -123,11 +126,11 @@ class _Pass:
             changed.CopyFrom(task)
         else:
             changed.state = types.TASK_STATE_PENDING
-        changed.message = problem or _why_waiting(changed)
+        changed.message = problem or _pending_message(changed)
         return self._put(changed, task)
 
     def _attach(self, task: types.Task, network_id: str) -> str:
-        """Add an attachment to the task; else say why there can be none."""
+        """Add an address on the network to the task. Return an error message, or "" on success."""
         if (taken := self._take(network_id, task.service_id)) is None:
             return self._addresses.explain_failure(network_id)
         task.attachments.append(taken)
@@ -136,7 +139,7 @@ class _Pass:
     def _take(self, network_id: str, service_id: str) -> types.Attachment | None:
         """Allocate an address, or record that the service waits for one and return None."""
         if (taken := self._addresses.allocate(network_id)) is None:
-            self._short[network_id][service_id] = None
+            self._waiting[network_id][service_id] = None
         return taken
 
     def _is_mesh(self, network_id: str) -> bool:
@@ -151,14 +154,14 @@ class _Pass:
         return True
 
 
-def _why_waiting(task: types.Task) -> str:
-    """What a task waits for that has its addresses, besides a node; empty for nothing."""
+def _pending_message(task: types.Task) -> str:
+    """Return the status message of an allocated task that waits for its predecessor or its restart delay."""
     if task.after:
         return waiting_message(task.after)
     return RESTART_DELAY_MESSAGE if task.HasField("not_before") else ""
 
 
 def _balanced_on(service: types.Service) -> set[str]:
-    """Ids of the networks on which the service is to have a virtual address."""
+    """Return the ids of the networks on which the service needs a virtual IP."""
     balanced = service.spec.endpoint.mode == types.ENDPOINT_MODE_VIP
     return set(service.spec.networks) if balanced else set()

@@ -1,4 +1,4 @@
-"""Where tasks are, and which addresses they have: kept up with each change as if it were counted anew."""
+"""Tests that the incremental task and address indexes match a full recount."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from swarmnet.core.store.state import State
 NETWORKS = "net-a", "net-b"
 
 
-def any_task(id_: str, chance: random.Random) -> types.Task:
-    state = chance.choice(types.TaskState.values()[:8])
-    networks = chance.sample(NETWORKS, chance.randrange(3))
+def any_task(id_: str, rng: random.Random) -> types.Task:
+    state = rng.choice(types.TaskState.values()[:8])
+    networks = rng.sample(NETWORKS, rng.randrange(3))
     return types.Task(
         meta=types.Meta(id=id_),
         service_id=f"svc-{id_[-1]}",
-        node_id=chance.choice(["", "w1", "w2"]) if state < types.TASK_STATE_ASSIGNED else "w1",
+        node_id=rng.choice(["", "w1", "w2"]) if state < types.TASK_STATE_ASSIGNED else "w1",
         state=state,
         attachments=[
-            types.Attachment(network_id=network_id, address=f"10.0.1.{chance.randrange(2, 9)}/24")
+            types.Attachment(network_id=network_id, address=f"10.0.1.{rng.randrange(2, 9)}/24")
             for network_id in networks
         ],
         spec=types.ServiceSpec(
             networks=networks,
-            reservations=types.Resources(nano_cpus=chance.randrange(3), memory_bytes=7),
+            reservations=types.Resources(nano_cpus=rng.randrange(3), memory_bytes=7),
             endpoint=types.EndpointSpec(
                 ports=[
-                    types.PublishedPort(published=chance.randrange(80, 83), mode=types.PUBLISH_MODE_HOST)
-                    for _ in range(chance.randrange(2))
+                    types.PublishedPort(published=rng.randrange(80, 83), mode=types.PUBLISH_MODE_HOST)
+                    for _ in range(rng.randrange(2))
                 ]
             ),
         ),
@@ -60,15 +60,15 @@ def free(taken: Taken) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_is_kept_up_is_what_there_is(seed: int) -> None:
-    chance, state = random.Random(seed), new_state()
+def test_indexes_match_a_full_recount(seed: int) -> None:
+    rng, state = random.Random(seed), new_state()
     for _ in range(60):
-        id_ = f"t{chance.randrange(12)}"
+        id_ = f"t{rng.randrange(12)}"
         known = state.get(types.Task, id_)
-        if known is not None and chance.random() < 0.3:
+        if known is not None and rng.random() < 0.3:
             local.remove(state, types.Task, id_)
             continue
-        made = any_task(id_, chance)
+        made = any_task(id_, rng)
         if known is not None:
             made.meta.CopyFrom(known.meta)
         local.put(state, made)
@@ -111,7 +111,7 @@ def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task])
         ("10.0.3.128/25", 300, "10.0.3.130/25"),
     ],
 )
-def test_a_free_address_is_found_wherever_the_subnet_begins(cidr: str, used: int, first: str) -> None:
+def test_first_free_address_is_found_in_any_subnet(cidr: str, used: int, first: str) -> None:
     taken, whole = Taken(), [types.Subnet(cidr="fd00::/64" if ":" in cidr else "10.0.0.0/8")]
     for _, (address,) in zip(range(used), Taken().free_places(whole), strict=False):
         taken.count(address.split("/")[0], 1)
