@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain
 
 from swarmnet.api.v1 import types_pb2 as types
@@ -49,7 +49,6 @@ class Placement:
         self._loads: dict[str, Load] = defaultdict(Load)
         self._ended: dict[str, dict[str, None]] = defaultdict(dict)
         self._services: dict[str, dict[str, types.Task]] = defaultdict(dict)
-        self._editions: dict[str, object] = {}
         self._unplaced: dict[str, dict[str, types.Task]] = {}
 
     def replace(self, old: types.Task | None, new: types.Task | None) -> None:
@@ -80,15 +79,13 @@ class Placement:
         if new is not None:
             service_id = new.service_id
             self._services[service_id][new.meta.id] = new
-            self._editions[service_id] = object()
             if new.state < types.TASK_STATE_ASSIGNED:
                 self._unplaced.setdefault(service_id, {})[new.meta.id] = new
                 return
         elif old is not None:
             del self._services[old.service_id][old.meta.id]
-            self._editions[old.service_id] = object()
             if not self._services[old.service_id]:
-                del self._services[old.service_id], self._editions[old.service_id]
+                del self._services[old.service_id]
         if old is not None and old.state < types.TASK_STATE_ASSIGNED:
             waiting = self._unplaced[old.service_id]
             del waiting[old.meta.id]
@@ -115,11 +112,6 @@ class Placement:
         """Return the ids of the services that have tasks, including services that were removed."""
         return self._services.keys()
 
-    def edition(self, service_id: str) -> object:
-        """An object that is replaced whenever a task of the service has changed; None while the service has
-        no tasks."""
-        return self._editions.get(service_id)
-
     def tasks_on(self, node_id: str) -> Mapping[str, types.Task]:
         """Return the tasks that occupy a node, by id."""
         return self._tasks.get(node_id, {})
@@ -127,11 +119,6 @@ class Placement:
     def load_of(self, node_id: str) -> Load | None:
         """Return a node's load, or None if it never had a task."""
         return self._loads.get(node_id)
-
-    def services_beyond(self, node_ids: Container[str]) -> set[str]:
-        """Ids of the services that have tasks on other nodes than these."""
-        strange = (tasks for node_id, tasks in self._tasks.items() if node_id not in node_ids)
-        return {task.service_id for tasks in strange for task in tasks.values()}
 
     def ended_on(self, node_id: str) -> Iterable[str]:
         """Return the ids of the stored tasks that ended on a node, in the order in which they ended."""
