@@ -143,7 +143,7 @@ async def test_a_container_of_the_engine_is_on_an_attachable_network_until_it_is
         if option:
             cli.ask("encryption verify open")  # between both hosts, watched on the wire
         status, _, error = await docker.run("run", "--rm", *on, "-p", "80:80", IMAGE, "true")
-        assert (status, "cannot have -p: a service publishes ports" in error) == (125, True)
+        assert (status, "cannot have -p: only services publish ports" in error) == (125, True)
         assert (await docker.run("run", "--rm", *on, IMAGE, "no-such-program"))[0] == 127
         await docker.ask("rm", "-f", "guest")
     eventually(lambda: not engine.docker("ps", "-aq"), "its place is gone")

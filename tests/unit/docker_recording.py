@@ -1,4 +1,4 @@
-"""What docker's clients asked a real engine (20.10, API 1.41), and what it answered."""
+"""Recorded requests of Docker clients and the responses of a real engine (20.10, API 1.41)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ CALLS: Final[list[dict[str, Any]]] = json.loads(_FILE.read_text())
 
 
 def call(method: str, path: str, command: str = "") -> dict[str, Any]:
-    """The first one of the command that begins so; `{ID}` in the path stands for any id."""
+    """Return the first matching recorded call of a command that starts with `command`.
+
+    `{ID}` in `path` matches any ID.
+    """
     pattern = path.split("/")
     for call in CALLS:
         parts = call["path"].split("/")
@@ -23,17 +26,17 @@ def call(method: str, path: str, command: str = "") -> dict[str, Any]:
     raise LookupError(f"{method} {path} of {command!r} was not recorded")
 
 
-def differences(theirs: object, ours: object, path: str = "") -> list[str]:
-    """Where ours lacks a key, or has another type there: clients written for theirs would stumble."""
-    if isinstance(theirs, dict) and isinstance(ours, dict):
-        missing = [f"{path}.{key}" for key in theirs if key not in ours]
+def differences(expected: object, actual: object, path: str = "") -> list[str]:
+    """Return the JSON paths at which `actual` lacks a key of `expected` or has a different type."""
+    if isinstance(expected, dict) and isinstance(actual, dict):
+        missing = [f"{path}.{key}" for key in expected if key not in actual]
         return missing + [
             difference
-            for key in theirs.keys() & ours.keys()
-            for difference in differences(theirs[key], ours[key], f"{path}.{key}")
+            for key in expected.keys() & actual.keys()
+            for difference in differences(expected[key], actual[key], f"{path}.{key}")
         ]
-    if isinstance(theirs, list) and isinstance(ours, list):
-        return differences(theirs[0], ours[0], f"{path}[]") if theirs and ours else []
-    kinds = {type(theirs), type(ours)}
+    if isinstance(expected, list) and isinstance(actual, list):
+        return differences(expected[0], actual[0], f"{path}[]") if expected and actual else []
+    kinds = {type(expected), type(actual)}
     alike = len(kinds) == 1 or type(None) in kinds
-    return [] if alike else [f"{path}: {type(ours).__name__} in place of {type(theirs).__name__}"]
+    return [] if alike else [f"{path}: {type(actual).__name__} in place of {type(expected).__name__}"]

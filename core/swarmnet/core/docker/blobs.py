@@ -1,4 +1,4 @@
-"""Secrets and configs, and the credentials of registries, as docker's clients send and read them."""
+"""Docker Engine API format of secrets, configs and registry credentials."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ TESTS: Final[Tests[Document]] = {
 
 
 def blob_document(blob: types.Secret | types.Config) -> Document:
-    """Docker's JSON of a secret or config. A config's data is in it if the managers gave it, which they do
-    not in lists."""
+    """Return a secret or config as Docker API JSON, with the config's data if present (lists omit it)."""
     spec: Document = {"Name": blob.name, "Labels": ordered(blob.labels)}
     if blob.template_driver:
         spec["Templating"] = {"Name": blob.template_driver}
@@ -38,53 +37,62 @@ class BlobRequest(NamedTuple):
     name: str
     labels: dict[str, str]
     data: bytes | None
-    """None: the data stays as it is."""
+    """The new data, or None to keep the current data."""
     template_driver: str = ""
 
 
 def blob_request(document: object, what: str) -> BlobRequest:
-    """Reads a request to create or change a secret or config. InvalidArgument for drivers, which swarmnet
-    does not have."""
+    """Parse a Docker API request to create or update a secret or config.
+
+    Raise InvalidArgument for unsupported fields, such as a secret driver. `what` names the object type in
+    that error.
+    """
     body = Fields(document)
     request = BlobRequest(
         body.text("Name"),
         body.labels("Labels"),
-        _decoded(body.text("Data"), b64decode, "Data") or None,
+        _decode_base64(body.text("Data"), b64decode, "Data") or None,
         body.fields("Templating").text("Name"),
     )
     refuse_rest(body, what)
     return request
 
 
-def secret_update(request: BlobRequest, now: types.Secret, version: int) -> control.UpdateSecretRequest:
-    """An update of the secret's labels. The managers compare the data, because they give it to nobody.
-    InvalidArgument for another template driver."""
-    _check_same_template(request, now)
+def secret_update(request: BlobRequest, current: types.Secret, version: int) -> control.UpdateSecretRequest:
+    """Build the request that updates a secret's labels. Raise InvalidArgument if the template driver differs.
+
+    The data is passed on for the managers to compare, because they never return a secret's data.
+    """
+    _check_same_template(request, current)
     return control.UpdateSecretRequest(
-        ref=now.meta.id, labels=request.labels, data=request.data, version=version
+        ref=current.meta.id, labels=request.labels, data=request.data, version=version
     )
 
 
-def config_update(request: BlobRequest, now: types.Config, version: int) -> control.UpdateConfigRequest:
-    """An update of the config's labels. `now` has its data. InvalidArgument for any other change."""
-    _check_same_template(request, now)
-    if request.data not in (None, now.data):
-        raise InvalidArgument(LABELS_ONLY, hint=f"Other data needs a config of another name than {now.name}.")
-    return control.UpdateConfigRequest(ref=now.meta.id, labels=request.labels, version=version)
+def config_update(request: BlobRequest, current: types.Config, version: int) -> control.UpdateConfigRequest:
+    """Build the request that updates a config's labels. Raise InvalidArgument for any other change.
 
-
-def _check_same_template(request: BlobRequest, now: types.Secret | types.Config) -> None:
-    """InvalidArgument for another template driver: what fills in an object is as much a part of it as its
-    data."""
-    if request.template_driver != now.template_driver:
+    `current` must include the config's data.
+    """
+    _check_same_template(request, current)
+    if request.data not in (None, current.data):
         raise InvalidArgument(
-            LABELS_ONLY, hint=f"Another template driver needs another name than {now.name}."
+            LABELS_ONLY, hint=f"To change the data, replace {current.name} with a new config."
+        )
+    return control.UpdateConfigRequest(ref=current.meta.id, labels=request.labels, version=version)
+
+
+def _check_same_template(request: BlobRequest, current: types.Secret | types.Config) -> None:
+    """Raise InvalidArgument if the request changes the template driver, which is immutable like the data."""
+    if request.template_driver != current.template_driver:
+        raise InvalidArgument(
+            LABELS_ONLY, hint=f"To change the template driver, recreate {current.name} under a new name."
         )
 
 
 def registry_auth(header: str) -> types.RegistryAuth | None:
-    """The credentials in the header X-Registry-Auth. None if nobody is logged in: clients send `{}` then."""
-    raw = _decoded(header, urlsafe_b64decode, "X-Registry-Auth")
+    """Parse the X-Registry-Auth header. Return None if it has no credentials (clients then send `{}`)."""
+    raw = _decode_base64(header, urlsafe_b64decode, "X-Registry-Auth")
     body = Fields(parse(raw))
     credentials = types.RegistryAuth(
         username=body.text("username"),
@@ -94,8 +102,8 @@ def registry_auth(header: str) -> types.RegistryAuth | None:
     return credentials if credentials.ListFields() else None
 
 
-def _decoded(text: str, decode: Callable[[str], bytes], what: str) -> bytes:
-    """The decoded text. An error repeats nothing of the text, which may be a secret."""
+def _decode_base64(text: str, decode: Callable[[str], bytes], what: str) -> bytes:
+    """Decode base64 with optional padding. The error omits the text, which may be a secret."""
     try:
         return decode(text + "=" * (-len(text) % 4))
     except ValueError:

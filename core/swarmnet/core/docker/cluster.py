@@ -1,4 +1,4 @@
-"""Docker's JSON of the swarm itself, and of its part in an engine's `info`."""
+"""Docker Engine API format of the swarm object and of the `/info` and `/version` responses."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ RAFT: Final = {
     "ElectionTick": 10,
     "HeartbeatTick": 1,
 }
-"""Docker's own settings, because clients expect some."""
-_LIMITS: Final = (
+"""Docker's default Raft settings, reported only because clients expect values here."""
+_HOST_FEATURES: Final = (
     "MemoryLimit",
     "SwapLimit",
     "OomKillDisable",
@@ -36,7 +36,7 @@ _LIMITS: Final = (
     "BridgeNfIptables",
     "BridgeNfIp6tables",
 )
-"""What an engine would do on its host. Docker's clients up to 20.10 warn of each one that is missing."""
+"""Host feature flags of `/info`. Docker clients up to 20.10 warn about each one that is missing."""
 
 
 def cluster_document(cluster: types.Cluster) -> Document:
@@ -65,7 +65,7 @@ def cluster_document(cluster: types.Cluster) -> Document:
 
 
 def swarm_info(cluster: types.Cluster, nodes: Sequence[control.NodeView]) -> Document:
-    """The field `Swarm` of an engine's `info`. Its node is the manager that answers."""
+    """Return the `Swarm` field of `/info`, as seen from the manager that serves the request."""
     managers = [each.node for each in nodes if each.manager_status]
     node = next((each.node for each in nodes if each.self), types.Node())
     return {
@@ -81,16 +81,18 @@ def swarm_info(cluster: types.Cluster, nodes: Sequence[control.NodeView]) -> Doc
     }
 
 
-def no_swarm_info(why: SwarmnetError) -> Document:
-    """The field `Swarm` if the manager is in no swarm, or cannot answer. `docker swarm unlock` asks for the
-    key only if the state is `locked`."""
+def no_swarm_info(error: SwarmnetError) -> Document:
+    """Return the `Swarm` field of `/info` for a manager that is not in a swarm or fails with `error`.
+
+    `docker swarm unlock` prompts for the key only if the state is `locked`.
+    """
     states = ((NotAManager, "inactive"), (SwarmLocked, "locked"))
-    state = next((state for kind, state in states if isinstance(why, kind)), "error")
-    return worker_info(local.LocalInfo(state=state, error=str(why)))
+    state = next((state for kind, state in states if isinstance(error, kind)), "error")
+    return worker_info(local.LocalInfo(state=state, error=str(error)))
 
 
 def worker_info(worker: local.LocalInfo) -> Document:
-    """The field `Swarm` on a host that has no manager."""
+    """Return the `Swarm` field of `/info` for a host without a manager."""
     return {
         "NodeID": worker.node_id,
         "NodeAddr": "",
@@ -102,8 +104,11 @@ def worker_info(worker: local.LocalInfo) -> Document:
 
 
 def engineless_info(hostname: str, kernel: str, machine: str, release: str) -> Document:
-    """The other fields of `info` on a host without an engine. Docker's clients read some without a check."""
-    nothing = {"ID": "", "Expected": ""}
+    """Return placeholder `/info` fields for a host without a Docker engine.
+
+    Docker clients read some of them without checking that they exist.
+    """
+    no_commit = {"ID": "", "Expected": ""}
     return {
         "ID": "",
         "Name": hostname,
@@ -119,7 +124,7 @@ def engineless_info(hostname: str, kernel: str, machine: str, release: str) -> D
         "Architecture": machine,
         "KernelVersion": kernel,
         "ServerVersion": f"swarmnet-{release}",
-        **dict.fromkeys(_LIMITS, True),
+        **dict.fromkeys(_HOST_FEATURES, True),
         "NCPU": 0,
         "MemTotal": 0,
         "RegistryConfig": {"IndexConfigs": {}, "InsecureRegistryCIDRs": [], "Mirrors": None},
@@ -127,9 +132,9 @@ def engineless_info(hostname: str, kernel: str, machine: str, release: str) -> D
         "DefaultRuntime": "",
         "SecurityOptions": [],
         "Labels": [],
-        "ContainerdCommit": nothing,
-        "RuncCommit": nothing,
-        "InitCommit": nothing,
+        "ContainerdCommit": no_commit,
+        "RuncCommit": no_commit,
+        "InitCommit": no_commit,
         "Warnings": None,
     }
 
@@ -137,7 +142,7 @@ def engineless_info(hostname: str, kernel: str, machine: str, release: str) -> D
 def version_document(
     engine: Document | None, api: Version, kernel: str, machine: str, release: str
 ) -> Document:
-    """The answer to `version`: the engine's, if there is an engine, with swarmnet among its components."""
+    """Return the `/version` response: the engine's own, if any, with swarmnet added as a component."""
     document = engine or {
         "Platform": {"Name": "swarmnet"},
         "Version": f"swarmnet-{release}",

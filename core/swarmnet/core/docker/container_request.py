@@ -1,4 +1,4 @@
-"""The container of a service's tasks, as docker's clients ask for it: docker's ContainerSpec."""
+"""Conversion of a Docker API ContainerSpec to the container fields of a ServiceSpec."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ _MOUNTS: Final = {
     "tmpfs": types.MOUNT_TYPE_TMPFS,
 }
 _DEFAULT: Final = "default"
-_MOST_SCORE: Final = 1 << 30
-"""This is far more than managers accept, but it fits the field of their API."""
+_MAX_OOM_SCORE: Final = 1 << 30
+"""Clamp for OomScoreAdj: fits the protobuf field, yet is large enough for the managers to reject it."""
 
 
 def read_container(spec: types.ServiceSpec, container: Fields) -> Iterator[str]:
-    """Reads the container into `spec`, and yields warnings. InvalidArgument for what swarmnet cannot do."""
+    """Parse a ContainerSpec into `spec` and yield warnings. Raise InvalidArgument for unsupported options."""
     _read_program(spec, container)
     yield from _read_environment(spec, container)
     _read_privileges(spec, container)
-    _read_names(spec, container)
+    _read_dns(spec, container)
     for mount in container.objects("Mounts"):
         _read_mount(spec, mount)
     for what, into in (("Secret", spec.secrets), ("Config", spec.configs)):
@@ -36,12 +36,12 @@ def read_container(spec: types.ServiceSpec, container: Fields) -> Iterator[str]:
     if container.has("Healthcheck"):
         _read_health(spec.health, container.fields("Healthcheck"))
     if container.text("Isolation") not in ("", _DEFAULT):
-        raise InvalidArgument("containers of Linux have no other isolation than the default")
+        raise InvalidArgument("Linux containers support only the default isolation")
 
 
 def _read_program(spec: types.ServiceSpec, container: Fields) -> None:
     image = container.text("Image")
-    spec.image = _HOST if image == f"{_HOST}:latest" else image  # docker's client tags what has no tag
+    spec.image = _HOST if image == f"{_HOST}:latest" else image  # the docker CLI adds `:latest`
     spec.entrypoint.extend(container.texts("Command"))
     spec.command.extend(container.texts("Args"))
     spec.workdir, spec.user = container.text("Dir"), container.text("User")
@@ -53,7 +53,7 @@ def _read_program(spec: types.ServiceSpec, container: Fields) -> None:
     spec.hostname = container.text("Hostname")
     spec.tty, spec.open_stdin = container.flag("TTY"), container.flag("OpenStdin")
     score = container.number("OomScoreAdj")
-    spec.oom_score_adj = max(-_MOST_SCORE, min(score, _MOST_SCORE))
+    spec.oom_score_adj = max(-_MAX_OOM_SCORE, min(score, _MAX_OOM_SCORE))
 
 
 def _read_environment(spec: types.ServiceSpec, container: Fields) -> Iterator[str]:
@@ -62,7 +62,7 @@ def _read_environment(spec: types.ServiceSpec, container: Fields) -> Iterator[st
         if equals:
             spec.env.append(entry)
         else:
-            yield f"{name} has no value: if the image has one, that is what tasks get"
+            yield f"{name} has no value: tasks get the image's value, if any"
 
 
 def _read_privileges(spec: types.ServiceSpec, container: Fields) -> None:
@@ -70,14 +70,14 @@ def _read_privileges(spec: types.ServiceSpec, container: Fields) -> None:
     for name in ("Seccomp", "AppArmor"):
         mode = privileges.fields(name)
         if mode.text("Mode") not in ("", _DEFAULT):
-            raise InvalidArgument(f"tasks have swarmnet's own protection, and no other {name} mode")
+            raise InvalidArgument(f"only the default {name} mode is supported")
     spec.cap_add.extend(container.texts("CapabilityAdd"))
     spec.cap_drop.extend(container.texts("CapabilityDrop"))
     added = {name.upper().removeprefix("CAP_") for name in spec.cap_add}
-    if privileges.flag("NoNewPrivileges") and MAY_GAIN in added:  # without it, no task gains any
+    if privileges.flag("NoNewPrivileges") and MAY_GAIN in added:  # otherwise it is always enforced
         raise InvalidArgument(
-            f"tasks with the capability {MAY_GAIN} may gain privileges: NoNewPrivileges would not hold",
-            hint="Leave out one of the two.",
+            f"cannot enforce NoNewPrivileges: capability {MAY_GAIN} allows tasks to gain privileges",
+            hint="Remove the capability or NoNewPrivileges.",
         )
     spec.read_only = container.flag("ReadOnly")
     for each in container.objects("Ulimits"):
@@ -85,8 +85,8 @@ def _read_privileges(spec: types.ServiceSpec, container: Fields) -> None:
     spec.sysctls.extend(f"{name}={value}" for name, value in container.labels("Sysctls").items())
 
 
-def _read_names(spec: types.ServiceSpec, container: Fields) -> None:
-    """Reads the hosts, which are lines of hosts(5), and the DNS settings."""
+def _read_dns(spec: types.ServiceSpec, container: Fields) -> None:
+    """Parse the extra hosts, which are hosts(5) lines, and the DNS settings into `spec`."""
     for line in container.texts("Hosts"):
         address, *names = line.split() or [""]
         spec.dns.hosts.extend(f"{name}:{address}" for name in names)
@@ -99,7 +99,7 @@ def _read_names(spec: types.ServiceSpec, container: Fields) -> None:
 def _read_mount(spec: types.ServiceSpec, mount: Fields) -> None:
     kind, target = mount.text("Type"), mount.text("Target")
     if kind not in _MOUNTS:
-        raise InvalidArgument(f"no mount of type {kind!r}", hint="Use volume, bind or tmpfs.")
+        raise InvalidArgument(f"unsupported mount type {kind!r}", hint="Use volume, bind or tmpfs.")
     tmpfs, volume = mount.fields("TmpfsOptions"), mount.fields("VolumeOptions")
     driver = volume.fields("DriverConfig")
     spec.mounts.add(
@@ -115,7 +115,7 @@ def _read_mount(spec: types.ServiceSpec, mount: Fields) -> None:
         volume_labels=volume.labels("Labels"),
         volume_nocopy=volume.flag("NoCopy"),
     )
-    mount.ignore("Consistency")  # of Docker Desktop alone
+    mount.ignore("Consistency")  # used only by Docker Desktop
 
 
 def _read_file(into: types.FileReference, reference: Fields, what: str) -> None:
@@ -127,7 +127,7 @@ def _read_file(into: types.FileReference, reference: Fields, what: str) -> None:
 
 
 def _read_health(into: types.HealthCheck, health: Fields) -> None:
-    """Reads the health check. 0 stands for the default of the image or of the managers."""
+    """Parse a health check into `into`. A zero value selects the image's or the managers' default."""
     into.test.extend(health.texts("Test"))
     for name, time in (
         ("Interval", into.interval),

@@ -1,4 +1,4 @@
-"""What `docker run` and `docker create` ask of networks."""
+"""Network references in the container creation requests of `docker run` and `docker create`."""
 
 from __future__ import annotations
 
@@ -9,18 +9,23 @@ from typing import Final
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, SwarmScoped
 
-_ENGINES: Final = ("", "default", "bridge", "host", "none", "nat")
+_BUILT_IN_MODES: Final = ("", "default", "bridge", "host", "none", "nat")
 
 
 def networks_of(document: object) -> list[str]:
-    """The names or ids of the networks that a new container is to join, without those that every engine
-    has."""
-    return list(dict.fromkeys(name for name in _named(document) if name not in _ENGINES and ":" not in name))
+    """Return the names or IDs of the networks that a new container joins, except Docker's built-in ones."""
+    return list(
+        dict.fromkeys(
+            name for name in _named_networks(document) if name not in _BUILT_IN_MODES and ":" not in name
+        )
+    )
 
 
-def _named(document: object) -> Iterator[str]:
-    """All networks that the request names. Keys are read in any case, as the engine does; it refuses values
-    of a wrong type itself."""
+def _named_networks(document: object) -> Iterator[str]:
+    """Yield every network that a container creation request names.
+
+    Keys are case-insensitive, as in the engine. Values of the wrong type are left for the engine to reject.
+    """
     body = _lowered(document)
     mode = _lowered(body.get("hostconfig")).get("networkmode")
     if isinstance(mode, str):
@@ -37,20 +42,20 @@ def _lowered(value: object) -> dict[str, object]:
 
 
 def not_for_containers(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:
-    """Why the container cannot be on that network, and the command for one that can."""
+    """Build the error for a container that cannot join a swarm network. The hint suggests a service."""
     body = _lowered(document)
     command = body.get("cmd")
     words = [str(body.get("image") or "IMAGE"), *(map(str, command) if isinstance(command, list) else ())]
-    what = shlex.join(words)
-    instead = f"docker service create --name NAME --network {network.name} {what}"
+    command_line = shlex.join(words)
+    service_command = f"docker service create --name NAME --network {network.name} {command_line}"
     if network.attachable:
         return InvalidArgument(
-            f"network {network.name} takes containers when they are made, on hosts whose swarmnet-worker has "
-            "the same engine (--docker-host)",
-            hint=instead,
+            f"containers can join network {network.name} only at creation, and only on hosts whose "
+            "swarmnet-worker uses the same engine (--docker-host)",
+            hint=service_command,
         )
     return SwarmScoped(
         f"swarm-scoped network ({network.name}) is not compatible with `docker create` or `docker run`. "
         "This network can only be used by a docker service.",
-        hint=instead,
+        hint=service_command,
     )

@@ -1,7 +1,7 @@
-"""Containers of the host's engine on attachable networks of the swarm, as the engine is asked for them.
+"""Rewriting of container creation requests for standalone containers on attachable swarm networks.
 
-Each container joins the network namespace of a place, which a worker has made. So options that docker would
-apply to a network of its own are refused by name.
+The container joins the network namespace of an attachment that the worker has set up. Options that need a
+namespace of the container's own are rejected by name.
 """
 
 from __future__ import annotations
@@ -16,77 +16,89 @@ from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL
 
 LABEL: Final = "swarmnet.place"
 TASK_LABEL: Final = "swarmnet.task"
-_HOST: Final = {
-    "PortBindings": "-p: a service publishes ports",
-    "PublishAllPorts": "-P: a service publishes ports",
-    "Links": "--link: names are of services",
+_UNSUPPORTED_HOST_CONFIG: Final = {
+    "PortBindings": "-p: only services publish ports",
+    "PublishAllPorts": "-P: only services publish ports",
+    "Links": "--link: only services have DNS names",
     "Dns": "--dns",
     "DnsSearch": "--dns-search",
     "DnsOptions": "--dns-option",
     "ExtraHosts": "--add-host",
-    "Privileged": "--privileged: it could undo its network",
+    "Privileged": "--privileged: it could reconfigure its network",
 }
-_ENDPOINT: Final = {
-    "IPAMConfig": "--ip: the swarm chooses addresses",
+_UNSUPPORTED_ENDPOINT: Final = {
+    "IPAMConfig": "--ip: the swarm assigns addresses",
     "MacAddress": "--mac-address",
-    "Links": "--link: names are of services",
+    "Links": "--link: only services have DNS names",
     "DriverOpts": "driver options",
 }
-_BOOTS: Final = ("always", "unless-stopped")
-"""Restart policies that start a container again with its host, where its place is gone then."""
+_RESTART_ON_BOOT: Final = ("always", "unless-stopped")
+"""Restart policies that start a container after a host reboot, when its attachment no longer exists."""
 
 
 class Asked:
-    """The body of `containers/create`. InvalidArgument names the option that a container on this network
-    cannot have."""
+    """A `containers/create` request for a standalone container on an attachable network.
+
+    The constructor raises InvalidArgument, naming the option, if the request uses an unsupported one.
+    """
 
     def __init__(self, document: object, network: str) -> None:
-        self._body = _Keys(document)
-        self._host = _Keys(self._body.get("HostConfig"))
-        self._endpoints = _Keys(_Keys(self._body.get("NetworkingConfig")).get("EndpointsConfig"))
+        self._body = _CaseInsensitiveObject(document)
+        self._host = _CaseInsensitiveObject(self._body.get("HostConfig"))
+        self._endpoints = _CaseInsensitiveObject(
+            _CaseInsensitiveObject(self._body.get("NetworkingConfig")).get("EndpointsConfig")
+        )
         self._network = network
         self.hostname = str(self._body.get("Hostname") or "")
-        for refused in self._refused():
+        for option in self._unsupported_options():
             raise InvalidArgument(
-                f"a container on network {network} cannot have {refused}",
-                hint="Make it a service: `docker service create --help`.",
+                f"a container on network {network} cannot have {option}",
+                hint="Remove the option, or create a service: see `docker service create --help`.",
             )
 
-    def _refused(self) -> Iterator[str]:
-        yield from (why for name, why in _HOST.items() if is_said(self._host.get(name)))
+    def _unsupported_options(self) -> Iterator[str]:
+        yield from (
+            option for name, option in _UNSUPPORTED_HOST_CONFIG.items() if is_said(self._host.get(name))
+        )
         for name in map(str, self._host.get("CapAdd") or ()):
             if capability_name(name) not in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES:
-                yield f"--cap-add {name}: it could undo its network"
+                yield f"--cap-add {name}: it could reconfigure its network"
         if is_said(self._body.get("MacAddress")):
-            yield _ENDPOINT["MacAddress"]
-        for endpoint in map(_Keys, self._endpoints.values.values()):
-            yield from (why for name, why in _ENDPOINT.items() if is_said(endpoint.get(name)))
+            yield _UNSUPPORTED_ENDPOINT["MacAddress"]
+        for endpoint in map(_CaseInsensitiveObject, self._endpoints.values.values()):
+            yield from (
+                option for name, option in _UNSUPPORTED_ENDPOINT.items() if is_said(endpoint.get(name))
+            )
         if len(self._endpoints.values) > 1:
-            yield "other networks as well"
-        if (policy := _Keys(self._host.get("RestartPolicy")).get("Name")) in _BOOTS:
-            yield f"--restart {policy}: it would not come back with its host"
+            yield "additional networks"
+        if (
+            policy := _CaseInsensitiveObject(self._host.get("RestartPolicy")).get("Name")
+        ) in _RESTART_ON_BOOT:
+            yield f"--restart {policy}: its attachment does not survive a host reboot"
 
     def warnings(self) -> list[str]:
-        """Warnings about options that have no effect, and that a container can do without."""
+        """Return a warning for each network alias in the request, because aliases have no effect."""
         names = [
             name
-            for endpoint in map(_Keys, self._endpoints.values.values())
+            for endpoint in map(_CaseInsensitiveObject, self._endpoints.values.values())
             for name in endpoint.get("Aliases") or ()
         ]
-        return [f"nobody on network {self._network} finds it by the name {name}" for name in names]
+        return [f"alias {name} will not resolve on network {self._network}" for name in names]
 
     def placed(self, task_id: str, container_id: str) -> Document:
-        """The request, changed for the network namespace of the place `task_id`, which the container
-        `container_id` has."""
+        """Return the request rewritten to share the network namespace of the container `container_id`.
+
+        That container holds the namespace of the attachment `task_id`, which is recorded in a label.
+        """
         host = self._host.with_(NetworkMode=f"container:{container_id}")
         labels = {**(self._body.get("Labels") or {}), LABEL: task_id}
         changed = self._body.with_(HostConfig=host, Labels=labels)
-        gone = ("hostname", "domainname", "networkingconfig", "exposedports", "macaddress")
-        return {name: value for name, value in changed.items() if name.lower() not in gone}
+        dropped = ("hostname", "domainname", "networkingconfig", "exposedports", "macaddress")
+        return {name: value for name, value in changed.items() if name.lower() not in dropped}
 
 
-class _Keys:
-    """A JSON object whose keys are read in any case, as the engine does."""
+class _CaseInsensitiveObject:
+    """A JSON object with case-insensitive keys, as the Docker engine reads it."""
 
     def __init__(self, value: object) -> None:
         self.values: Document = value if isinstance(value, dict) else {}

@@ -1,4 +1,4 @@
-"""Files with settings for tasks, as `--env-file` and stacks name them: NAME=VALUE a line, as for docker."""
+"""Parsing of env files (`--env-file`, `env_file` in stacks) in docker's format: one NAME=VALUE per line."""
 
 from __future__ import annotations
 
@@ -10,59 +10,64 @@ from typing import Final
 from swarmnet.core.errors import InvalidArgument
 
 _QUOTES: Final = "\"'`\u201c\u201d\u201e\u2018\u2019"
-"""The plain quotes, and the typographic ones that word processors put in their place."""
-_ALONE: Final = re.compile(r"[^\W\d][\w.-]*")
+"""ASCII quotes, and the typographic quotes that word processors substitute for them."""
+_BARE_NAME: Final = re.compile(r"[^\W\d][\w.-]*")
 _COMMENT: Final = re.compile(r"\s#")
 _SEPARATORS: Final = (",", ";")
 
 
 def settings_in(text: str, file: str) -> Iterator[str]:
-    """NAME=VALUE, or a NAME alone, of each line that is no comment. `text` as `saved_text` has it."""
-    for number, setting in _numbered(text):
-        if why := _fault(setting):  # the line is not told: it may be a part of a secret
+    """Yield each NAME=VALUE or bare NAME in an env file. Raise InvalidArgument for a malformed line.
+
+    `text` is the content as decoded by `saved_text`; `file` is the name used in errors.
+    """
+    for number, setting in _numbered_lines(text):
+        if error := _syntax_error(setting):  # the error omits the line, which may contain a secret
             raise InvalidArgument(
-                f"line {number} of {file!r} has {why}",
-                hint="Write NAME=VALUE in one line, without `export`, and no space, quote or $ before the =.",
+                f"line {number} of {file!r} has {error}",
+                hint="Write NAME=VALUE on one line, with no `export`, space, quote or $ before the =.",
             )
         yield setting
 
 
-def doubts(text: str, file: str, own: Container[str]) -> Iterator[str]:
-    """What docker reads in one way, and many who write such files mean in another. `own`: the variables of
-    whoever reads the file, which a NAME alone stands for."""
-    places: dict[str, list[int]] = defaultdict(list)
-    settings = list(_numbered(text))
-    if any(_fault(setting) for _, setting in settings):
-        return  # which is an error
+def doubts(text: str, file: str, environment: Container[str]) -> Iterator[str]:
+    """Yield warnings about env file lines that are valid but probably mistakes, such as quoted values.
+
+    `environment` holds the names of the caller's variables, from which a bare NAME takes its value.
+    """
+    warnings: dict[str, list[int]] = defaultdict(list)
+    settings = list(_numbered_lines(text))
+    if any(_syntax_error(setting) for _, setting in settings):
+        return  # reported as an error instead
     values = [setting.partition("=")[2] for _, setting in settings]
     separated = len(values) > 1 and all(value.endswith(_SEPARATORS) for value in values)
     for (number, setting), value in zip(settings, values, strict=True):
         if "=" not in setting:
-            if setting not in own:
-                places["there is no =, and no such variable here, so that nothing is set"].append(number)
+            if setting not in environment:
+                warnings["no = and no such variable in the environment, so nothing is set"].append(number)
         elif len(value) > 1 and value[0] in _QUOTES and value[-1] in _QUOTES:
-            places["the quotes are a part of the value"].append(number)
+            warnings["the quotes are part of the value"].append(number)
         elif separated:
-            places["the separator at the end is a part of the value"].append(number)
+            warnings["the trailing separator is part of the value"].append(number)
         elif _COMMENT.search(value):
-            places["# and what follows are a part of the value"].append(number)
+            warnings["# and what follows are part of the value"].append(number)
         elif value != value.rstrip():
-            places["the spaces at the end are a part of the value"].append(number)
-    for what, numbers in places.items():
+            warnings["the trailing spaces are part of the value"].append(number)
+    for warning, numbers in warnings.items():
         lines = f"line{'s' if len(numbers) > 1 else ''} {', '.join(map(str, numbers))}"
-        yield f"{lines} of {file!r}: {what}"
+        yield f"{lines} of {file!r}: {warning}"
 
 
-def _numbered(text: str) -> Iterator[tuple[int, str]]:
-    """The lines that are neither empty nor comments."""
+def _numbered_lines(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the line number and text of each line that is neither blank nor a comment."""
     for number, line in enumerate(text.split("\n"), 1):
         setting = line.lstrip()
         if setting and not setting.startswith("#"):
             yield number, setting
 
 
-def _fault(setting: str) -> str:
-    """Why this is no setting; empty if it is one."""
+def _syntax_error(setting: str) -> str:
+    """Return the syntax error in one env file line, or an empty string if the line is valid."""
     name, equals, _ = setting.partition("=")
     if not name:
         return "no name"
@@ -74,4 +79,4 @@ def _fault(setting: str) -> str:
         return "a $ before the name"
     if not name.isprintable():
         return "an invisible character in the name"
-    return "" if equals or _ALONE.fullmatch(name) else "no ="
+    return "" if equals or _BARE_NAME.fullmatch(name) else "no ="

@@ -1,4 +1,4 @@
-"""`filters` of a request: {"name": {"web": true}}, or {"name": ["web"]} of older clients."""
+"""The Docker API's `filters` parameter: {"name": {"web": true}}, or {"name": ["web"]} from old clients."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from swarmnet.core.errors import InvalidArgument
 T = TypeVar("T")
 Filters: TypeAlias = Mapping[str, list[str]]
 Tests: TypeAlias = Mapping[str, Callable[[T, str], bool]]
-"""The filters that there are, by name. Each tells whether an object matches one value."""
+"""Predicates by filter name. Each reports whether an object matches one filter value."""
 Choices: TypeAlias = Mapping[str, Collection[str]]
-"""The only values, in small letters, of the filters that have such."""
+"""The allowed values, in lower case, of each filter that accepts only a fixed set."""
 _ANY: Final[Choices] = {}
 
 
@@ -22,7 +22,7 @@ def parse_filters(text: str) -> Filters:
     if given is None:
         return {}
     if not isinstance(given, dict):
-        raise InvalidArgument("invalid filters: they are no object")
+        raise InvalidArgument("invalid filters: expected a JSON object")
     return {name: _values(name, each) for name, each in given.items()}
 
 
@@ -31,24 +31,29 @@ def _values(name: str, given: object) -> list[str]:
         return [value for value, wanted in given.items() if wanted]
     if isinstance(given, list) and all(isinstance(each, str) for each in given):
         return given
-    raise InvalidArgument(f"invalid filter {name!r}: neither an object nor a list of texts")
+    raise InvalidArgument(f"invalid filter {name!r}: expected an object or a list of strings")
 
 
-def select(objects: Iterable[T], filters: Filters, tests: Tests[T], choices: Choices = _ANY) -> list[T]:
-    """The objects that match at least one value of each filter. InvalidArgument for an unknown filter, and
-    for a value that no object could have: an empty answer would hide the mistake."""
+def select(objects: Iterable[T], filters: Filters, predicates: Tests[T], choices: Choices = _ANY) -> list[T]:
+    """Return the objects that match at least one value of every filter.
+
+    Raise InvalidArgument for an unknown filter or a value outside `choices`, because an empty result would
+    hide the mistake.
+    """
     for name, given in filters.items():
-        if name not in tests:
+        if name not in predicates:
             raise InvalidArgument(f"Invalid filter '{name}'")
         known = choices.get(name)
         for value in given:
             if known is not None and value.lower() not in known:
                 raise InvalidArgument(f"Invalid {name} filter: '{value}'", hint=f"Use {', '.join(known)}.")
-    wanted = [(tests[name], values) for name, values in filters.items() if values]
-    return [each for each in objects if all(any(test(each, v) for v in values) for test, values in wanted)]
+    wanted = [(predicates[name], values) for name, values in filters.items() if values]
+    return [
+        each for each in objects if all(any(matches(each, v) for v in values) for matches, values in wanted)
+    ]
 
 
 def has_label(labels: Mapping[str, str] | None, wanted: str) -> bool:
-    """Whether the labels have `wanted`, which is KEY or KEY=VALUE."""
+    """Report whether `labels` match `wanted`, which is KEY or KEY=VALUE."""
     name, equals, value = wanted.partition("=")
     return labels is not None and name in labels and (not equals or labels[name] == value)

@@ -1,4 +1,4 @@
-"""Networks, as docker's clients read and ask for them."""
+"""Docker Engine API format of networks, and parsing of network requests."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from swarmnet.core.text.timestamps import seconds
 
 _VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
 SHOWN: Final = "swarmnet"
-"""The driver of swarm networks in a worker's engine."""
+"""The driver name under which swarm networks appear in a worker's Docker engine."""
 BUILT_IN: Final = ("bridge", "host", "none")
-"""The networks that each engine has for itself."""
+"""The predefined local networks of every Docker engine."""
 
 TESTS: Final[Tests[Document]] = {
     "id": lambda each, value: each["Id"].startswith(value),
@@ -34,7 +34,7 @@ CHOICES: Final[Choices] = {"type": ("builtin", "custom"), "dangling": ("true", "
 
 
 def network_document(network: types.Network, containers: Document | None = None) -> Document:
-    """Docker's JSON of a network. `containers`: its tasks by id, which lists leave out."""
+    """Return a network as Docker API JSON. `containers` maps IDs to its endpoints; lists omit it."""
     encrypted = {"encrypted": ""} if network.encrypted else {}
     given = {name: value for name, value in network.options.items() if name != "encrypted"}
     return {
@@ -62,7 +62,7 @@ def network_document(network: types.Network, containers: Document | None = None)
 
 
 def endpoint_document(task: types.Task, name: str, on: types.Attachment) -> Document:
-    """A task, as `docker network inspect` lists the containers of a network."""
+    """Return a task's entry for the `Containers` field of `docker network inspect`."""
     return {
         "Name": name,
         "EndpointID": task.meta.id,
@@ -73,34 +73,38 @@ def endpoint_document(task: types.Task, name: str, on: types.Attachment) -> Docu
 
 
 def is_engines(document: Document) -> bool:
-    """Whether a network in an engine's list is its own. Workers add the swarm's networks there, to refuse
-    containers on them."""
+    """Report whether a network listed by the Docker engine is local to that engine.
+
+    The list also has placeholders for swarm networks, which workers add to reject containers on them.
+    """
     return document["Scope"] != "swarm" and document.get("Driver") != SHOWN
 
 
 def not_for_services(name: str) -> InvalidArgument:
-    """The error for a service on one of the networks of its host, which docker's swarm allows."""
+    """Build the error for a service that requests a host-local network, which only Docker's swarm allows."""
     return InvalidArgument(
-        f"no service can be on network {name}, which is its host's own",
-        hint="Leave it out. For a port of the host itself: --publish published=8080,target=80,mode=host.",
+        f"cannot attach a service to network {name}: the network is local to each host",
+        hint="Remove the network. To use a host port, pass --publish published=8080,target=80,mode=host.",
     )
 
 
 def is_local(document: object) -> bool:
-    """Whether the request is for a network that only the engine of this host makes."""
+    """Report whether a network creation request is for a host-local network rather than a swarm network."""
     body = Fields(document)
     return body.text("Driver") != "overlay" and body.text("Scope") != "swarm"
 
 
 def prunable(filters: Filters, now_s: float) -> Callable[[types.Network], bool]:
-    """The test for the networks that `docker network prune` removes if nothing uses them. InvalidArgument for
-    an invalid filter."""
+    """Return a predicate for the networks that `docker network prune` may remove if they are unused.
+
+    Raise InvalidArgument for an invalid filter.
+    """
     if unknown := filters.keys() - {"until", "label", "label!"}:
         raise InvalidArgument(f"Invalid filter '{min(unknown)}'")
     until = [parse_until(each, now_s) for each in filters.get("until", [])]
     without = filters.get("label!", [])
 
-    def wanted(network: types.Network) -> bool:
+    def matches(network: types.Network) -> bool:
         labels = network.labels
         return (
             not network.ingress
@@ -109,16 +113,16 @@ def prunable(filters: Filters, now_s: float) -> Callable[[types.Network], bool]:
             and not any(has_label(labels, each) for each in without)
         )
 
-    return wanted
+    return matches
 
 
 def network_request(document: object) -> control.CreateNetworkRequest:
-    """Reads a request to create a network. InvalidArgument for what a swarm network cannot have."""
+    """Parse a Docker API request to create a network. Raise InvalidArgument for unsupported options."""
     body = Fields(document)
     driver = body.text("Driver") or "overlay"
     ipam = body.fields("IPAM")
     if ipam.text("Driver") not in ("", "default"):
-        raise InvalidArgument("swarmnet chooses addresses by itself: there is no other IPAM driver")
+        raise InvalidArgument("only the default IPAM driver is supported")
     details = [_subnet(each) for each in ipam.objects("Config")]
     subnets = [each.cidr for each in details if each.cidr]
     request = control.CreateNetworkRequest(
@@ -140,24 +144,23 @@ def network_request(document: object) -> control.CreateNetworkRequest:
 
 
 def _subnet(config: Fields) -> types.Subnet:
-    said = types.Subnet(
+    subnet = types.Subnet(
         cidr=config.text("Subnet"),
         gateway=config.text("Gateway"),
         ip_range=config.text("IPRange"),
         aux_addresses=config.labels("AuxiliaryAddresses"),
     )
-    if not said.cidr and said.ListFields():
-        raise InvalidArgument(
-            "a gateway, range or aux address without its subnet", hint="Give --subnet, too."
-        )
-    return said
+    if not subnet.cidr and subnet.ListFields():
+        raise InvalidArgument("a gateway, IP range or aux address requires a subnet", hint="Add --subnet.")
+    return subnet
 
 
 def _check_families(body: Fields, subnets: list[str]) -> None:
-    """A network has the IP versions of its subnets. InvalidArgument if the request asks for others."""
+    """Raise InvalidArgument if EnableIPv4 or EnableIPv6 contradicts the address families of the subnets."""
     families = {":" in each for each in subnets} or {False}
     check_families(subnets, ipv6=body.flag("EnableIPv6"))
     if body.has("EnableIPv4") and not body.flag("EnableIPv4") and False in families:
         raise InvalidArgument(
-            "a network without IPv4 has IPv6 subnets alone", hint="Use --subnet fd00:1::/64 only."
+            "a network with IPv4 disabled must have only IPv6 subnets",
+            hint="Pass only IPv6 subnets, such as --subnet fd00:1::/64.",
         )

@@ -1,4 +1,4 @@
-"""Nodes, as docker's clients read and change them."""
+"""Docker Engine API format of nodes, and parsing of node updates."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CHOICES: Final[Choices] = {"role": tuple(_ROLES), "membership": ("accepted", "pe
 
 
 def node_document(view: control.NodeView, root_pem: str = "") -> Document:
-    node, can = view.node, view.node.capabilities
+    node, capabilities = view.node, view.node.capabilities
     role = "manager" if node.role == types.ROLE_MANAGER else "worker"
     document = meta(node.meta) | {
         "Spec": {
@@ -45,16 +45,20 @@ def node_document(view: control.NodeView, root_pem: str = "") -> Document:
         },
         "Description": {
             "Hostname": node.hostname,
-            "Platform": {"Architecture": can.architecture, "OS": can.os or "linux"},
+            "Platform": {"Architecture": capabilities.architecture, "OS": capabilities.os or "linux"},
             "Resources": {
-                "NanoCPUs": can.nano_cpus,
-                "MemoryBytes": can.memory_bytes,
-                **({"GenericResources": list(_generic(can))} if can.generic_resources else {}),
+                "NanoCPUs": capabilities.nano_cpus,
+                "MemoryBytes": capabilities.memory_bytes,
+                **(
+                    {"GenericResources": list(_generic(capabilities))}
+                    if capabilities.generic_resources
+                    else {}
+                ),
             },
             "Engine": {
                 "EngineVersion": "swarmnet",
                 "Plugins": [{"Type": "Network", "Name": "overlay"}],
-                **({"Labels": ordered(can.engine_labels)} if can.engine_labels else {}),
+                **({"Labels": ordered(capabilities.engine_labels)} if capabilities.engine_labels else {}),
             },
             "TLSInfo": {"TrustRoot": root_pem},
         },
@@ -74,8 +78,8 @@ def node_document(view: control.NodeView, root_pem: str = "") -> Document:
     return document
 
 
-def _generic(can: types.NodeCapabilities) -> Iterator[Document]:
-    for resource in can.generic_resources:
+def _generic(capabilities: types.NodeCapabilities) -> Iterator[Document]:
+    for resource in capabilities.generic_resources:
         for name in resource.names:
             yield {"NamedResourceSpec": {"Kind": resource.kind, "Value": name}}
         if resource.count:
@@ -83,31 +87,31 @@ def _generic(can: types.NodeCapabilities) -> Iterator[Document]:
 
 
 def join_address(manager: types.Node) -> str:
-    """The address that `docker swarm join-token` prints. Its port is not the one of the managers' API."""
+    """Return the manager's bootstrap address (not its API address), as `docker swarm join-token` prints."""
     return manager.bootstrap_address or manager.address
 
 
-def node_update(ref: str, version: int, document: object, now: types.Node) -> control.UpdateNodeRequest:
-    """The changes that make the node `now` what the document says, which always describes the whole node."""
+def node_update(ref: str, version: int, document: object, current: types.Node) -> control.UpdateNodeRequest:
+    """Build the request that changes the node `current` to match `document`, a complete Docker NodeSpec."""
     body = Fields(document)
     labels = body.labels("Labels")
     request = control.UpdateNodeRequest(
         ref=ref,
         labels=labels,
-        remove_labels=[name for name in now.labels if name not in labels],
+        remove_labels=[name for name in current.labels if name not in labels],
         version=version,
     )
     if availability := body.text("Availability"):
-        request.availability = _one_of(_AVAILABILITIES, availability, "availability")
-    role = _one_of(_ROLES, body.text("Role"), "role")
-    if role != (now.desired_role or now.role):
+        request.availability = _parse_choice(_AVAILABILITIES, availability, "availability")
+    role = _parse_choice(_ROLES, body.text("Role"), "role")
+    if role != (current.desired_role or current.role):
         request.role = role
-    body.ignore("Name", "Id", "Version")  # dashboards say again which node they mean
+    body.ignore("Name", "Id", "Version")  # dashboards repeat the node's identity
     refuse_rest(body, "nodes")
     return request
 
 
-def _one_of(known: Mapping[str, V], word_: str, what: str) -> V:
-    if (value := known.get(word_.lower())) is None:
-        raise InvalidArgument(f"unknown {what} {word_!r}", hint=f"Use {', '.join(known)}.")
+def _parse_choice(known: Mapping[str, V], name: str, what: str) -> V:
+    if (value := known.get(name.lower())) is None:
+        raise InvalidArgument(f"unknown {what} {name!r}", hint=f"Use {', '.join(known)}.")
     return value

@@ -1,4 +1,4 @@
-"""What all of docker's documents of swarm objects have in common."""
+"""Helpers shared by the Docker Engine API formats of all swarm objects."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def meta(of: types.Meta) -> Document:
 
 
 def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
-    """The entries of a protobuf map, in an order that does not change."""
+    """Return a protobuf map as a dict sorted by key, for stable output."""
     return dict(sorted(pairs.items()))
 
 
-def word(enum: Any, value: int, prefix: str, between: str = "-") -> str:
-    """Docker's word for a value of an enum: `on-failure` for RESTART_CONDITION_ON_FAILURE."""
-    return str(enum.Name(value)).removeprefix(prefix).lower().replace("_", between)
+def word(enum: Any, value: int, prefix: str, separator: str = "-") -> str:
+    """Return Docker's name for an enum value, such as `on-failure` for RESTART_CONDITION_ON_FAILURE."""
+    return str(enum.Name(value)).removeprefix(prefix).lower().replace("_", separator)

@@ -1,5 +1,7 @@
-"""The routes and the JSON of the read-only socket. Its data comes already redacted
-(core/store/secrecy.py)."""
+"""Allowed routes and JSON format of the read-only Docker API socket.
+
+The data arrives already redacted by core/store/secrecy.py.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +12,26 @@ from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.versions import split_path
 from swarmnet.core.store.secrecy import REDACTED
 
-_READING: Final = ("GET", "HEAD")
+_READ_METHODS: Final = ("GET", "HEAD")
 _SECRET: Final = re.compile(r"/(secrets|swarm)(/.*)?")
-"""`/swarm` has the join tokens."""
+"""Paths that expose secrets. `/swarm` includes the join tokens."""
 
 
 def forbidden(method: str, path: str) -> str:
-    """Why a request is refused; empty if it is not."""
-    if method not in _READING:
+    """Return the reason why the read-only socket denies a request, or an empty string if it is allowed."""
+    if method not in _READ_METHODS:
         return "this socket is read-only"
     if _SECRET.fullmatch(split_path(path)[1]):
-        return "this socket is read-only, and tells no secrets"
+        return "this socket is read-only and does not expose secrets"
     return ""
 
 
 def without_placeholders(document: Document) -> Document:
-    """Return a redacted service or task in this socket's format: variables are bare names, and drivers'
-    options are empty."""
-    return {name: _without(name, value) for name, value in document.items()}
+    """Strip redaction markers from a service or task, leaving bare variable names and empty options."""
+    return {name: _strip_field(name, value) for name, value in document.items()}
 
 
-def _without(name: str, value: object) -> object:
+def _strip_field(name: str, value: object) -> object:
     if name == "Env" and isinstance(value, list):
         return [entry.removesuffix(f"={REDACTED}") for entry in value]
     if name == "Options" and isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Which HTTP status the engine gives each kind of error, and the sentences that clients know."""
+"""Mapping of swarmnet errors to the Docker engine's HTTP status codes and messages."""
 
 from __future__ import annotations
 
@@ -23,49 +23,49 @@ _STATUS: Final = (
     (errors.PermissionDenied, 403),
     (errors.Unavailable, 503),
 )
-"""All other errors are 500. So is a stale version: clients look for `update out of sequence`, and try
-again."""
-_NEVER: Final = ("renaming services is not supported", "service mode change is not allowed")
-"""These are 501, as what the engine does not implement."""
-_BLOBS: Final = ("create", "inspect", "ls", "rm")
-_SAME: Final = {
-    "config": _BLOBS,
-    "secret": _BLOBS,
-    "network": _BLOBS,
+"""Any other error maps to 500. That includes a stale version: clients match `update out of sequence` and
+retry.
+"""
+_NOT_IMPLEMENTED: Final = ("renaming services is not supported", "service mode change is not allowed")
+"""Messages that map to 501 Not Implemented, as in the Docker engine."""
+_BASIC_VERBS: Final = ("create", "inspect", "ls", "rm")
+_SHARED_COMMANDS: Final = {
+    "config": _BASIC_VERBS,
+    "secret": _BASIC_VERBS,
+    "network": _BASIC_VERBS,
     "node": ("demote", "inspect", "ls", "promote", "ps", "rm", "update"),
     "service": ("create", "inspect", "logs", "ls", "ps", "rm", "rollback", "scale", "update"),
     "swarm": ("ca", "init", "join", "join-token", "leave", "unlock", "unlock-key", "update"),
     "info": (None,),
 }
-"""The commands that docker's client has, too."""
+"""The swarmnet commands that also exist in the docker CLI."""
 _COMMAND: Final = re.compile(r"""(?<=[`"])swarmnet ([a-z]+)(?: ([a-z-]+))?([^`"]*)""")
-_OWN: Final = re.compile(
+_SWARMNET_ONLY: Final = re.compile(
     r"--(?:accept-name|manager|reconnect-limit|worker)\b|drain --force\b|\.Lock\b| ingress$"
 )
-"""What these commands have in swarmnet alone: options, a column, and the service of the routing mesh."""
+"""Arguments that only swarmnet's commands accept: extra options, a column, and the ingress service."""
 
 
 def status_of(error: errors.SwarmnetError) -> int:
-    if error.message in _NEVER:
+    if error.message in _NOT_IMPLEMENTED:
         return 501
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
 def in_dockers_words(text: str) -> str:
-    """The text for somebody who types `docker`: with docker's command wherever it does the same as the one of
-    swarmnet that the text names."""
-    return _COMMAND.sub(_dockers, text)
+    """Replace the `swarmnet` commands quoted in a message with their `docker` equivalents, if any."""
+    return _COMMAND.sub(_docker_command, text)
 
 
-def _dockers(found: re.Match[str]) -> str:
+def _docker_command(found: re.Match[str]) -> str:
     noun, verb, rest = found.groups()
-    if verb not in _SAME.get(noun, ()) or _OWN.search(rest):
+    if verb not in _SHARED_COMMANDS.get(noun, ()) or _SWARMNET_ONLY.search(rest):
         return found[0]
-    if (noun, verb) == ("network", "create"):  # without a driver, docker makes a bridge of the host
+    if (noun, verb) == ("network", "create"):  # docker's default driver creates a local bridge
         rest = f" --driver overlay{rest}"
     return " ".join(filter(None, ("docker", noun, verb))) + rest
 
 
 def not_found(what: str, ref: str) -> errors.NotFound:
-    """The error in the words by which clients tell a missing object from a missing page."""
+    """Build a NotFound error in Docker's wording, which clients distinguish from an unknown route."""
     return errors.NotFound(f"{what} {ref} not found")

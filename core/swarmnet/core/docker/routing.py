@@ -1,5 +1,4 @@
-"""Whether a request is for the swarm or for the host's engine. Its head is enough to tell, before anybody
-parses HTTP."""
+"""Routing of a Docker API request to swarmnet or to the host's engine, based only on its HTTP head."""
 
 from __future__ import annotations
 
@@ -10,7 +9,7 @@ from swarmnet.core.docker.versions import split_path
 
 MAX_HEAD_BYTES: Final = 64 * 1024
 _END: Final = b"\r\n\r\n"
-_OURS: Final = re.compile(
+_SWARMNET_PATHS: Final = re.compile(
     r"/(_ping|version|info|events|swarm|nodes|services|tasks|secrets|configs|networks)(/.*)?|/containers/create"
     r"|/distribution/host(:latest)?/json"
 )
@@ -18,29 +17,41 @@ _UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:", re.IGNORECASE)
 
 
 class Head(NamedTuple):
-    """`is_ours`: the request is for the swarm, or concerns it, as `docker run` does, which names networks."""
+    """The routing decision for one HTTP request.
+
+    `for_swarmnet` is true for swarm requests, and for those that may involve swarm networks, such as `docker
+    run`.
+    """
 
     is_ours: bool
     passed_on: bytes
-    """What the engine gets instead of the bytes that were read."""
+    """The bytes to forward to the engine in place of the bytes that were read."""
 
 
 def read_head(data: bytes) -> Head | None:
-    """The head of the request; None while it is not complete. ValueError for what is no request."""
+    """Route the HTTP request that starts in `data`. Return None until its headers are complete.
+
+    Raise ValueError if the data is not HTTP or the headers are too large.
+    """
     end = data.find(_END)
     if end < 0:
         if len(data) > MAX_HEAD_BYTES:
-            raise ValueError("the head of the request is too large")
+            raise ValueError("request headers are too large")
         return None
     line, _, rest = data.partition(b"\r\n")
     parts = line.split(b" ")
     if len(parts) != 3 or not parts[2].startswith(b"HTTP/"):
-        raise ValueError("not a request of HTTP")
+        raise ValueError("not an HTTP request")
     path = split_path(parts[1].decode("latin-1").partition("?")[0])[1]
-    return Head(_OURS.fullmatch(path) is not None, line + b"\r\n" + _closing(data[: end + 2]) + rest)
+    return Head(
+        _SWARMNET_PATHS.fullmatch(path) is not None, line + b"\r\n" + _close_header(data[: end + 2]) + rest
+    )
 
 
-def _closing(head: bytes) -> bytes:
-    """The header that makes the engine end the connection after its answer, because the next request may be
-    for the swarm. A connection that is upgraded to a stream ends with that stream."""
+def _close_header(head: bytes) -> bytes:
+    """Return a `Connection: close` header line, or nothing for an upgrade request.
+
+    The engine must close the connection after responding, because the next request may be for swarmnet. An
+    upgraded connection ends with its stream anyway.
+    """
     return b"" if _UPGRADE.search(head) else b"Connection: close\r\n"

@@ -1,4 +1,4 @@
-"""A ServiceSpec as docker's JSON, with the defaults that the managers filled in."""
+"""Conversion of a ServiceSpec, including the managers' defaults, to Docker Engine API JSON."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _mode(spec: types.ServiceSpec) -> Document:
 
 
 def template_document(spec: types.ServiceSpec) -> Document:
-    """Docker's TaskTemplate: what tasks are made of."""
+    """Return the Docker API TaskTemplate of a service spec."""
     return {
         "ContainerSpec": _container(spec),
         "Resources": {
@@ -66,8 +66,8 @@ def template_document(spec: types.ServiceSpec) -> Document:
 
 
 def _log_driver(driver: types.LogDriver) -> Document:
-    said = {"Name": driver.name, "Options": ordered(driver.options)}
-    return {"LogDriver": said} if driver.name or driver.options else {}
+    document = {"Name": driver.name, "Options": ordered(driver.options)}
+    return {"LogDriver": document} if driver.name or driver.options else {}
 
 
 def networks_document(spec: types.ServiceSpec) -> list[Document]:
@@ -89,7 +89,7 @@ def _container(spec: types.ServiceSpec) -> Document:
         "Secrets": [_file(each, "Secret") for each in spec.secrets],
         "Configs": [_file(each, "Config") for each in spec.configs],
     }
-    document |= {name: value for name, value in _privileges(spec).items() if value}
+    document |= {name: value for name, value in _optional_fields(spec).items() if value}
     if spec.HasField("health"):
         health = spec.health
         document["Healthcheck"] = {
@@ -103,8 +103,8 @@ def _container(spec: types.ServiceSpec) -> Document:
     return document
 
 
-def _privileges(spec: types.ServiceSpec) -> Mapping[str, Any]:
-    """Fields that most services do not have."""
+def _optional_fields(spec: types.ServiceSpec) -> Mapping[str, Any]:
+    """Return the ContainerSpec fields that most services leave unset."""
     dns = {"Nameservers": spec.dns.servers, "Search": spec.dns.search, "Options": spec.dns.options}
     return {
         "Command": list(spec.entrypoint),
@@ -154,7 +154,9 @@ def mount_document(mount: types.Mount) -> Document:
 
 
 def volume_options(mount: types.Mount) -> Document:
-    """Docker's VolumeOptions. Engines are asked for volumes in the same form."""
+    """Return a mount's Docker VolumeOptions. The worker uses the same format to request volumes from an
+    engine.
+    """
     driver = {"Name": mount.volume_driver, "Options": ordered(mount.volume_options)}
     options = {
         "NoCopy": mount.volume_nocopy,
@@ -188,11 +190,11 @@ def policy_document(policy: types.UpdatePolicy) -> Document:
     }
 
 
-def endpoint_document(service: types.Service, said: Document) -> Document:
-    """How the service is reached by now; `said`: how it should be, by its spec."""
+def endpoint_document(service: types.Service, endpoint_spec: Document) -> Document:
+    """Return a service's `Endpoint` field: its virtual IPs, published ports and the given EndpointSpec."""
     addresses = [{"NetworkID": each.network_id, "Addr": each.address} for each in service.virtual_addresses]
     ports = [port_document(port) for port in service.spec.endpoint.ports]
-    return {"Spec": said, "Ports": ports, "VirtualIPs": addresses}
+    return {"Spec": endpoint_spec, "Ports": ports, "VirtualIPs": addresses}
 
 
 def port_document(port: types.PublishedPort) -> Document:

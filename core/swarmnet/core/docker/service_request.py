@@ -1,7 +1,7 @@
-"""A service as docker's clients ask for it, read into a ServiceSpec.
+"""Conversion of a Docker API service request to a ServiceSpec.
 
-An option that changes how a task behaves or is protected, and that swarmnet does not have, is refused by
-name. An option that is only convenient becomes a warning, which docker's client prints.
+An unsupported option that affects a task's behaviour or security is rejected by name. One that is only a
+convenience produces a warning, which the docker CLI prints.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _PUBLISHING: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ServiceRequest:
-    """`as_given`: the whole request, which the managers keep and clients get back."""
+    """A parsed service request. `as_given` is the original JSON, which managers store for clients."""
 
     spec: types.ServiceSpec
     as_given: bytes
@@ -64,7 +64,7 @@ class ServiceRequest:
 
 
 def service_request(document: object) -> ServiceRequest:
-    """Reads a request to create or change a service. InvalidArgument names what swarmnet cannot do."""
+    """Parse a request to create or update a service. Raise InvalidArgument for unsupported options."""
     body, spec = Fields(document), types.ServiceSpec()
     warnings: list[str] = []
     spec.name = body.text("Name")
@@ -79,7 +79,7 @@ def service_request(document: object) -> ServiceRequest:
             _read_policy(into, body.fields(name))
     _read_endpoint(spec, body.fields("EndpointSpec"))
     as_given = json.dumps(body.document(), separators=(",", ":")).encode()
-    body.ignore("registryId")  # a dashboard's note to itself, which no engine keeps
+    body.ignore("registryId")  # a dashboard's private field, which the Docker engine drops too
     refuse_rest(body, "services")
     return ServiceRequest(spec, as_given, tuple(warnings))
 
@@ -91,7 +91,7 @@ def choice(known: dict[str, V], word: str, what: str) -> V:
 
 
 def read_duration(into: Duration, fields: Fields, name: str) -> None:
-    """Reads nanoseconds. If the field is not set, the managers' default holds."""
+    """Read a duration in nanoseconds into `into`. An unset field leaves the managers' default in effect."""
     if (found := fields.set_number(name)) is not None:
         into.FromNanoseconds(found)
 
@@ -125,10 +125,10 @@ def _read_template(spec: types.ServiceSpec, template: Fields) -> None:
         spread = preference.fields("Spread").text("SpreadDescriptor")
         spec.placement_preferences.append(f"spread={spread}")
     spec.max_replicas_per_node = placement.count("MaxReplicas")
-    placement.ignore("Platforms")  # clients take them from a registry's answer
+    placement.ignore("Platforms")  # clients copy these from the registry's manifest
     spec.force_update = template.count("ForceUpdate")
     if template.text("Runtime") not in ("", "container"):
-        raise InvalidArgument("swarmnet's services have containers and processes, and no plugins")
+        raise InvalidArgument("only the container runtime is supported, not plugin services")
     driver = template.fields("LogDriver")
     name, options = driver.text("Name"), driver.labels("Options")
     if name or options:
@@ -185,5 +185,5 @@ def _read_endpoint(spec: types.ServiceSpec, endpoint: Fields) -> None:
 
 def _port(number: int) -> int:
     if not 0 <= number < 1 << 16:
-        raise InvalidArgument(f"there is no port {number}", hint="Ports are 1 to 65535.")
+        raise InvalidArgument(f"invalid port {number}", hint="Use a port from 1 to 65535.")
     return number

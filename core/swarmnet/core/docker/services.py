@@ -1,4 +1,4 @@
-"""Services, as docker's clients read them: with the spec that was sent, which they change and send back."""
+"""Docker Engine API format of services. The spec is returned as sent, because clients edit and resend it."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ TESTS: Final[Tests[control.ServiceView]] = {
 
 
 def service_document(view: control.ServiceView, *, status: bool = False, defaults: bool = False) -> Document:
-    """Docker's JSON of a service. `defaults`: with all that the managers filled in, which `docker service
-    inspect` shows."""
+    """Return a service as Docker API JSON.
+
+    `status` adds task counts. `defaults` adds the managers' defaults, as `docker service inspect` shows.
+    """
     service = view.service
     spec = said_document(service.spec, defaults=defaults)
     endpoint = endpoint_document(service, spec["EndpointSpec"])
@@ -47,7 +49,7 @@ def service_document(view: control.ServiceView, *, status: bool = False, default
 
 
 def _update_status(status: types.UpdateStatus) -> Document:
-    """The status without times that are not set: clients take any time for an end."""
+    """Return the UpdateStatus JSON. Unset times are omitted: clients treat any time as a finished update."""
     times = {"StartedAt": status.started_at, "CompletedAt": status.completed_at}
     return {
         "State": word(types.UpdateState, status.state, "UPDATE_STATE_", "_"),
@@ -56,30 +58,34 @@ def _update_status(status: types.UpdateStatus) -> Document:
 
 
 def said_document(spec: types.ServiceSpec, *, defaults: bool = False) -> Document:
-    """The spec as it was sent, if it was sent as docker's JSON: with ids for the names of networks, as many
-    replicas as there should be by now, and the few defaults that an engine adds."""
+    """Return a service spec as its Docker client sent it, or as generated JSON if it came from another
+    client.
+
+    Network names are replaced by IDs, the replica count is current, and the Docker engine's few defaults are
+    added.
+    """
     whole = spec_document(spec)
     whole["TaskTemplate"]["Runtime"] = "container"
     if not spec.as_given:
         return whole
-    said: Document = json.loads(spec.as_given)
-    template = said.setdefault("TaskTemplate", {})
+    sent: Document = json.loads(spec.as_given)
+    template = sent.setdefault("TaskTemplate", {})
     template.setdefault("ContainerSpec", {}).setdefault("Isolation", "default")
     template |= {"ForceUpdate": spec.force_update, "Runtime": "container"}
-    named = {each["Target"] for each in [*template.get("Networks", ()), *said.pop("Networks", ())]}
-    if named:  # the managers add the routing mesh's, as the last one
+    named = {each["Target"] for each in [*template.get("Networks", ()), *sent.pop("Networks", ())]}
+    if named:  # the managers append the ingress network
         template["Networks"] = networks_document(spec)[: len(named)]
-    said.setdefault("Labels", {})
-    said["Mode"] = whole["Mode"]
-    endpoint = said.setdefault("EndpointSpec", {})
+    sent.setdefault("Labels", {})
+    sent["Mode"] = whole["Mode"]
+    endpoint = sent.setdefault("EndpointSpec", {})
     endpoint["Mode"] = endpoint.get("Mode") or "vip"
-    return _filled(whole, said) if defaults else said
+    return _with_defaults(whole, sent) if defaults else sent
 
 
-def _filled(whole: Document, given: Document) -> Document:
-    """The fields of `said`, and those of `whole` that it does not have."""
+def _with_defaults(whole: Document, given: Document) -> Document:
+    """Return `given` with its missing fields filled in recursively from `whole`."""
     common = {
-        name: _filled(whole[name], given[name])
+        name: _with_defaults(whole[name], given[name])
         for name in whole.keys() & given.keys()
         if _are_objects(whole[name], given[name])
     }

@@ -1,4 +1,4 @@
-"""What docker's clients get as streams: events, and the output of tasks."""
+"""Docker Engine API streams: events and task logs."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ _TYPES: Final = {
     types.EVENT_TYPE_CONFIG: "config",
     types.EVENT_TYPE_SECRET: "secret",
 }
-"""Docker has no events of keys: `swarmnet events` tells these."""
-_OTHERS: Final = ("container", "image", "volume", "daemon", "plugin")
+"""Docker's event types. Key events have no equivalent and appear only in `swarmnet events`."""
+_ENGINE_TYPES: Final = ("container", "image", "volume", "daemon", "plugin")
 _OUT, _ERROR, _SYSTEM = 1, 2, 3
-_KIND: Final = re.compile(rb"\r\ncontent-type:[ \t]*([^\r;]*)")
+_CONTENT_TYPE: Final = re.compile(rb"\r\ncontent-type:[ \t]*([^\r;]*)")
 _CHUNKED: Final = re.compile(rb"\r\ntransfer-encoding:[ \t]*chunked")
 
 
 def event_documents(event: types.Event) -> Iterator[Document]:
-    """One document for each object that the event is about."""
+    """Yield one Docker event for each object that a swarmnet event concerns."""
     if (kind := _TYPES.get(event.type)) is None:
         return
     at_ns = event.meta.created_at.ToNanoseconds()
@@ -47,7 +47,7 @@ def event_documents(event: types.Event) -> Iterator[Document]:
         }
 
 
-def _is_of(kind: str) -> Tests[Document]:
+def _object_filter(kind: str) -> Tests[Document]:
     return {
         kind: lambda each, value: (
             each["Type"] == kind and value in (each["Actor"]["ID"], each["Actor"]["Attributes"]["name"])
@@ -60,13 +60,13 @@ EVENT_TESTS: Final[Tests[Document]] = {
     "event": lambda each, value: each["Action"] == value,
     "scope": lambda each, value: each["scope"] == value,
     "label": lambda each, value: has_label(each["Actor"]["Attributes"], value),
-    **{name: test for kind in _TYPES.values() for name, test in _is_of(kind).items()},
-    **{name: lambda each, value: False for name in _OTHERS},
+    **{name: test for kind in _TYPES.values() for name, test in _object_filter(kind).items()},
+    **{name: lambda each, value: False for name in _ENGINE_TYPES},
 }
 
 
 def parse_moment(text: str, what: str) -> Timestamp:
-    """A time as seconds since 1970, or in the form of RFC 3339. InvalidArgument for anything else."""
+    """Parse a Unix timestamp or an RFC 3339 time. Raise InvalidArgument for anything else."""
     timestamp = Timestamp()
     whole, _, fraction = text.partition(".")
     try:
@@ -75,20 +75,21 @@ def parse_moment(text: str, what: str) -> Timestamp:
         else:
             timestamp.FromJsonString(text)
     except ValueError:
-        raise InvalidArgument(f"invalid {what} {text!r}", hint="Give seconds since 1970.") from None
+        raise InvalidArgument(
+            f"invalid {what} {text!r}", hint="Use a Unix timestamp or an RFC 3339 time."
+        ) from None
     return timestamp
 
 
 def parse_until(text: str, now_s: float) -> float:
-    """Seconds since 1970, of a time or of how long ago it was: `24h`, `1h30m`."""
+    """Parse an absolute time, or a duration before now such as `1h30m`, into Unix seconds."""
     if (before := duration_ns(text)) is not None:
         return now_s - before / 1e9
     return seconds(parse_moment(text, "until"))
 
 
 def log_frame(line: types.LogLine, task: types.Task | None, *, timestamps: bool, details: bool) -> bytes:
-    """A line as docker frames it: the stream, the length, then the line with its time and details if they are
-    wanted."""
+    """Encode a log line as a Docker stream frame: stream ID, length, optional timestamp and details, text."""
     head = f"{moment(line.at)} " if timestamps else ""
     if details:
         head += (
@@ -98,31 +99,33 @@ def log_frame(line: types.LogLine, task: types.Task | None, *, timestamps: bool,
     return _frame(_ERROR if line.error else _OUT, data)
 
 
-def error_frame(why: str) -> bytes:
-    """The last frame of a stream that ends too soon: docker's client prints it as the engine's error."""
-    return _frame(_SYSTEM, why.encode())
+def error_frame(reason: str) -> bytes:
+    """Encode the final frame of an interrupted stream, which the docker CLI prints as an engine error."""
+    return _frame(_SYSTEM, reason.encode())
 
 
-def last_words(answer: bytes, why: str) -> bytes:
-    """The error that ends an interrupted stream of the engine, in the format of the stream. An archive ends
-    without one."""
-    head = answer.partition(b"\r\n\r\n")[0].lower() + b"\r\n"
-    kind = _KIND.search(head)
+def last_words(response: bytes, reason: str) -> bytes:
+    """Encode an error to append to an interrupted engine response, in that response's format.
+
+    `response` holds the response's headers. A tar archive cannot carry an error, so the result is then empty.
+    """
+    head = response.partition(b"\r\n\r\n")[0].lower() + b"\r\n"
+    kind = _CONTENT_TYPE.search(head)
     if kind is not None and kind[1] == b"application/x-tar":
         return b""
     if kind is not None and kind[1] == b"application/json":
-        said = json.dumps({"errorDetail": {"message": why}, "error": why}).encode() + b"\r\n"
+        payload = json.dumps({"errorDetail": {"message": reason}, "error": reason}).encode() + b"\r\n"
     else:
-        said = error_frame(why)
-    return b"%x\r\n%b\r\n0\r\n\r\n" % (len(said), said) if _CHUNKED.search(head) else said
+        payload = error_frame(reason)
+    return b"%x\r\n%b\r\n0\r\n\r\n" % (len(payload), payload) if _CHUNKED.search(head) else payload
 
 
-def removal_document(why: str, at_ns: int) -> Document:
-    """The last event that a client gets before its stream ends."""
+def removal_document(reason: str, at_ns: int) -> Document:
+    """Build the `disconnect` event that a client receives just before its event stream is closed."""
     return {
         "Type": "daemon",
         "Action": "disconnect",
-        "Actor": {"ID": "swarmnet", "Attributes": {"name": "swarmnet", "reason": why}},
+        "Actor": {"ID": "swarmnet", "Attributes": {"name": "swarmnet", "reason": reason}},
         "scope": "local",
         "time": at_ns // 10**9,
         "timeNano": at_ns,

@@ -1,4 +1,4 @@
-"""`docker swarm init`, `join` and `update`, as requests of swarmnet's own API."""
+"""Conversion of `docker swarm init`, `join`, `update` and `ca` requests to swarmnet API requests."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from swarmnet.core.text.hostport import split
 
 
 class Addresses(NamedTuple):
-    """What clients may say for the addresses that a daemon has already."""
+    """The daemon's configured addresses, which are the only ones that an init or join request may specify."""
 
     advertised: Collection[str] = ()
     data_path: Collection[str] = ()
 
 
 def init_request(document: object, own: Addresses) -> local.InitRequest:
-    """Reads `docker swarm init`. InvalidArgument for what only options of the daemon can set."""
+    """Parse a `docker swarm init` request. Raise InvalidArgument for settings that must be daemon options."""
     body = Fields(document)
     _check_addresses(body, own)
     request = local.InitRequest(
@@ -37,7 +37,7 @@ def init_request(document: object, own: Addresses) -> local.InitRequest:
         request.certificate_lifetime.FromNanoseconds(expiry)
     request.autolock |= spec.fields("EncryptionConfig").flag("AutoLockManagers")
     if body.text("Availability") not in ("", "active"):
-        raise InvalidArgument("a manager runs no tasks: it has no other availability than active")
+        raise InvalidArgument("a manager's availability must be active: managers run no tasks")
     refuse_rest(body, "swarms")
     return request
 
@@ -48,15 +48,18 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
     request = local.JoinRequest(token=body.text("JoinToken"), addresses=body.texts("RemoteAddrs"))
     if body.text("Availability") not in ("", "active"):
         raise InvalidArgument(
-            "nodes join as active", hint="`docker node update --availability` changes that."
+            "a node must join with availability active",
+            hint="Run `docker node update --availability` after joining.",
         )
     refuse_rest(body, "nodes")
     return request
 
 
 def _check_addresses(body: Fields, own: Addresses) -> None:
-    """InvalidArgument for other addresses than the daemon's `own`. Clients send a default ListenAddr and
-    DataPathPort, which are ignored."""
+    """Raise InvalidArgument if the request specifies addresses other than the daemon's `own`.
+
+    ListenAddr and DataPathPort are ignored, because clients always send defaults for them.
+    """
     body.ignore("ListenAddr", "DataPathPort")
     _check_address(
         body.text("AdvertiseAddr"),
@@ -66,45 +69,51 @@ def _check_addresses(body: Fields, own: Addresses) -> None:
     _check_address(body.text("DataPathAddr"), own.data_path, "swarmnet-worker with --data-path-addr")
 
 
-def _check_address(said: str, own: Collection[str], start: str) -> None:
-    if said and split(said, BOOTSTRAP_PORT)[0] not in own:
+def _check_address(address: str, own: Collection[str], start: str) -> None:
+    if address and split(address, BOOTSTRAP_PORT)[0] not in own:
         raise InvalidArgument(
-            f"a node's address is told to its daemon, which has {' or '.join(own) or 'another one'}",
-            hint=f"Leave {said} out here, or start {start} {said}.",
+            f"cannot change the node's address here: its daemon uses {' or '.join(own) or 'another one'}",
+            hint=f"Omit {address}, or start {start} {address}.",
         )
 
 
 def root_request(document: object) -> control.RotateRootCertificateRequest | None:
-    """The request of `docker swarm ca --rotate`; None if it asks for no other root. Clients add 1 to the
-    ForceRotate that they read, which is never set."""
+    """Parse a `docker swarm ca --rotate` request. Return None if the update does not rotate the root CA.
+
+    Clients increment the ForceRotate value that they read, which swarmnet always reports as unset.
+    """
     authority = Fields(document).fields("CAConfig")
-    asked = control.RotateRootCertificateRequest(
+    request = control.RotateRootCertificateRequest(
         root_certificate_pem=authority.text("SigningCACert"), root_key_pem=authority.text("SigningCAKey")
     )
-    return asked if authority.count("ForceRotate") or asked.ListFields() else None
+    return request if authority.count("ForceRotate") or request.ListFields() else None
 
 
-def cluster_update(document: object, version: int, now: types.Cluster) -> control.UpdateClusterRequest:
-    """The settings that differ from those of `now`. Clients always send the whole spec."""
-    body, is_ = Fields(document), cluster_document(now)["Spec"]
+def cluster_update(document: object, version: int, current: types.Cluster) -> control.UpdateClusterRequest:
+    """Build an update with the settings that differ from `current`. Docker clients always send the whole
+    spec.
+    """
+    body, current_spec = Fields(document), cluster_document(current)["Spec"]
     request = control.UpdateClusterRequest(version=version)
     history = body.fields("Orchestration").set_count("TaskHistoryRetentionLimit")
-    if history is not None and history != is_["Orchestration"]["TaskHistoryRetentionLimit"]:
+    if history is not None and history != current_spec["Orchestration"]["TaskHistoryRetentionLimit"]:
         request.task_history = history
     heartbeat = body.fields("Dispatcher").number("HeartbeatPeriod")
-    if heartbeat and heartbeat != is_["Dispatcher"]["HeartbeatPeriod"]:
+    if heartbeat and heartbeat != current_spec["Dispatcher"]["HeartbeatPeriod"]:
         request.heartbeat_period.FromNanoseconds(heartbeat)
     authority = body.fields("CAConfig")
-    authority.ignore("ForceRotate", "SigningCACert", "SigningCAKey")  # `root_request` has these
+    authority.ignore("ForceRotate", "SigningCACert", "SigningCAKey")  # handled by `root_request`
     expiry = authority.number("NodeCertExpiry")
-    if expiry and expiry != is_["CAConfig"]["NodeCertExpiry"]:
+    if expiry and expiry != current_spec["CAConfig"]["NodeCertExpiry"]:
         request.certificate_lifetime.FromNanoseconds(expiry)
     autolock = body.fields("EncryptionConfig").flag("AutoLockManagers")
-    if autolock != now.autolock:
+    if autolock != current.autolock:
         request.autolock = autolock
     raft = body.fields("Raft")
     if any(raft.number(name) not in (0, value) for name, value in RAFT.items()):
-        raise InvalidArgument("Raft's settings are swarmnet's own", hint="Leave --snapshot-interval out.")
+        raise InvalidArgument(
+            "Raft settings cannot be changed", hint="Omit --snapshot-interval and --max-snapshots."
+        )
     body.ignore("Name", "Labels")
     refuse_rest(body, "swarms")
     return request

@@ -1,4 +1,4 @@
-"""Tasks, as docker's clients read them."""
+"""Docker Engine API format of tasks, and task filters."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, task_name
 
 _STATE: Final = "TASK_STATE_"
-_DOCKERS: Final = (
+_DOCKER_STATES: Final = (
     "new pending assigned accepted preparing ready starting running complete shutdown failed rejected remove "
     "orphaned"
 )
-"""Docker's states. Some of them no task here has."""
-CHOICES: Final[Choices] = {"desired-state": _DOCKERS.split()}
+"""All of Docker's task states, including some that swarmnet never uses."""
+CHOICES: Final[Choices] = {"desired-state": _DOCKER_STATES.split()}
 
 
 def task_tests(services: Mapping[str, types.Service]) -> Tests[types.Task]:
-    """The filters of tasks. `services`: the services of the tasks, by id. Filters by service and by node are
-    applied by the managers."""
+    """Return the predicates for task filters. `services` maps IDs to the tasks' services.
+
+    The `service` and `node` predicates match everything, because the managers apply those filters.
+    """
 
     def is_up_to_date(task: types.Task, value: str) -> bool:
         newest = task.spec_version == services[task.service_id].spec_version
@@ -49,8 +51,11 @@ def task_title(task: types.Task) -> str:
 
 
 def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: bool = False) -> Document:
-    """Docker's JSON of a task. `networks`: the names of the networks, by id. `awaited`: for a client that
-    waits for the service. It looks for the slots of a job from 0 on: without a slot 0, it would never end."""
+    """Return a task as Docker API JSON. `networks` maps network IDs to names.
+
+    `awaited` numbers a job's slots from 0. A docker CLI that waits for a job to finish hangs without a slot
+    0.
+    """
     state = word(types.TaskState, task.state, _STATE)
     status: Document = {
         "Timestamp": moment(task.state_at),
@@ -62,7 +67,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
         status["PortStatus"] = {"Ports": [port_document(port) for port in ports]}
     if task.message:
         status["Err"] = in_dockers_words(task.message)
-    if task.state >= types.TASK_STATE_RUNNING:  # rejected ones, too: Ansible reads it
+    if task.state >= types.TASK_STATE_RUNNING:  # includes rejected tasks: Ansible reads this field
         status["ContainerStatus"] = {"ContainerID": "", "PID": 0, "ExitCode": task.exit_code}
     document = meta(task.meta) | {
         "Labels": {},

@@ -1,4 +1,4 @@
-"""Versions of docker's Engine API: `/v1.41/services` is `/services`, asked by a client of 1.41."""
+"""Docker Engine API versions, and the version prefix of request paths such as `/v1.41/services`."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ class Version(NamedTuple):
 
 NEWEST: Final = Version(1, 54)
 OLDEST: Final = Version(1, 24)
-"""Traefik up to 3.5 asks with this one, whatever the engine is."""
+"""The oldest supported API version. Traefik up to 3.5 always uses it."""
 _PREFIX: Final = re.compile(r"/v(\d{1,4})\.(\d{1,4})(?=/)")
 
 
 def parse_version(text: str) -> Version | None:
-    """The version that a text such as `1.41` names; None for anything else."""
+    """Parse an API version such as `1.41`. Return None if the text is not one."""
     found = re.fullmatch(r"(\d{1,4})\.(\d{1,4})", text)
     return Version(int(found[1]), int(found[2])) if found else None
 
 
 def split_path(path: str) -> tuple[Version | None, str]:
-    """The version that the client speaks, if it says one, and the path without it."""
+    """Split a request path into its API version (None if absent) and the rest of the path."""
     match = _PREFIX.match(path)
     if match is None:
         return None, path
@@ -35,7 +35,7 @@ def split_path(path: str) -> tuple[Version | None, str]:
 
 
 def complaint(requested: Version, newest: Version) -> str:
-    """Why a client of that version gets no answer, in the engine's words; empty if it does."""
+    """Return Docker's error message for an unsupported API version, or an empty string if it is supported."""
     if requested > newest:
         return f"client version {requested} is too new. Maximum supported API version is {newest}"
     if requested < OLDEST:

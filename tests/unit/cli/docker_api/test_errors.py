@@ -99,7 +99,7 @@ async def test_service_cannot_use_the_host_network(docker: Docker) -> None:
     created = await docker.post("/services/create", {"Name": "a", "TaskTemplate": template})
     assert {looked_up.status, created.status} == {400}
     assert created.body == looked_up.body
-    assert created.body["message"].startswith("no service can be on network host")
+    assert created.body["message"].startswith("cannot attach a service to network host")
 
 
 async def test_hints_use_docker_commands(docker: Docker) -> None:

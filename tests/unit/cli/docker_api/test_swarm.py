@@ -43,7 +43,7 @@ async def test_advertise_address_must_match_the_daemons(host: Host, address: str
         for what, body in (("init", {}), ("join", JOIN)):
             answer = await docker.post(f"/swarm/{what}", body | {"AdvertiseAddr": address})
             assert answer.status == status, answer.body
-            assert status == 200 or "told to its daemon, which has 192.0.2.7" in answer.body["message"]
+            assert status == 200 or "its daemon uses 192.0.2.7" in answer.body["message"]
     assert not worker.requests["Join"]
 
 

@@ -82,10 +82,10 @@ def test_env_file_is_parsed_as_in_docker(file: Path, capsys: pytest.CaptureFixtu
     assert read(file) == [known, known | {"NOWHERE": None}]
     warnings = capsys.readouterr().err.splitlines()
     assert [each.split(": ")[2] for each in warnings[:4]] == [
-        "the spaces at the end are a part of the value",
-        "the quotes are a part of the value",
-        "# and what follows are a part of the value",
-        "there is no =, and no such variable here, so that nothing is set",
+        "the trailing spaces are part of the value",
+        "the quotes are part of the value",
+        "# and what follows are part of the value",
+        "no = and no such variable in the environment, so nothing is set",
     ]
     assert warnings[1].startswith("Warning: lines 4, 8 of ")
     assert warnings[4:] == [each.replace(f"{file.parent}/", "") for each in warnings[:4]]
@@ -95,7 +95,7 @@ def test_spreadsheet_separators_cause_a_warning(file: Path, capsys: pytest.Captu
     file.write_text("A=1;;\nB=2;;\n")
     assert read(file)[0] == {"A": "1;;", "B": "2;;"}
     assert "lines 1, 2 of" in (reported := capsys.readouterr().err)
-    assert "the separator at the end is a part of the value" in reported
+    assert "the trailing separator is part of the value" in reported
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Stack files become what docker's own client (28.2) asks for them: asked.json has its requests."""
+"""Stack files produce the same requests as the docker CLI 28.2, which asked.json records."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import InvalidArgument
 
 FOLDER: Final = Path(__file__).parent / "stacks"
-ASKED: Final = json.loads((FOLDER / "asked.json").read_text())
-PLACE: Final = Place(
+RECORDED: Final = json.loads((FOLDER / "asked.json").read_text())
+CONTEXT: Final = Place(
     "/srv/stack", "/root", {"HOST": "example.org", "HOME": "/root"}, lambda name: (FOLDER / name).read_text()
 )
 
 
 def read(*names: str) -> Stack:
-    return read_stack([yaml.safe_load((FOLDER / name).read_text()) for name in names], PLACE)
+    return read_stack([yaml.safe_load((FOLDER / name).read_text()) for name in names], CONTEXT)
 
 
-def said(value: Any) -> Any:
-    """Without what Go's client sends for what is not set."""
+def without_unset(value: Any) -> Any:
+    """Return `value` without the zero values that the Go client sends for unset fields."""
     if isinstance(value, dict):
-        fields = {name: said(each) for name, each in value.items()}
+        fields = {name: without_unset(each) for name, each in value.items()}
         return {name: each for name, each in fields.items() if each not in (None, "", False, [], {})}
-    return [said(each) for each in value] if isinstance(value, list) else value
+    return [without_unset(each) for each in value] if isinstance(value, list) else value
 
 
-def asked(which: str, path: str) -> dict[str, Any]:
-    return {each["body"]["Name"]: said(each["body"]) for each in ASKED[which] if each["path"] == path}
+def recorded_requests(which: str, path: str) -> dict[str, Any]:
+    return {
+        each["body"]["Name"]: without_unset(each["body"]) for each in RECORDED[which] if each["path"] == path
+    }
 
 
 @pytest.mark.parametrize(
     ("which", "files"),
     [("shop", ["shop.yml"]), ("tools", ["tools.yml"]), ("merged", ["base.yml", "more.yml"])],
 )
-def test_the_same_is_asked_for_as_by_dockers_client(which: str, files: list[str]) -> None:
+def test_requests_match_the_docker_cli(which: str, files: list[str]) -> None:
     plan = Plan("st", read(*files))
     wanted = plan.wanted()
     names = [each["SecretName"] for each in secrets_of(plan)]
@@ -50,11 +52,15 @@ def test_the_same_is_asked_for_as_by_dockers_client(which: str, files: list[str]
         f"configs/{name}": f"id-{name}" for name in ("st_site", "given-2")
     }
 
-    assert {each["Name"]: said(each) for each in plan.services(ids)} == asked(which, "services/create")
-    assert {each["Name"]: said(each) for each in wanted.networks} == asked(which, "networks/create")
-    assert {name: said({"Name": name, "Labels": own}) for name, own, *_ in wanted.secrets} == {
+    assert {each["Name"]: without_unset(each) for each in plan.services(ids)} == recorded_requests(
+        which, "services/create"
+    )
+    assert {each["Name"]: without_unset(each) for each in wanted.networks} == recorded_requests(
+        which, "networks/create"
+    )
+    assert {name: without_unset({"Name": name, "Labels": own}) for name, own, *_ in wanted.secrets} == {
         name: {key: value for key, value in body.items() if key != "Data"}
-        for name, body in asked(which, "secrets/create").items()
+        for name, body in recorded_requests(which, "secrets/create").items()
     }
 
 
@@ -66,14 +72,14 @@ def secrets_of(plan: Plan) -> list[dict[str, Any]]:
     ]
 
 
-def test_what_docker_ignores_is_told_in_its_words() -> None:
+def test_ignored_keys_produce_dockers_warnings() -> None:
     unsupported, deprecated = ignored(read("tools.yml"))
     assert unsupported == "Ignoring unsupported options: links, restart, tmpfs"
     assert deprecated.startswith("Ignoring deprecated options:\n\ncontainer_name: Setting the container name")
     assert ignored(read("base.yml")) == []
 
 
-def test_others_objects_are_not_made() -> None:
+def test_external_objects_are_not_created() -> None:
     external = Plan("st", read("tools.yml")).wanted().external
     assert external == {
         "networks": ["my-multi-host-network"],
@@ -84,30 +90,30 @@ def test_others_objects_are_not_made() -> None:
 
 
 def test_generic_resources_are_reserved() -> None:
-    said = {"generic_resources": [{"discrete_resource_spec": {"kind": "gpu", "value": 2}}]}
-    services = {"a": {"image": "x", "deploy": {"resources": {"reservations": said}}}}
-    (spec,) = Plan("st", read_stack([{"services": services}], PLACE)).services({})
+    reservations = {"generic_resources": [{"discrete_resource_spec": {"kind": "gpu", "value": 2}}]}
+    services = {"a": {"image": "x", "deploy": {"resources": {"reservations": reservations}}}}
+    (spec,) = Plan("st", read_stack([{"services": services}], CONTEXT)).services({})
     assert dict(service_request(spec).spec.reservations.generic) == {"gpu": 2}
 
 
 def test_services_can_be_jobs() -> None:
     deploys = {"a": {"mode": "replicated-job", "replicas": 3}, "b": {"mode": "global-job"}}
     services = {name: {"image": "x", "deploy": deploy} for name, deploy in deploys.items()}
-    modes = [spec["Mode"] for spec in Plan("st", read_stack([{"services": services}], PLACE)).services({})]
+    modes = [spec["Mode"] for spec in Plan("st", read_stack([{"services": services}], CONTEXT)).services({})]
     assert modes == [{"ReplicatedJob": {"MaxConcurrent": 3, "TotalCompletions": 3}}, {"GlobalJob": {}}]
 
 
 def test_configs_and_secrets_can_be_templates() -> None:
     blob = {"key": {"file": "./key", "template_driver": "golang"}}
-    stack = read_stack([{"services": {"web": {"image": "a"}}, "configs": blob, "secrets": blob}], PLACE)
+    stack = read_stack([{"services": {"web": {"image": "a"}}, "configs": blob, "secrets": blob}], CONTEXT)
     wanted = Plan("st", stack).wanted()
     assert [each.template_driver for each in (*wanted.configs, *wanted.secrets)] == ["golang", "golang"]
 
 
-def test_a_short_volume_has_the_modes_of_docker() -> None:
+def test_short_volume_syntax_supports_dockers_modes() -> None:
     volumes = ["/:/rootfs:ro,rslave", "/srv:/srv:rw", "data:/data:nocopy"]
     stack = read_stack(
-        [{"services": {"web": {"image": "x", "volumes": volumes}}, "volumes": {"data": None}}], PLACE
+        [{"services": {"web": {"image": "x", "volumes": volumes}}, "volumes": {"data": None}}], CONTEXT
     )
     (spec,) = Plan("st", stack).services({})
     root, srv, data = spec["TaskTemplate"]["ContainerSpec"]["Mounts"]
@@ -116,9 +122,9 @@ def test_a_short_volume_has_the_modes_of_docker() -> None:
     assert data["VolumeOptions"]["NoCopy"]
 
 
-def test_the_result_is_a_stack_file_that_says_the_same() -> None:
+def test_merged_stack_round_trips_as_a_stack_file() -> None:
     whole = read("base.yml", "more.yml")
-    again = read_stack([json.loads(json.dumps(whole.document()))], PLACE)
+    again = read_stack([json.loads(json.dumps(whole.document()))], CONTEXT)
     assert Plan("st", again).services({}) == Plan("st", whole).services({})
 
 
@@ -132,17 +138,20 @@ def test_the_result_is_a_stack_file_that_says_the_same() -> None:
         (["$A", {"k": "$A"}, 5], ["1", {"k": "1"}, 5]),
     ],
 )
-def test_variables(value: object, found: object) -> None:
+def test_variables_are_interpolated(value: object, found: object) -> None:
     assert interpolated(value, {"A": "1", "B": ""}) == found
 
 
 @pytest.mark.parametrize(
-    ("service", "says"),
+    ("service", "message"),
     [
         ({"imaeg": "x"}, "services.web.imaeg"),
-        ({"image": "x", "ports": ["127.0.0.1:80:80"]}, "would be open at every address"),
-        ({"image": "x", "ports": ["a:b"]}, "services.web.ports must be ports as 8080:80, not 'a:b'"),
-        ({"image": "x", "ports": ["80-82:80"]}, "ranges of the same length"),
+        ({"image": "x", "ports": ["127.0.0.1:80:80"]}, "ports listen on all node addresses"),
+        (
+            {"image": "x", "ports": ["a:b"]},
+            "services.web.ports must be a port mapping such as 8080:80, not 'a:b'",
+        ),
+        ({"image": "x", "ports": ["80-82:80"]}, "ranges of equal length"),
         ({"image": "${A:?say A}"}, "required variable A is missing a value: say A"),
         ({"image": "${A"}, "invalid interpolation format for services.web.image"),
         (
@@ -150,7 +159,7 @@ def test_variables(value: object, found: object) -> None:
             "services.web.deploy.replicas must be a whole number",
         ),
         ({"image": "x", "deploy": {"colour": "red"}}, "services.web.deploy.colour"),
-        ({"image": "x", "deploy": {"mode": "job"}}, "no mode 'job'"),
+        ({"image": "x", "deploy": {"mode": "job"}}, "unknown mode 'job'"),
         (
             {"image": "x", "deploy": {"mode": "global-job", "replicas": 2}},
             "replicated or replicated-job mode",
@@ -159,40 +168,43 @@ def test_variables(value: object, found: object) -> None:
             {"image": "x", "deploy": {"resources": {"limits": {"memory": "lots"}}}},
             "must be a size such as 128M",
         ),
-        ({"image": "x", "environment": {"A": True}}, "services.web.environment.A must be a text or a number"),
+        (
+            {"image": "x", "environment": {"A": True}},
+            "services.web.environment.A must be a string or a number",
+        ),
         ({"image": "x", "networks": ["nowhere"]}, "undefined network 'nowhere'"),
         ({"image": "x", "volumes": ["data:/data"]}, "undefined volume 'data'"),
-        ({"image": "x", "volumes": ["/srv:/srv:ro,z"]}, "services.web.volumes: volumes have no mode 'z'"),
+        ({"image": "x", "volumes": ["/srv:/srv:ro,z"]}, "services.web.volumes: unknown volume mode 'z'"),
         ({"image": "x", "command": "a 'b"}, "No closing quotation"),
         ({"build": "."}, "services.web has no image"),
         ("x", "services.web must be a map"),
     ],
 )
-def test_what_cannot_be_read_is_named(service: object, says: str) -> None:
+def test_invalid_service_error_names_the_key(service: object, message: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        Plan("st", read_stack([{"services": {"web": service}}], PLACE)).services({})
-    assert says in refused.value.message
+        Plan("st", read_stack([{"services": {"web": service}}], CONTEXT)).services({})
+    assert message in refused.value.message
 
 
 @pytest.mark.parametrize(
-    ("ranges", "says"),
+    ("ranges", "message"),
     [
         ([{"subnet": "10.9.0.0/24", "colour": "red"}], "networks.n.ipam.config[0].colour"),
         ({"subnet": "10.9.0.0/24"}, "networks.n.ipam.config must be a list"),
         (["10.9.0.0/24"], "networks.n.ipam.config[0] must be a map"),
     ],
 )
-def test_what_no_network_can_have_is_named(ranges: object, says: str) -> None:
+def test_invalid_network_error_names_the_key(ranges: object, message: str) -> None:
     service = {"image": "x", "networks": ["n"]}
     stack = read_stack(
-        [{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], PLACE
+        [{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], CONTEXT
     )
     with pytest.raises(InvalidArgument) as refused:
         Plan("st", stack).wanted()
-    assert says in refused.value.message
+    assert message in refused.value.message
 
 
-def test_each_spec_is_one_that_the_managers_can_be_asked_for() -> None:
+def test_every_spec_is_a_valid_service_request() -> None:
     for which in ("shop.yml", "tools.yml", "base.yml"):
         for spec in Plan("st", read(which)).services({}):
             assert service_request(spec).spec.name == spec["Name"]

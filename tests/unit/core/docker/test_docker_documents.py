@@ -1,4 +1,4 @@
-"""What docker's clients read of a swarm has the form that a real engine gives it."""
+"""Docker API documents have the same shape as a real engine's responses."""
 
 from __future__ import annotations
 
@@ -26,19 +26,26 @@ MANAGER = control.NodeView(
 CLUSTER = types.Cluster(meta=META, root_certificate_pem="PEM", address_pools=["10.0.0.0/8"])
 
 
-def test_a_node_has_all_that_a_docker_node_has() -> None:
-    theirs = call("GET", "/nodes/{ID}")["answer"]
-    ours = node_document(MANAGER, "PEM")
+def test_node_document_has_dockers_fields() -> None:
+    recorded = call("GET", "/nodes/{ID}")["answer"]
+    document = node_document(MANAGER, "PEM")
 
-    assert differences(theirs, ours) == [
+    assert differences(recorded, document) == [
         ".Description.TLSInfo.CertIssuerSubject",
         ".Description.TLSInfo.CertIssuerPublicKey",
     ]
-    assert ours["ManagerStatus"] == {"Leader": True, "Reachability": "reachable", "Addr": "192.0.2.1:2377"}
-    assert (ours["Spec"]["Role"], ours["Status"]) == ("manager", {"State": "ready", "Addr": "192.0.2.1"})
+    assert document["ManagerStatus"] == {
+        "Leader": True,
+        "Reachability": "reachable",
+        "Addr": "192.0.2.1:2377",
+    }
+    assert (document["Spec"]["Role"], document["Status"]) == (
+        "manager",
+        {"State": "ready", "Addr": "192.0.2.1"},
+    )
 
 
-def test_only_a_running_task_has_ports_of_its_host() -> None:
+def test_only_running_tasks_report_host_ports() -> None:
     ports = [
         types.PublishedPort(published=8080, target=80),
         types.PublishedPort(published=9100, target=9101, mode=types.PUBLISH_MODE_HOST),
@@ -51,10 +58,10 @@ def test_only_a_running_task_has_ports_of_its_host() -> None:
     assert task_document(task, {})["Status"]["PortStatus"] == {"Ports": [published]}
 
 
-def test_no_client_warns_of_an_engine_that_there_is_not() -> None:
-    """Docker's client 20.10 tells what the host's kernel lacks by these fields."""
-    theirs = call("GET", "/info")["answer"]
-    asked = {name for name, value in theirs.items() if value is True} - {
+def test_engineless_info_sets_the_host_feature_flags() -> None:
+    """Docker CLI 20.10 warns about missing kernel features if these fields are not true."""
+    recorded = call("GET", "/info")["answer"]
+    asked = {name for name, value in recorded.items() if value is True} - {
         "KernelMemory",
         "KernelMemoryTCP",
         "PidsLimit",
@@ -64,66 +71,68 @@ def test_no_client_warns_of_an_engine_that_there_is_not() -> None:
     } == asked
 
 
-def test_the_swarm_has_all_that_docker_s_has_but_what_is_said_of_the_root_beside_it() -> None:
-    theirs = call("GET", "/info", "docker swarm join-token")["answer"]
-    ours = engineless_info("host", "6.1", "x86_64", "1") | {"Swarm": swarm_info(CLUSTER, [MANAGER])}
+def test_swarm_info_has_dockers_fields_except_the_certificate_issuer() -> None:
+    recorded = call("GET", "/info", "docker swarm join-token")["answer"]
+    document = engineless_info("host", "6.1", "x86_64", "1") | {"Swarm": swarm_info(CLUSTER, [MANAGER])}
 
-    missing = differences(theirs["Swarm"], ours["Swarm"])
+    missing = differences(recorded["Swarm"], document["Swarm"])
     assert missing == [".Cluster.TLSInfo.CertIssuerSubject", ".Cluster.TLSInfo.CertIssuerPublicKey"]
-    assert ours["Swarm"]["NodeID"] == META.id
-    assert cluster_document(CLUSTER)["Spec"]["Dispatcher"] == theirs["Swarm"]["Cluster"]["Spec"]["Dispatcher"]
+    assert document["Swarm"]["NodeID"] == META.id
+    assert (
+        cluster_document(CLUSTER)["Spec"]["Dispatcher"] == recorded["Swarm"]["Cluster"]["Spec"]["Dispatcher"]
+    )
 
 
-def test_a_version_is_the_engine_s_with_ours_among_its_parts() -> None:
-    theirs = call("GET", "/version")["answer"]
+def test_version_lists_swarmnet_as_a_component() -> None:
+    recorded = call("GET", "/version")["answer"]
 
-    alone = version_document(None, NEWEST, "6.1", "x86_64", "1")
-    beside = version_document(theirs, Version(1, 41), "6.1", "x86_64", "1")
+    without_engine = version_document(None, NEWEST, "6.1", "x86_64", "1")
+    with_engine = version_document(recorded, Version(1, 41), "6.1", "x86_64", "1")
 
-    assert alone["Arch"] == "amd64"
-    assert beside["Version"] == theirs["Version"]
-    assert [each["Name"] for each in beside["Components"]][-1] == "swarmnet"
+    assert without_engine["Arch"] == "amd64"
+    assert with_engine["Version"] == recorded["Version"]
+    assert [each["Name"] for each in with_engine["Components"]][-1] == "swarmnet"
 
 
 @pytest.mark.parametrize(
     "command", ["docker network create --driver overlay --opt encrypted n", "docker stack deploy"]
 )
-def test_networks_are_asked_for_and_shown_as_docker_does(command: str) -> None:
+def test_network_requests_and_documents_match_docker(command: str) -> None:
     asked = network_request(call("POST", "/networks/create", command)["body"])
-    theirs = call("GET", "/networks/n")["answer"]
+    recorded = call("GET", "/networks/n")["answer"]
     subnet = types.Subnet(cidr="10.0.1.0/24", gateway="10.0.1.1")
     made = types.Network(
         meta=META, name=asked.name, options=asked.options, encrypted=True, vni=4097, subnets=[subnet]
     )
 
-    ours = network_document(made)
+    document = network_document(made)
 
     assert dict(asked.options) == {"encrypted": ""}
-    assert differences(theirs, ours) == []
-    assert (ours["Options"], ours["IPAM"]) == (theirs["Options"], theirs["IPAM"])
+    assert differences(recorded, document) == []
+    assert (document["Options"], document["IPAM"]) == (recorded["Options"], recorded["IPAM"])
 
 
 @pytest.mark.parametrize(
     ("body", "named"),
     [
-        ({"IPAM": {"Config": [{"Gateway": "10.9.0.254"}]}}, "without its subnet"),
+        ({"IPAM": {"Config": [{"Gateway": "10.9.0.254"}]}}, "requires a subnet"),
         ({"Scope": "local"}, "the scope 'local'"),
         ({"IPAM": {"Driver": "mine"}}, "IPAM driver"),
         ({"EnableIPv6": True}, "IPv6 subnet"),
         ({"ConfigOnly": True}, "ConfigOnly"),
-        ({"Name": 7}, "Name is no text"),
-        ({"Options": {"encrypted": True}}, "Options is no object with texts"),
-        ([], "the body is no object"),
+        ({"Name": 7}, "Name must be a string"),
+        ({"Options": {"encrypted": True}}, "Options must be an object with string values"),
+        ([], "the body must be an object"),
     ],
 )
-def test_what_a_network_cannot_have_is_refused_by_name(body: object, named: str) -> None:
+def test_unsupported_network_option_is_rejected_by_name(body: object, named: str) -> None:
     whole = {"Name": "n", "Driver": "overlay"} | body if isinstance(body, dict) else body
     with pytest.raises(InvalidArgument) as refused:
         network_request(whole)
     assert named in refused.value.message
 
 
-def test_what_is_said_of_a_subnet_comes_back() -> None:
+def test_subnet_details_round_trip() -> None:
     more = {"Gateway": "10.9.0.9", "IPRange": "10.9.0.0/28", "AuxiliaryAddresses": {"a": "10.9.0.5"}}
     config = [{"Subnet": "10.9.0.0/24", **more}, {"Subnet": "fd00:9::/64"}]
     asked = network_request(
@@ -133,7 +142,7 @@ def test_what_is_said_of_a_subnet_comes_back() -> None:
     assert network_document(types.Network(subnets=asked.details))["IPAM"]["Config"] == config[:1]
 
 
-def test_of_a_node_what_docker_says_is_the_whole() -> None:
+def test_node_update_replaces_the_whole_spec() -> None:
     body = call("POST", "/nodes/{ID}/update")["body"]
     now = types.Node(meta=META, role=types.ROLE_MANAGER, labels={"old": "1", "zone": "b"})
 
@@ -146,9 +155,9 @@ def test_of_a_node_what_docker_says_is_the_whole() -> None:
         node_update("x", 9, {"Labels": {}}, now)
 
 
-def test_another_root_is_asked_for_by_a_count_or_by_its_certificate() -> None:
+def test_root_rotation_is_requested_by_force_rotate_or_a_certificate() -> None:
     now = cluster_document(CLUSTER)["Spec"]
-    for said, asked in (
+    for ca_config, asked in (
         ({}, None),
         ({"ForceRotate": 1}, control.RotateRootCertificateRequest()),
         (
@@ -156,12 +165,12 @@ def test_another_root_is_asked_for_by_a_count_or_by_its_certificate() -> None:
             control.RotateRootCertificateRequest(root_certificate_pem="PEM", root_key_pem="KEY"),
         ),
     ):
-        document = now | {"CAConfig": now["CAConfig"] | said}
+        document = now | {"CAConfig": now["CAConfig"] | ca_config}
         assert root_request(document) == asked
         assert cluster_update(document, 7, CLUSTER) == control.UpdateClusterRequest(version=7)
 
 
-def test_versions() -> None:
+def test_api_versions_are_parsed_and_checked() -> None:
     assert split_path("/v1.41/services") == (Version(1, 41), "/services")
     assert split_path("/services/v1.41/x") == (None, "/services/v1.41/x")
     assert parse_version("1.4x") is None

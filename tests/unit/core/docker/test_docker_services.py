@@ -1,4 +1,4 @@
-"""Services as docker's clients send them become specs of ours, and come back as they were sent."""
+"""Docker API service requests convert to ServiceSpecs and are returned as they were sent."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ SENT = [each for each in CALLS if each["path"] == "/services/create"]
 IMAGE = {"Image": "tools:1"}
 
 
-def kept(sent: object) -> types.ServiceSpec:
-    """As the managers would keep it; networks have their names for ids here."""
-    asked = service_request(sent)
-    asked.spec.as_given = asked.as_given
-    return asked.spec
+def stored_spec(sent: object) -> types.ServiceSpec:
+    """Return the spec as the managers would store it, with network names standing in for IDs."""
+    request = service_request(sent)
+    request.spec.as_given = request.as_given
+    return request.spec
 
 
 def shown(spec: types.ServiceSpec, *, defaults: bool = False) -> dict[str, Any]:
@@ -34,47 +34,47 @@ def shown(spec: types.ServiceSpec, *, defaults: bool = False) -> dict[str, Any]:
     return service_document(view, defaults=defaults)
 
 
-def of_container(**fields: object) -> dict[str, Any]:
+def service_with_container(**fields: object) -> dict[str, Any]:
     return {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "tools:1", **fields}}}
 
 
 @pytest.mark.parametrize("sent", SENT, ids=[each["body"]["Name"] for each in SENT])
-def test_what_clients_send_comes_back_as_from_the_engine(sent: dict[str, Any]) -> None:
+def test_spec_is_returned_as_the_engine_returns_it(sent: dict[str, Any]) -> None:
     body = sent["body"]
-    ours = shown(kept(body))["Spec"]
-    theirs = [
+    actual = shown(stored_spec(body))["Spec"]
+    recorded = [
         service["Spec"]
         for known in CALLS
         if known["path"] == "/services" and known["command"].startswith("docker stack deploy")
         for service in known["answer"]
         if service["Spec"]["Name"] == body["Name"]
     ]
-    for spec in theirs:
+    for spec in recorded:
         ids = {
             new["Target"]: old["Target"]
             for new, old in zip(
-                ours["TaskTemplate"]["Networks"], spec["TaskTemplate"]["Networks"], strict=True
+                actual["TaskTemplate"]["Networks"], spec["TaskTemplate"]["Networks"], strict=True
             )
         }
-        for network in ours["TaskTemplate"]["Networks"]:
+        for network in actual["TaskTemplate"]["Networks"]:
             network["Target"] = ids[network["Target"]]
-        ours["TaskTemplate"]["ContainerSpec"]["Privileges"] = spec["TaskTemplate"]["ContainerSpec"][
+        actual["TaskTemplate"]["ContainerSpec"]["Privileges"] = spec["TaskTemplate"]["ContainerSpec"][
             "Privileges"
         ]
-        assert ours == spec
-    said = body["TaskTemplate"]["ContainerSpec"]
-    assert {name: ours["TaskTemplate"]["ContainerSpec"][name] for name in said if name != "Privileges"} == {
-        name: value for name, value in said.items() if name != "Privileges"
-    }
+        assert actual == spec
+    requested = body["TaskTemplate"]["ContainerSpec"]
+    assert {
+        name: actual["TaskTemplate"]["ContainerSpec"][name] for name in requested if name != "Privileges"
+    } == {name: value for name, value in requested.items() if name != "Privileges"}
 
 
-def test_a_service_has_all_that_a_docker_service_has() -> None:
-    theirs = call("GET", "/services/{ID}", "docker service create")["answer"]
+def test_service_document_has_dockers_fields() -> None:
+    recorded = call("GET", "/services/{ID}", "docker service create")["answer"]
     web = service_request(call("POST", "/services/create", "docker service create")["body"]).spec
     addresses = [types.VirtualAddress(network_id="n", address="10.0.1.2/24")]
     view = control.ServiceView(service=types.Service(spec=web, virtual_addresses=addresses))
 
-    assert differences(theirs["Endpoint"], service_document(view)["Endpoint"]) == []
+    assert differences(recorded["Endpoint"], service_document(view)["Endpoint"]) == []
     assert service_document(view, status=True)["ServiceStatus"]["DesiredTasks"] == 0
     assert (web.replicas, list(web.networks), web.secrets[0].target) == (
         2,
@@ -92,8 +92,8 @@ def test_a_service_has_all_that_a_docker_service_has() -> None:
         ({"GlobalJob": {}}, None, 4),
     ],
 )
-def test_jobs_are_told_as_docker_tells_them(mode: dict[str, Any], back: object, desired: int) -> None:
-    spec = service_request(of_container() | {"Mode": mode}).spec
+def test_jobs_are_reported_in_dockers_format(mode: dict[str, Any], back: object, desired: int) -> None:
+    spec = service_request(service_with_container() | {"Mode": mode}).spec
     made = types.Service(spec=spec, spec_version=3, run_at=stamp(9))
     document = service_document(
         control.ServiceView(service=made, desired=4, running=1, completed=1), status=True
@@ -102,12 +102,12 @@ def test_jobs_are_told_as_docker_tells_them(mode: dict[str, Any], back: object, 
     assert document["JobStatus"] == {"JobIteration": {"Index": 3}, "LastExecution": "1970-01-01T00:00:09Z"}
     assert document["ServiceStatus"] == {"RunningTasks": 1, "DesiredTasks": desired, "CompletedTasks": 1}
     task = types.Task(spec=spec, spec_version=3, desired_state=types.TASK_STATE_RUNNING)
-    told = task_document(task, {})
-    assert (told["DesiredState"], told["JobIteration"]) == ("complete", {"Index": 3})
+    task_json = task_document(task, {})
+    assert (task_json["DesiredState"], task_json["JobIteration"]) == ("complete", {"Index": 3})
 
 
-def test_with_defaults_what_was_said_stays_and_the_rest_is_what_holds() -> None:
-    spec = kept(of_container(Env=["A=b"]))
+def test_defaults_fill_in_only_unset_fields() -> None:
+    spec = stored_spec(service_with_container(Env=["A=b"]))
     spec.update.parallelism = 1
     whole = shown(spec, defaults=True)["Spec"]
     assert whole["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=b"]
@@ -115,14 +115,14 @@ def test_with_defaults_what_was_said_stays_and_the_rest_is_what_holds() -> None:
     assert "UpdateConfig" not in shown(spec)["Spec"]
 
 
-def test_as_many_replicas_as_there_should_be_by_now() -> None:
-    spec = kept(of_container())
+def test_document_has_the_current_replica_count() -> None:
+    spec = stored_spec(service_with_container())
     spec.replicas = 7
     assert shown(spec)["Spec"]["Mode"] == {"Replicated": {"Replicas": 7}}
 
 
-def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
-    spec = kept(
+def test_keys_are_case_insensitive_and_returned_in_dockers_case() -> None:
+    spec = stored_spec(
         {"name": "web", "taskTemplate": {"containerspec": {"IMAGE": "host:latest"}}, "Mode": {"global": {}}}
     )
     assert (spec.image, spec.mode) == ("host", types.SERVICE_MODE_GLOBAL)
@@ -137,13 +137,15 @@ def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
     ("body", "named"),
     [
         (
-            of_container(Privileges={"NoNewPrivileges": True}, CapabilityAdd=["CAP_SETUID"]),
-            "NoNewPrivileges would not hold",
+            service_with_container(Privileges={"NoNewPrivileges": True}, CapabilityAdd=["CAP_SETUID"]),
+            "cannot enforce NoNewPrivileges",
         ),
-        (of_container(Privileges={"Seccomp": {"Mode": "unconfined"}}), "Seccomp"),
-        (of_container(Mounts=[{"Type": "npipe", "Target": "/x"}]), "type 'npipe'"),
+        (service_with_container(Privileges={"Seccomp": {"Mode": "unconfined"}}), "Seccomp"),
+        (service_with_container(Mounts=[{"Type": "npipe", "Target": "/x"}]), "type 'npipe'"),
         (
-            of_container(Mounts=[{"Type": "bind", "Target": "/x", "BindOptions": {"NonRecursive": True}}]),
+            service_with_container(
+                Mounts=[{"Type": "bind", "Target": "/x", "BindOptions": {"NonRecursive": True}}]
+            ),
             "BindOptions.NonRecursive",
         ),
         (
@@ -156,9 +158,9 @@ def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
         ),
         (
             {"Name": "web", "Mode": {"Replicated": {"Replicas": -1}}},
-            "Mode.Replicated.Replicas is no whole number",
+            "Mode.Replicated.Replicas must be an integer",
         ),
-        ({"Name": "web", "TaskTemplate": {"Runtime": "plugin"}}, "no plugins"),
+        ({"Name": "web", "TaskTemplate": {"Runtime": "plugin"}}, "not plugin services"),
         (
             {
                 "Name": "web",
@@ -170,7 +172,7 @@ def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
             },
             "GenericResources",
         ),
-        ({"Name": "web", "EndpointSpec": {"Ports": [{"TargetPort": 70000}]}}, "no port 70000"),
+        ({"Name": "web", "EndpointSpec": {"Ports": [{"TargetPort": 70000}]}}, "invalid port 70000"),
         ({"Name": "web", "UpdateConfig": {"Order": "sideways"}}, "Order cannot be 'sideways'"),
         (
             {"Name": "web", "TaskTemplate": {"Networks": [{"Target": "n", "DriverOpts": {"a": "b"}}]}},
@@ -178,26 +180,26 @@ def test_keys_are_read_in_any_case_and_come_back_in_dockers() -> None:
         ),
     ],
 )
-def test_what_changes_a_task_and_cannot_be_had_is_refused_by_name(body: object, named: str) -> None:
+def test_unsupported_task_option_is_rejected_by_name(body: object, named: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         service_request(body)
     assert named in refused.value.message
 
 
-def test_what_every_task_has_may_be_asked_for() -> None:
+def test_default_security_options_are_accepted() -> None:
     wanted = {"NoNewPrivileges": True, "Seccomp": {"Mode": "default"}, "AppArmor": {"Mode": "default"}}
-    given = json.loads(service_request(of_container(Privileges=wanted)).as_given)
+    given = json.loads(service_request(service_with_container(Privileges=wanted)).as_given)
     assert given["TaskTemplate"]["ContainerSpec"]["Privileges"] == wanted
 
 
-def test_terminals_logs_and_swap_come_back() -> None:
+def test_tty_log_driver_and_swap_round_trip() -> None:
     driver = {"Name": "json-file", "Options": {"max-size": "10m"}}
-    said = of_container(TTY=True, OpenStdin=True, OomScoreAdj=-5)
-    said["TaskTemplate"] |= {
+    requested = service_with_container(TTY=True, OpenStdin=True, OomScoreAdj=-5)
+    requested["TaskTemplate"] |= {
         "LogDriver": driver,
         "Resources": {"Limits": {"MemoryBytes": 64 << 20}, "SwapBytes": -1, "MemorySwappiness": 0},
     }
-    spec = service_request(said).spec
+    spec = service_request(requested).spec
     assert (spec.tty, spec.oom_score_adj, dict(spec.log_driver.options)) == (True, -5, {"max-size": "10m"})
     template = spec_document(spec)["TaskTemplate"]
     assert template["ContainerSpec"].items() >= {"TTY": True, "OpenStdin": True, "OomScoreAdj": -5}.items()
@@ -205,57 +207,63 @@ def test_terminals_logs_and_swap_come_back() -> None:
     assert template["Resources"].items() >= {"SwapBytes": -1, "MemorySwappiness": 0}.items()
 
 
-def test_generic_resources_come_back() -> None:
-    said = {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 2}}]}}
-    spec = service_request({"Name": "web", "TaskTemplate": {"Resources": said}}).spec
+def test_generic_resources_round_trip() -> None:
+    requested = {
+        "Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": 2}}]}
+    }
+    spec = service_request({"Name": "web", "TaskTemplate": {"Resources": requested}}).spec
     assert dict(spec.reservations.generic) == {"gpu": 2}
-    assert spec_document(spec)["TaskTemplate"]["Resources"]["Reservations"] == said["Reservations"]
+    assert spec_document(spec)["TaskTemplate"]["Resources"]["Reservations"] == requested["Reservations"]
 
 
-def test_a_negative_number_of_resources_is_refused_by_name() -> None:
-    said = {"Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": -1}}]}}
+def test_negative_generic_resource_count_is_rejected() -> None:
+    requested = {
+        "Reservations": {"GenericResources": [{"DiscreteResourceSpec": {"Kind": "gpu", "Value": -1}}]}
+    }
     with pytest.raises(InvalidArgument, match="Value"):
-        service_request({"Name": "web", "TaskTemplate": {"Resources": said}})
+        service_request({"Name": "web", "TaskTemplate": {"Resources": requested}})
 
 
-def test_options_of_mounts_come_back() -> None:
+def test_mount_options_round_trip() -> None:
     driver = {"Name": "local", "Options": {"type": "nfs", "device": ":/data", "o": "addr=192.0.2.1"}}
     options = {"NoCopy": True, "Labels": {"a": "b"}, "DriverConfig": driver}
     volume = {"Type": "volume", "Source": "data", "Target": "/x", "VolumeOptions": options}
     bound = {"Type": "bind", "Source": "/", "Target": "/y", "BindOptions": {"Propagation": "rslave"}}
-    spec = service_request(of_container(Mounts=[volume, bound])).spec
+    spec = service_request(service_with_container(Mounts=[volume, bound])).spec
     mounts = spec_document(spec)["TaskTemplate"]["ContainerSpec"]["Mounts"]
-    assert [said.items() <= found.items() for said, found in zip((volume, bound), mounts, strict=True)] == [
+    assert [
+        requested.items() <= found.items() for requested, found in zip((volume, bound), mounts, strict=True)
+    ] == [
         True,
         True,
     ]
 
 
-def test_templates_are_the_managers_to_fill_in() -> None:
+def test_templates_are_left_for_the_managers_to_expand() -> None:
     mount = {"Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data"}
     spec = service_request(
-        of_container(Hostname="{{.Task.Name}}", Env=["A={{.Node.ID}}"], Mounts=[mount])
+        service_with_container(Hostname="{{.Task.Name}}", Env=["A={{.Node.ID}}"], Mounts=[mount])
     ).spec
     assert (spec.hostname, list(spec.env)) == ("{{.Task.Name}}", ["A={{.Node.ID}}"])
     assert spec.mounts[0].source == "data-{{.Task.Slot}}"
 
 
-def test_what_is_only_convenient_is_a_warning() -> None:
-    body = of_container(
+def test_variable_without_a_value_produces_a_warning() -> None:
+    body = service_with_container(
         Env=["HOME"],
     )
     body["TaskTemplate"] |= {
         "Placement": {"Constraints": ["node.role == manager"]},
     }
-    asked = service_request(body)
+    request = service_request(body)
     words = ("HOME",)
-    assert [word in said for word, said in zip(words, asked.warnings, strict=True)] == [True]
-    assert list(asked.spec.constraints) == ["node.role == manager"]
-    assert service_request(of_container()).warnings == ()
+    assert [word in requested for word, requested in zip(words, request.warnings, strict=True)] == [True]
+    assert list(request.spec.constraints) == ["node.role == manager"]
+    assert service_request(service_with_container()).warnings == ()
 
 
-def test_a_task_has_all_that_a_docker_task_has() -> None:
-    theirs = call("GET", "/tasks", "docker service ps")["answer"][0]
+def test_task_document_has_dockers_fields() -> None:
+    recorded = call("GET", "/tasks", "docker service ps")["answer"][0]
     spec = service_request(call("POST", "/services/create", "docker service create")["body"]).spec
     attached = types.Attachment(network_id="net", address="10.0.1.3/24")
     task = types.Task(
@@ -267,21 +275,23 @@ def test_a_task_has_all_that_a_docker_task_has() -> None:
         attachments=[attached],
         started_at=stamp(9),
     )
-    ours = task_document(task, {"net": "front"})
+    actual = task_document(task, {"net": "front"})
     missing = [
-        each for each in differences(theirs, ours) if not each.startswith(".NetworksAttachments[].Network")
+        each
+        for each in differences(recorded, actual)
+        if not each.startswith(".NetworksAttachments[].Network")
     ]
     assert missing == [
         ".Spec.ContainerSpec.Init",
         ".Spec.ContainerSpec.DNSConfig",
         ".Spec.ContainerSpec.Isolation",
     ]
-    assert ours["NetworksAttachments"] == [
+    assert actual["NetworksAttachments"] == [
         {"Network": {"ID": "net", "Spec": {"Name": "front"}}, "Addresses": ["10.0.1.3/24"]}
     ]
 
 
-def test_a_task_has_a_container_s_status_once_a_node_tried_to_start_it() -> None:
+def test_container_status_appears_after_a_start_attempt() -> None:
     tried = {
         types.TASK_STATE_PREPARING: False,
         types.TASK_STATE_RUNNING: True,
@@ -291,8 +301,8 @@ def test_a_task_has_a_container_s_status_once_a_node_tried_to_start_it() -> None
         assert ("ContainerStatus" in task_document(types.Task(state=state), {})["Status"]) == has
 
 
-def test_events_are_docker_s_and_keys_have_none() -> None:
-    theirs = next(each for each in call("GET", "/events")["answer"] if each["Type"] == "network")
+def test_events_have_dockers_format_and_exclude_key_events() -> None:
+    recorded = next(each for each in call("GET", "/events")["answer"] if each["Type"] == "network")
     subjects = [types.EventSubject(id="a", name="n1"), types.EventSubject(id="b", name="n2")]
     event = types.Event(
         meta=types.Meta(created_at=stamp(5)),
@@ -301,14 +311,14 @@ def test_events_are_docker_s_and_keys_have_none() -> None:
         subjects=subjects,
     )
     documents = list(event_documents(event))
-    assert differences(theirs, documents[0]) == []
+    assert differences(recorded, documents[0]) == []
     assert [
         each["Actor"]["Attributes"]["name"] for each in documents if EVENT_TESTS["network"](each, "n2")
     ] == ["n2"]
     assert list(event_documents(types.Event(type=types.EVENT_TYPE_KEY, subjects=subjects))) == []
 
 
-def test_lines_are_framed_with_their_stream_and_origin() -> None:
+def test_log_frames_carry_the_stream_and_origin() -> None:
     line = types.LogLine(task_id="t", at=stamp(1), error=True, data=b"oops")
     task = types.Task(service_id="s", node_id="n")
     assert log_frame(line, task, timestamps=False, details=False) == b"\x02\0\0\0\0\0\0\x05oops\n"
@@ -317,7 +327,7 @@ def test_lines_are_framed_with_their_stream_and_origin() -> None:
     assert whole == b"1970-01-01T00:00:01Z " + origin + b" oops\n"
 
 
-def test_moments() -> None:
+def test_timestamps_are_parsed() -> None:
     assert parse_moment("1700000000.5", "since").ToNanoseconds() == 1_700_000_000_500_000_000
     assert parse_moment("2026-12-23T00:00:00Z", "since").seconds == 1_798_070_400 - 86_400
     with pytest.raises(InvalidArgument, match="invalid since 'yesterday'"):
@@ -325,7 +335,7 @@ def test_moments() -> None:
 
 
 @pytest.mark.parametrize(
-    ("head", "said"),
+    ("head", "expected"),
     [
         ("Content-Type: application/vnd.docker.raw-stream", b"\x03\0\0\0\0\0\0\x03why"),
         ("Transfer-Encoding: chunked", b"b\r\n\x03\0\0\0\0\0\0\x03why\r\n0\r\n\r\n"),
@@ -333,5 +343,5 @@ def test_moments() -> None:
         ("Content-Type: application/x-tar\r\nTransfer-Encoding: chunked", b""),
     ],
 )
-def test_an_engines_stream_that_ends_too_soon_says_why_in_its_own_form(head: str, said: bytes) -> None:
-    assert last_words(f"HTTP/1.1 200 OK\r\n{head}\r\n\r\nContent-Type: x".encode(), "why") == said
+def test_interrupted_engine_stream_ends_with_an_error_in_its_format(head: str, expected: bytes) -> None:
+    assert last_words(f"HTTP/1.1 200 OK\r\n{head}\r\n\r\nContent-Type: x".encode(), "why") == expected

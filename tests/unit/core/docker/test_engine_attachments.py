@@ -1,4 +1,4 @@
-"""Containers on attachable networks: what the engine is asked for, and what is refused by name."""
+"""Standalone containers on attachable networks: request rewriting and unsupported options."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENDPOINTS = {"open": {"Aliases": ["web"], "IPAMConfig": None, "Links": []}}
 
 
 def body(**host: object) -> dict[str, Any]:
-    """As docker's client sends it for `docker run --network open -h guest`."""
+    """Return the body that the docker CLI sends for `docker run --network open -h guest`."""
     return {
         "Hostname": "guest",
         "Image": "nginx",
@@ -27,11 +27,11 @@ def body(**host: object) -> dict[str, Any]:
     }
 
 
-def test_the_container_joins_its_place() -> None:
-    asked = Asked(body(), "open")
-    placed = asked.placed("task1", "c0ffee")
-    assert asked.hostname == "guest"
-    assert asked.warnings() == ["nobody on network open finds it by the name web"]
+def test_container_joins_its_attachments_namespace() -> None:
+    request = Asked(body(), "open")
+    placed = request.placed("task1", "c0ffee")
+    assert request.hostname == "guest"
+    assert request.warnings() == ["alias web will not resolve on network open"]
     assert placed["HostConfig"].pop("NetworkMode") == "container:c0ffee"
     assert placed == {
         "Image": "nginx",
@@ -40,7 +40,7 @@ def test_the_container_joins_its_place() -> None:
     }
 
 
-def test_keys_are_read_in_any_case() -> None:
+def test_keys_are_case_insensitive() -> None:
     placed = Asked({"image": "x", "hostconfig": {"networkmode": "open"}, "labels": None}, "open").placed(
         "t", "c"
     )
@@ -52,36 +52,36 @@ def test_keys_are_read_in_any_case() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "says"),
+    ("change", "message"),
     [
         ({"PortBindings": {"80/tcp": [{"HostPort": "80"}]}}, "-p"),
         ({"PublishAllPorts": True}, "-P"),
         ({"Dns": ["192.0.2.1"]}, "--dns"),
         ({"ExtraHosts": ["a:192.0.2.1"]}, "--add-host"),
-        ({"Privileged": True}, "--privileged: it could undo its network"),
-        ({"CapAdd": ["SYS_NICE", "cap_net_admin"]}, "--cap-add cap_net_admin: it could undo its network"),
+        ({"Privileged": True}, "--privileged: it could reconfigure its network"),
+        ({"CapAdd": ["SYS_NICE", "cap_net_admin"]}, "--cap-add cap_net_admin: it could reconfigure"),
         ({"CapAdd": ["ALL"]}, "--cap-add ALL"),
-        ({"RestartPolicy": {"Name": "always"}}, "--restart always: it would not come back"),
+        ({"RestartPolicy": {"Name": "always"}}, "--restart always: its attachment does not survive"),
     ],
 )
-def test_what_such_a_container_cannot_have(change: dict[str, object], says: str) -> None:
+def test_unsupported_option_is_rejected_by_name(change: dict[str, object], message: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
         Asked(body(**change), "open")
-    assert f"a container on network open cannot have {says}" in refused.value.message
+    assert f"a container on network open cannot have {message}" in refused.value.message
 
 
 @pytest.mark.parametrize(
     "endpoints",
     [{"open": {"IPAMConfig": {"IPv4Address": "10.0.0.9"}}}, {"open": {}, "other": {}}],
 )
-def test_it_has_one_network_and_no_address_of_its_choice(endpoints: dict[str, object]) -> None:
+def test_static_address_and_second_network_are_rejected(endpoints: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument, match="cannot have"):
         Asked(body() | {"NetworkingConfig": {"EndpointsConfig": endpoints}}, "open")
 
 
-def test_what_to_do_on_a_host_without_a_place() -> None:
+def test_error_on_a_host_without_a_worker_suggests_a_service() -> None:
     refused = not_for_containers(types.Network(name="open", attachable=True), {"Image": "x", "Cmd": ["a b"]})
-    assert "on hosts whose swarmnet-worker has the same engine" in refused.message
+    assert "on hosts whose swarmnet-worker uses the same engine" in refused.message
     assert refused.hint == "docker service create --name NAME --network open x 'a b'"
 
 
@@ -89,9 +89,9 @@ def test_what_to_do_on_a_host_without_a_place() -> None:
     ("network", "own"),
     [
         ({"Scope": "local", "Driver": "bridge"}, True),
-        ({"Scope": "local", "Driver": "swarmnet"}, False),  # a worker shows it, to refuse containers there
+        ({"Scope": "local", "Driver": "swarmnet"}, False),  # a worker's placeholder
         ({"Scope": "swarm", "Driver": "overlay"}, False),
     ],
 )
-def test_which_networks_are_an_engines_own(network: dict[str, str], own: bool) -> None:
+def test_engine_local_networks_are_recognized(network: dict[str, str], own: bool) -> None:
     assert is_engines(network) is own

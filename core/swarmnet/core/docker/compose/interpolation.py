@@ -1,4 +1,4 @@
-"""Variables in the values of a stack file: $A, ${A}, ${A:-x}, ${A-x}, ${A:?why}, ${A?why}; $$ is a dollar."""
+"""Variable interpolation in stack files: $A, ${A}, ${A:-x}, ${A-x}, ${A:?error}, ${A?error} and $$."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ _VARIABLE: Final = re.compile(
 
 
 def interpolated(value: Any, environment: Mapping[str, str], path: str = "") -> Any:
-    """The value with its variables replaced; a variable that is not set is empty. InvalidArgument for what
-    cannot be read, and for a required variable that is not set."""
+    """Return `value` with variables substituted recursively. An unset variable becomes an empty string.
+
+    Raise InvalidArgument for bad syntax or an unset required variable.
+    """
     if isinstance(value, dict):
         return {
             name: interpolated(field, environment, f"{path}.{name}" if path else str(name))
@@ -28,18 +30,19 @@ def interpolated(value: Any, environment: Mapping[str, str], path: str = "") -> 
     if not isinstance(value, str) or "$" not in value:
         return value
 
-    def value_of(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         if match["wrong"] is not None:
             raise InvalidArgument(
-                f"invalid interpolation format for {path}: {value!r}", hint="Write $$ for a dollar."
+                f"invalid interpolation format for {path}: {value!r}",
+                hint="Write $$ for a literal dollar sign.",
             )
-        return "$" if match["dollar"] else _value(match, environment, path)
+        return "$" if match["dollar"] else _resolve_variable(match, environment, path)
 
-    return _VARIABLE.sub(value_of, value)
+    return _VARIABLE.sub(substitute, value)
 
 
 def escaped(value: Any) -> Any:
-    """The value with its dollars escaped: `interpolated` turns it back into the same value."""
+    """Return `value` with every `$` doubled, so that interpolation restores the original."""
     if isinstance(value, dict):
         return {name: escaped(each) for name, each in value.items()}
     if isinstance(value, list):
@@ -47,7 +50,7 @@ def escaped(value: Any) -> Any:
     return value.replace("$", "$$") if isinstance(value, str) else value
 
 
-def _value(match: re.Match[str], environment: Mapping[str, str], path: str) -> str:
+def _resolve_variable(match: re.Match[str], environment: Mapping[str, str], path: str) -> str:
     groups = match.groupdict(default="")
     name, sign, word = groups["name"] or groups["braced"], groups["sign"], groups["word"]
     value = environment.get(name)

@@ -1,4 +1,4 @@
-"""Merges several stack files, in their order: `-c base.yml -c production.yml`."""
+"""Merging of several stack files in order, as in `-c base.yml -c production.yml`."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Any, Final
 
 from swarmnet.core.docker.compose.services import Service
 
-_BY: Final[Mapping[str, Callable[[dict[str, Any]], object]]] = {
+_MERGE_KEYS: Final[Mapping[str, Callable[[dict[str, Any]], object]]] = {
     "ports": lambda each: (each["published"] or each["target"], each["protocol"] or "tcp"),
     "volumes": lambda each: each.get("target"),
     "secrets": lambda each: each.get("source"),
     "configs": lambda each: each.get("source"),
 }
-"""The key of an entry in these lists: an entry of a later file replaces an earlier one with the same key."""
+"""The merge key of each list. An entry from a later file replaces an earlier entry with the same key."""
 _REPLACED: Final = ("command", "entrypoint")
 
 
 def merged_service(before: Service, after: Service) -> Service:
     service = dict(before)
     for name, value in after.items():
-        if name in _BY and name in before:
-            key = _BY[name]
+        if name in _MERGE_KEYS and name in before:
+            key = _MERGE_KEYS[name]
             service[name] = list({key(each): each for each in (*before[name], *value)}.values())
         elif name in _REPLACED:
             service[name] = value or before.get(name, value)
@@ -31,7 +31,7 @@ def merged_service(before: Service, after: Service) -> Service:
 
 
 def merged(before: Any, after: Any) -> Any:
-    """Merges maps key by key, and appends lists. Of other values, the later one counts."""
+    """Merge two YAML values: maps key by key, lists by appending new items. Otherwise `after` wins if set."""
     if isinstance(before, dict) and isinstance(after, dict):
         return before | {name: merged(before.get(name), value) for name, value in after.items()}
     if isinstance(before, list) and isinstance(after, list):

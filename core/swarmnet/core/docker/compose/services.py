@@ -1,4 +1,4 @@
-"""Services of a stack file: each key in its one long form, so that files can be merged."""
+"""Normalization of a stack file's services to the long syntax, so that files can be merged."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.mounts import PROPAGATIONS
 
 Service: TypeAlias = dict[str, Any]
-"""A service, with the keys of a stack file."""
-Form: TypeAlias = Callable[[Any, str], Any]
+"""A service definition, keyed as in the stack file."""
+Normalizer: TypeAlias = Callable[[Any, str], Any]
 _PORT: Final = re.compile(
     r"(?:(?P<ip>\d+(?:\.\d+){3}|\[[0-9a-fA-F:]+\]):)?(?:(?P<published>\d+)(?:-(?P<last>\d+))?:)?"
     r"(?P<target>\d+)(?:-(?P<end>\d+))?(?:/(?P<protocol>\w+))?"
@@ -50,8 +50,10 @@ DEPRECATED: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the stack file is, and what it may refer to. `read` returns the text of a file that it names, as
-    `saved_text` does."""
+    """The context in which a stack file is read: its folder, the user's home and the environment variables.
+
+    `read` returns the text of a file that the stack file references, decoded by `saved_text`.
+    """
 
     folder: str
     home: str
@@ -59,36 +61,38 @@ class Place:
     read: Callable[[str], str]
 
 
-def read_service(value: Any, path: str, place: Place) -> Service:
-    """The service, with each key in its long form. InvalidArgument for an unknown key."""
+def read_service(value: Any, path: str, context: Place) -> Service:
+    """Return a service definition in the long syntax. Raise InvalidArgument for unknown keys."""
     section, service = Section(value, path), Service()
     files = texts(section.take("env_file"), section.where("env_file"))
     if files or "environment" in section:
         given = pairs(section.take("environment"), section.where("environment"))
-        service["environment"] = _environment(files, given, place)
-    for name, form in _forms(place).items():
+        service["environment"] = _environment(files, given, context)
+    for name, normalize in _normalizers(context).items():
         if name in section:
-            service[name] = form(section.take(name), section.where(name))
+            service[name] = normalize(section.take(name), section.where(name))
     section.end()
     return service
 
 
-def _environment(files: list[str], given: dict[str, str | None], place: Place) -> dict[str, str | None]:
-    """The variables of the env files, then those of `environment`, which override them. A variable without a
-    value gets it from the environment of the user who deploys."""
+def _environment(files: list[str], given: dict[str, str | None], context: Place) -> dict[str, str | None]:
+    """Merge a service's env files with its `environment` key, which takes precedence.
+
+    A variable without a value takes it from the deploying user's environment.
+    """
     variables: dict[str, str | None] = {}
     for file in files:
-        for setting in settings_in(place.read(file), file):
+        for setting in settings_in(context.read(file), file):
             name, equals, value = setting.partition("=")
             variables[name] = value if equals else None
-    known = place.environment
+    known = context.environment
     return {
         name: known.get(name) if value is None else value for name, value in {**variables, **given}.items()
     }
 
 
-def _forms(place: Place) -> Mapping[str, Form]:
-    raw: Form = lambda value, path: value  # noqa: E731
+def _normalizers(context: Place) -> Mapping[str, Normalizer]:
+    raw: Normalizer = lambda value, path: value  # noqa: E731
     return {
         "image": text,
         "command": _command,
@@ -96,7 +100,7 @@ def _forms(place: Place) -> Mapping[str, Form]:
         "labels": labels,
         "networks": _networks,
         "ports": lambda value, path: [port for each in _list(value, path) for port in _ports(each, path)],
-        "volumes": lambda value, path: [_volume(each, path, place) for each in _list(value, path)],
+        "volumes": lambda value, path: [_volume(each, path, context) for each in _list(value, path)],
         "secrets": _files,
         "configs": _files,
         "deploy": _deploy,
@@ -128,7 +132,7 @@ def _map(value: Any, path: str) -> dict[str, Any]:
 
 
 def _command(value: Any, path: str) -> list[str]:
-    """The words of a command. A single text is split as a shell does."""
+    """Return a command as a list of arguments. A single string is split by shell rules."""
     if isinstance(value, list):
         return texts(value, path)
     try:
@@ -166,18 +170,18 @@ def _ports(value: Any, path: str) -> Iterator[dict[str, Any]]:
         }
         section.end()
         return
-    said = text(value, path)
-    if (match := _PORT.fullmatch(said)) is None:
-        raise wrong(path, f"ports as 8080:80, not {said!r}")
+    mapping = text(value, path)
+    if (match := _PORT.fullmatch(mapping)) is None:
+        raise wrong(path, f"a port mapping such as 8080:80, not {mapping!r}")
     if match["ip"] not in (None, "0.0.0.0", "[::]"):  # noqa: S104
         raise InvalidArgument(
-            f"{path}: {said} would be open at every address of every node, not at {match['ip']} alone",
-            hint="Leave the address out if that is what you want; else leave the port out.",
+            f"{path}: cannot publish {mapping} on {match['ip']} only: ports listen on all node addresses",
+            hint="Remove the address to publish the port everywhere, or remove the port.",
         )
     first, last = int(match["target"]), int(match["end"] or match["target"])
     begin = int(match["published"] or 0)
     if last < first or (match["last"] and int(match["last"]) - begin != last - first):
-        raise wrong(path, f"ranges of the same length, not {said!r}")
+        raise wrong(path, f"port ranges of equal length, not {mapping!r}")
     for step in range(last - first + 1):
         published = begin + step if begin else 0
         yield {
@@ -188,7 +192,7 @@ def _ports(value: Any, path: str) -> Iterator[dict[str, Any]]:
         }
 
 
-def _volume(value: Any, path: str, place: Place) -> dict[str, Any]:
+def _volume(value: Any, path: str, context: Place) -> dict[str, Any]:
     if isinstance(value, dict):
         volume = dict(value)
     else:
@@ -204,7 +208,7 @@ def _volume(value: Any, path: str, place: Place) -> dict[str, Any]:
         for word in filter(None, mode.split(",")):
             _set_mode(volume, word, path)
     if volume.get("type") == "bind" and volume.get("source"):
-        volume["source"] = _absolute(text(volume["source"], path), place)
+        volume["source"] = _absolute(text(volume["source"], path), context)
     return volume
 
 
@@ -217,19 +221,19 @@ def _set_mode(volume: dict[str, Any], word: str, path: str) -> None:
         volume["bind"] = {"propagation": word}
     elif word != "rw":
         raise InvalidArgument(
-            f"{path}: volumes have no mode {word!r}",
-            hint=f"Leave it out, or use ro, rw, nocopy, {', '.join(PROPAGATIONS)}.",
+            f"{path}: unknown volume mode {word!r}",
+            hint=f"Remove it, or use ro, rw, nocopy, {', '.join(PROPAGATIONS)}.",
         )
 
 
-def _absolute(source: str, place: Place) -> str:
+def _absolute(source: str, context: Place) -> str:
     if source == "~" or source.startswith("~/"):
-        source = place.home + source[1:]
-    return posixpath.normpath(posixpath.join(place.folder, source))
+        source = context.home + source[1:]
+    return posixpath.normpath(posixpath.join(context.folder, source))
 
 
 def _files(value: Any, path: str) -> list[dict[str, Any]]:
-    """The service's secrets or configs, in the long form."""
+    """Return a service's `secrets` or `configs` list in the long syntax."""
     return [each if isinstance(each, dict) else {"source": text(each, path)} for each in _list(value, path)]
 
 

@@ -1,4 +1,7 @@
-"""Services of a stack file as docker's client sends them, so that both tools see the same stacks."""
+"""Conversion of a stack file's services to the specs that the docker CLI would send for them.
+
+Matching the docker CLI lets either tool update a stack that the other deployed.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,7 @@ _RESTARTS: Final = {"always": "any", "unless-stopped": "any", "on-failure": "on-
 
 
 class Scope:
-    """The names in the swarm of a stack's objects, by their names in its file; and the ids of secrets and
-    configs, as far as they are known."""
+    """A stack's namespace: maps names in the stack file to swarm object names and secret or config IDs."""
 
     def __init__(self, stack: str, names: Mapping[str, Mapping[str, str]], ids: Mapping[str, str]) -> None:
         self.stack = stack
@@ -38,11 +40,15 @@ class Scope:
         self._ids = ids
 
     def named(self, kind: str, name: str, path: str) -> str:
-        """The name in the swarm. `kind`: networks, volumes, secrets or configs. InvalidArgument for an object
-        that the file does not have."""
+        """Return the swarm-wide name of an object in the stack file. Raise InvalidArgument if it is
+        undefined.
+
+        `kind` is "networks", "volumes", "secrets" or "configs".
+        """
         if name not in self._names[kind]:
             raise InvalidArgument(
-                f"{path}: undefined {kind.removesuffix('s')} {name!r}", hint=f"List it in `{kind}`."
+                f"{path}: undefined {kind.removesuffix('s')} {name!r}",
+                hint=f"Define it in the top-level `{kind}` section.",
             )
         return self._names[kind][name]
 
@@ -54,11 +60,13 @@ class Scope:
 
 
 def service_spec(name: str, service: Service, scope: Scope, volumes: Mapping[str, Document]) -> Document:
-    """Docker's JSON of the service. `volumes`: the options that the file has for each volume. InvalidArgument
-    for what cannot be read."""
+    """Convert a stack file's service to a Docker API ServiceSpec. Raise InvalidArgument for invalid values.
+
+    `volumes` maps each volume in the file to its VolumeOptions.
+    """
     path = f"services.{name}"
     if not service.get("image"):
-        raise InvalidArgument(f"{path} has no image", hint="Stacks run images that are there: none is built.")
+        raise InvalidArgument(f"{path} has no image", hint="Set `image`. Stacks do not build images.")
     deploy = Section(service.get("deploy"), f"{path}.deploy")
     service_labels = labels(deploy.take("labels"), deploy.where("labels")) | {IMAGE: service["image"]}
     template: Document = {
@@ -88,7 +96,7 @@ def service_spec(name: str, service: Service, scope: Scope, volumes: Mapping[str
 
 
 def _container(service: Service, path: str, scope: Scope, volumes: Mapping[str, Document]) -> Document:
-    """Docker's ContainerSpec. Like docker's client, it leaves out what is not set."""
+    """Build the Docker API ContainerSpec, omitting unset fields as the docker CLI does."""
     stop = service.get("stop_grace_period")
     dns = {"Nameservers": service.get("dns"), "Search": service.get("dns_search")}
     container = {
@@ -132,13 +140,13 @@ def _container(service: Service, path: str, scope: Scope, volumes: Mapping[str, 
 
 
 def _tagged(image: str) -> str:
-    """The image's name as docker's client sends it, always with a tag or digest."""
+    """Return the short image name, with `:latest` added if it has no tag or digest."""
     image = familiar(image)
     return image if "@" in image or ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
 def _capabilities(names: Any) -> list[str]:
-    """The capabilities in docker's form, sorted."""
+    """Return the capability names sorted, in upper case and with the CAP_ prefix, or just ["ALL"]."""
     upper = {each.upper().removeprefix("CAP_") for each in names}
     return ["ALL"] if "ALL" in upper else sorted(f"CAP_{each}" for each in upper)
 
@@ -176,14 +184,16 @@ def _health(check: Section) -> Document:
 
 
 def _files(service: Service, kind: str, path: str, scope: Scope) -> list[Document]:
-    """The service's secrets or configs, sorted by name as docker's client sends them: another order would
-    replace tasks."""
+    """Return a service's secret or config references, sorted by name as the docker CLI sorts them.
+
+    A different order would count as a spec change and replace the tasks.
+    """
     found = [_file(each, kind, path, scope) for each in service.get(kind, ())]
     return sorted(found, key=lambda each: str(each[f"{kind.removesuffix('s').capitalize()}Name"]))
 
 
 def _file(value: Document, kind: str, path: str, scope: Scope) -> Document:
-    """Docker's reference to a secret or config. `kind`: secrets or configs."""
+    """Build a Docker API reference to a secret or config. `kind` is "secrets" or "configs"."""
     section, what = Section(value, f"{path}.{kind}"), kind.removesuffix("s").capitalize()
     source = text(section.take("source"), path)
     name = scope.named(kind, source, f"{path}.{kind}")
@@ -223,11 +233,11 @@ def _mount(value: Document, path: str, scope: Scope, volumes: Mapping[str, Docum
 
 
 def _networks(name: str, service: Service, path: str, scope: Scope) -> list[Document]:
-    """The service's networks. On each of them the service's own name is one of its aliases."""
+    """Return a service's network attachments, each with the service's short name added as an alias."""
     networks = []
-    for network, said in (service.get("networks") or {"default": {}}).items():
+    for network, options in (service.get("networks") or {"default": {}}).items():
         target = scope.named("networks", network, f"{path}.networks")
-        networks.append({"Target": target, "Aliases": [*said.get("aliases", ()), name]})
+        networks.append({"Target": target, "Aliases": [*options.get("aliases", ()), name]})
     return sorted(networks, key=lambda each: str(each["Target"]))
 
 
@@ -252,12 +262,12 @@ def _resources(section: Section) -> Document:
 
 
 def _generic(resource: Section) -> Document:
-    said = resource.section("discrete_resource_spec")
+    discrete = resource.section("discrete_resource_spec")
     spec = {
-        "Kind": text(said.take("kind"), said.where("kind")),
-        "Value": number(said.take("value"), said.where("value")),
+        "Kind": text(discrete.take("kind"), discrete.where("kind")),
+        "Value": number(discrete.take("value"), discrete.where("value")),
     }
-    said.end()
+    discrete.end()
     resource.end()
     return {"DiscreteResourceSpec": spec}
 
@@ -279,8 +289,7 @@ def _placement(section: Section) -> Document:
 
 
 def _restart(service: Service, deploy: Section) -> Document:
-    """Docker's RestartPolicy. Of the key `restart`, which is not in `deploy`, only what a service can do is
-    used."""
+    """Build the RestartPolicy from `deploy.restart_policy`, or from the supported values of `restart`."""
     if "restart_policy" not in deploy:
         kind, _, attempts = text(service.get("restart"), "restart").partition(":")
         document: Document = {"Condition": _RESTARTS[kind]} if kind in _RESTARTS else {}
@@ -305,7 +314,7 @@ def _mode(deploy: Section) -> Document:
             )
         return {"Global": {}} if mode == "global" else {"GlobalJob": {}}
     if mode not in ("", "replicated", "replicated-job"):
-        raise InvalidArgument(f"{deploy.path}: no mode {mode!r}", hint=f"Use {', '.join(MODES)}.")
+        raise InvalidArgument(f"{deploy.path}: unknown mode {mode!r}", hint=f"Use {', '.join(MODES)}.")
     count = None if replicas is None else number(replicas, deploy.where("replicas"))
     if mode == "replicated-job":
         return {"ReplicatedJob": {} if count is None else {"MaxConcurrent": count, "TotalCompletions": count}}
@@ -340,5 +349,5 @@ def _endpoint(service: Service, deploy: Section) -> Document:
         for port in sorted(service.get("ports", ()), key=lambda each: int(each["published"]))
     ]
     mode = text(deploy.take("endpoint_mode"), deploy.where("endpoint_mode"))
-    said = [{name: value for name, value in port.items() if value} for port in ports]
-    return ({"Mode": mode} if mode else {}) | ({"Ports": said} if said else {})
+    compact = [{name: value for name, value in port.items() if value} for port in ports]
+    return ({"Mode": mode} if mode else {}) | ({"Ports": compact} if compact else {})

@@ -1,4 +1,4 @@
-"""A stack: what its files say of all its objects, and what docker's client would ask of the swarm for it."""
+"""Parsing of stack files, and the plan of swarm objects that deploying a stack requires."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ _DEFAULT: Final = "default"
 
 @dataclass
 class Stack:
-    """The objects of a stack, by their names in the file. Services are in the long form of
-    compose/services.py."""
+    """The merged contents of a stack's files, keyed by object name. Services use the long syntax."""
 
     services: dict[str, Service] = field(default_factory=dict)
     networks: dict[str, Any] = field(default_factory=dict)
@@ -30,13 +29,15 @@ class Stack:
     configs: dict[str, Any] = field(default_factory=dict)
 
     def document(self) -> Document:
-        """A stack file that says the same."""
+        """Return the stack as the contents of one equivalent stack file."""
         return {name: escaped(value) for name, value in vars(self).items() if value}
 
 
 def read_stack(files: Iterable[Any], place: Place) -> Stack:
-    """The stack that these parsed files describe, each merged over those before it. InvalidArgument for what
-    cannot be read."""
+    """Build a stack from parsed YAML files, each overriding the earlier ones.
+
+    Raise InvalidArgument if a file is invalid.
+    """
     stack = Stack()
     for given in files:
         body = Section(given, "the file")
@@ -48,24 +49,24 @@ def read_stack(files: Iterable[Any], place: Place) -> Stack:
             service = read_service(value, f"services.{name}", place)
             stack.services[name] = merged_service(stack.services.get(name, {}), service)
         for kind in _KINDS:
-            said = Section(interpolated(body.take(kind), place.environment, kind), kind)
-            for name, value in said.items():
+            definitions = Section(interpolated(body.take(kind), place.environment, kind), kind)
+            for name, value in definitions.items():
                 known = getattr(stack, kind)
                 known[name] = merged(known.get(name), value)
-        if left := body.unread():
+        if unknown := body.unread():
             raise InvalidArgument(
-                f"unknown keys in the file: {', '.join(each.rpartition('.')[2] for each in left)}",
-                hint="Names of your own begin with x-.",
+                f"unknown keys in the file: {', '.join(each.rpartition('.')[2] for each in unknown)}",
+                hint="Prefix custom keys with `x-`.",
             )
     if not stack.services:
-        raise InvalidArgument("the stack has no services", hint="List them in `services`.")
+        raise InvalidArgument("the stack has no services", hint="Define at least one under `services`.")
     return stack
 
 
 def ignored(stack: Stack) -> list[str]:
-    """The warnings of docker's client about keys that stacks ignore, or have another form for."""
+    """Return the docker CLI's warnings about the unsupported and deprecated keys that the stack uses."""
     used = {key for service in stack.services.values() for key in service}
-    lines = list(_old_names(stack))
+    lines = list(_external_name_warnings(stack))
     if found := sorted(used & set(IGNORED)):
         lines.append(f"Ignoring unsupported options: {', '.join(found)}")
     if old := [f"{key}: {why}" for key, why in DEPRECATED.items() if key in used]:
@@ -73,7 +74,7 @@ def ignored(stack: Stack) -> list[str]:
     return lines
 
 
-def _old_names(stack: Stack) -> Iterator[str]:
+def _external_name_warnings(stack: Stack) -> Iterator[str]:
     for kind in _KINDS:
         noun = kind.removesuffix("s")
         for key, value in getattr(stack, kind).items():
@@ -82,7 +83,7 @@ def _old_names(stack: Stack) -> Iterator[str]:
 
 
 class BlobFile(NamedTuple):
-    """A secret or config that the stack makes."""
+    """A secret or config that the stack creates from a file."""
 
     name: str
     labels: dict[str, str]
@@ -92,8 +93,10 @@ class BlobFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Wanted:
-    """Requests as docker's client sends them. `external`: the networks, secrets and configs that others have
-    made."""
+    """The networks, secrets and configs that a stack creates.
+
+    `external` lists, by kind, the names of the objects that must already exist.
+    """
 
     networks: list[Document]
     secrets: list[BlobFile]
@@ -102,7 +105,7 @@ class Wanted:
 
 
 class Plan:
-    """The objects that a stack of this name needs in the swarm."""
+    """The swarm objects needed to deploy a stack under a given name."""
 
     def __init__(self, name: str, stack: Stack) -> None:
         self.name = name
@@ -115,8 +118,8 @@ class Plan:
         self._external: dict[str, list[str]] = {kind: [] for kind in _KINDS}
         objects = {kind: self._networks if kind == "networks" else getattr(stack, kind) for kind in _KINDS}
         self._names = {
-            kind: {key: self._name(kind, key, each) for key, each in said.items()}
-            for kind, said in objects.items()
+            kind: {key: self._name(kind, key, each) for key, each in definitions.items()}
+            for kind, definitions in objects.items()
         }
         self._scope = Scope(name, self._names, {})
 
@@ -156,13 +159,13 @@ class Plan:
         )
 
     def services(self, ids: Mapping[str, str]) -> list[Document]:
-        """The specs of the services. `ids`: the ids of secrets and configs, by `secrets/NAME`."""
+        """Return the Docker API spec of each service. `ids` maps `secrets/NAME` and `configs/NAME` to IDs."""
         scope = Scope(self.name, self._names, ids)
         volumes = {key: self._volume(key) for key in self._names["volumes"]}
         return [service_spec(name, each, scope, volumes) for name, each in self._stack.services.items()]
 
     def _definition(self, kind: str, key: str, definitions: Mapping[str, Any]) -> Section:
-        """The keys, without the name, of an object that the stack makes itself."""
+        """Return the definition of a non-external object, with its `name` and `external` keys consumed."""
         section = Section(definitions[key], f"{kind}.{key}")
         section.take("name")
         section.take("external")  # false
@@ -203,7 +206,7 @@ class Plan:
         return document
 
     def _volume(self, key: str) -> Document:
-        """The VolumeOptions of the volume's mounts. An external volume has none: it stays as it is."""
+        """Return the VolumeOptions for mounts of a volume. They are empty for an external volume."""
         if self._names["volumes"][key] in self._external["volumes"]:
             return {}
         section = self._definition("volumes", key, self._stack.volumes)
@@ -226,5 +229,5 @@ class Plan:
         driver = text(section.take("template_driver"), section.path)
         section.end()
         if not file:
-            raise InvalidArgument(f"{section.path} has no file", hint="Name one, or say `external: true`.")
+            raise InvalidArgument(f"{section.path} has no file", hint="Set `file`, or `external: true`.")
         return BlobFile(self._names[kind][key], self._scope.labelled(own_labels), file, driver)

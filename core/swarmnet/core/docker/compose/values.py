@@ -1,4 +1,7 @@
-"""Values of a stack file, as people write them: `80` or `"80"`, lists or maps. InvalidArgument says where."""
+"""Parsers for stack file values, which accept alternative forms: `80` or `"80"`, a list or a map.
+
+Each raises InvalidArgument with the path of a bad value.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ _FLAGS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": Fa
 
 
 class Section:
-    """A map of the file. `left` has the keys that nobody took."""
+    """A YAML map whose keys are consumed as they are read, so that unknown keys can be reported."""
 
     def __init__(self, value: Any, path: str) -> None:
         if value is not None and not isinstance(value, dict):
@@ -30,27 +33,30 @@ class Section:
         return f"{self.path}.{name}"
 
     def items(self) -> list[tuple[str, Any]]:
-        """All entries that nobody took, without extensions, `x-…`."""
+        """Return the unconsumed entries, except `x-` extension keys."""
         return [(name, each) for name, each in self._values.items() if not name.startswith("x-")]
 
     def section(self, name: str) -> Section:
         return Section(self.take(name), self.where(name))
 
     def sections(self, name: str) -> list[Section]:
-        """A list of maps."""
+        """Consume the key `name`, which must hold a list of maps, and return a Section for each map."""
         given = self.take(name)
         if not isinstance(given, list | None):
             raise wrong(self.where(name), "a list")
-        return [Section(each, f"{self.where(name)}[{place}]") for place, each in enumerate(given or ())]
+        return [Section(each, f"{self.where(name)}[{index}]") for index, each in enumerate(given or ())]
 
     def unread(self) -> list[str]:
-        """The paths of the keys that nobody took, without extensions, `x-…`."""
+        """Return the paths of the unconsumed keys, except `x-` extension keys."""
         return [self.where(name) for name in self._values if not name.startswith("x-")]
 
     def end(self) -> None:
-        """InvalidArgument if a key is left: swarmnet does not know it."""
-        if left := self.unread():
-            raise InvalidArgument(f"swarmnet has no {', '.join(left)}", hint="Leave it out, or name it x-…")
+        """Raise InvalidArgument if any key is still unconsumed, and therefore unsupported."""
+        if unknown := self.unread():
+            raise InvalidArgument(
+                f"unsupported keys: {', '.join(unknown)}",
+                hint="Remove the key, or prefix it with `x-`.",
+            )
 
 
 def wrong(path: str, what: str) -> InvalidArgument:
@@ -59,17 +65,17 @@ def wrong(path: str, what: str) -> InvalidArgument:
 
 def text(value: Any, path: str) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float | None):
-        raise wrong(path, "a text or a number")
+        raise wrong(path, "a string or a number")
     if isinstance(value, float):
         return f"{value:.15g}"
     return "" if value is None else str(value)
 
 
 def number(value: Any, path: str) -> int:
-    said = text(value, path)
-    if not re.fullmatch(r"-?\d{1,18}", said, re.ASCII):
+    raw = text(value, path)
+    if not re.fullmatch(r"-?\d{1,18}", raw, re.ASCII):
         raise wrong(path, "a whole number")
-    return int(said)
+    return int(raw)
 
 
 def ratio(value: Any, path: str) -> float:
@@ -88,22 +94,22 @@ def flag(value: Any, path: str) -> bool:
 
 
 def texts(value: Any, path: str) -> list[str]:
-    """The texts of a value that is either one text or a list."""
+    """Parse a single string or a list of strings into a list."""
     if value is None:
         return []
     return [text(each, path) for each in value] if isinstance(value, list) else [text(value, path)]
 
 
 def pairs(value: Any, path: str) -> dict[str, str | None]:
-    """The entries of a map, or of a list of KEY=VALUE. None for a key without a value."""
+    """Parse a map or a list of KEY=VALUE strings. A key without a value maps to None."""
     if isinstance(value, dict):
         return {
             str(name): None if each is None else text(each, f"{path}.{name}") for name, each in value.items()
         }
     entries: dict[str, str | None] = {}
     for each in texts(value, path):
-        name, equals, said = each.partition("=")
-        entries[name] = said if equals else None
+        name, equals, raw = each.partition("=")
+        entries[name] = raw if equals else None
     return entries
 
 
@@ -112,15 +118,15 @@ def labels(value: Any, path: str) -> dict[str, str]:
 
 
 def size(value: Any, path: str) -> int:
-    """The bytes of a size such as `128M`."""
+    """Parse a size such as `128M` into bytes."""
     if (in_bytes := size_bytes(text(value, path).strip())) is None:
         raise wrong(path, "a size such as 128M")
     return in_bytes
 
 
 def duration(value: Any, path: str) -> int:
-    """The nanoseconds of a time such as `1m30s`."""
-    said = text(value, path).strip()
-    if (in_ns := duration_ns(said)) is None:
-        raise wrong(path, "a time such as 1m30s")
+    """Parse a duration such as `1m30s` into nanoseconds."""
+    raw = text(value, path).strip()
+    if (in_ns := duration_ns(raw)) is None:
+        raise wrong(path, "a duration such as 1m30s")
     return in_ns
