@@ -31,7 +31,7 @@ from swarmnet.core.network.datapath.xfrm import Action, Policy, Sa
 from swarmnet.core.network.keys.derivation import EpochSecret
 from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.datapath.kernel import Kernel
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.ipsec import Ipsec
@@ -114,8 +114,8 @@ class Ways:
 
 
 def main() -> None:
-    wipe_what_is_freed()
-    look_for_garbage_seldom()
+    enable_memory_wiping()
+    make_full_collections_rare()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     with tempfile.TemporaryDirectory() as folder:
         ways = Ways(Path(folder), int(sys.argv[2]))

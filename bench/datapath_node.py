@@ -37,7 +37,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Role
 from swarmnet.host.runtime.switch_interval import set_switch_interval
 from swarmnet.worker.agent import Agent
-from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network import reconciler
 from swarmnet.worker.network.datapath.datapath import Datapath
 from swarmnet.worker.network.datapath.report import Report
@@ -317,9 +317,9 @@ def wake_event_loop_first() -> None:
 def main() -> None:
     wake_event_loop_first()
     ipsec.Netlink = TimedNetlink  # type: ignore[attr-defined]  # the data path has its XFRM socket from there
-    wipe_what_is_freed()
+    enable_memory_wiping()
     set_switch_interval()
-    look_for_garbage_seldom()
+    make_full_collections_rare()
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

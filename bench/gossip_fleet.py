@@ -35,7 +35,7 @@ from swarmnet.core.network.keys.epochs import Epoch, Epochs, Role, epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import vouch
 from swarmnet.core.secret import SecretBytes
-from swarmnet.worker.memory import wipe_what_is_freed
+from swarmnet.worker.memory import enable_memory_wiping
 from swarmnet.worker.network.gossip.transport import Gossip
 
 NETWORK: Final = make_id(bytes(range(16)))
@@ -330,7 +330,7 @@ async def serve() -> None:
 
 
 def main() -> None:
-    wipe_what_is_freed()
+    enable_memory_wiping()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -50,7 +50,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.network.keys.epochs import Epochs, Role
 from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import pair_key
-from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 from swarmnet.worker.network.gossip.datagrams import split_address
 from swarmnet.worker.network.gossip.transport import Gossip
 from swarmnet.worker.network.remote_endpoints import RemoteEndpoints
@@ -324,7 +324,7 @@ def replay(times: int) -> Answer:
 async def memory(endpoints: int) -> Answer:
     """A worker's process, with all that it imports, once it has heard of that many endpoints."""
     importlib.import_module("swarmnet.worker.command")
-    look_for_garbage_seldom()
+    make_full_collections_rare()
     managers, changed = Managers(), asyncio.Event()
     node, friend = new_node(managers, lambda _: changed.set()), Friend(managers)
     members = endpoints // ENDPOINTS_EACH
@@ -403,7 +403,7 @@ class Lateness:
 
 
 def main() -> None:
-    wipe_what_is_freed()
+    enable_memory_wiping()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     piece, amount = sys.argv[1], int(sys.argv[2])
     match piece:

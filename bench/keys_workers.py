@@ -32,7 +32,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.aio.grpc_loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity, new_key, private_pem, signing_request
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.stream import Session
 
 AT_ONCE = 20
@@ -41,7 +41,7 @@ AT_ONCE = 20
 class Worker:
     """Installs whatever it is told at once, and says so."""
 
-    def __init__(self, number: int, identity: Identity, managers: Managers, fleet: Fleet) -> None:
+    def __init__(self, number: int, identity: Identity, managers: KnownManagers, fleet: Fleet) -> None:
         self.number = number
         self.keys = 0
         self.gossip = 0
@@ -162,7 +162,7 @@ async def run(bootstrap: str, address: str, token: str, root_pem: bytes, count: 
     fleet = Fleet()
     gate = asyncio.Semaphore(AT_ONCE)
     with tempfile.TemporaryDirectory() as folder:
-        managers = Managers(Path(folder), random.Random(0))
+        managers = KnownManagers(Path(folder), random.Random(0))
         managers.replace_addresses([address])
 
         async def enter(number: int) -> None:

@@ -61,7 +61,7 @@ async def _few(report: Report, kind: str, hosts: Sequence[Host], rounds: int) ->
         start = time.perf_counter()
         network_id = await create(hosts[0], f"n{number}")
         created.append(time.perf_counter() - start)
-    there = hosts[1].registry.picture.endpoints.setdefault(network_id, {})
+    there = hosts[1].registry.cache.endpoints.setdefault(network_id, {})
     for number in range(rounds):
         start = time.perf_counter()
         claim = asyncio.create_task(hosts[0].run(network_id))
@@ -85,7 +85,7 @@ async def _many(report: Report, kind: str, hosts: Sequence[Host], endpoints: int
 
     await asyncio.gather(*map(some, hosts))
     for host in hosts:
-        there = host.registry.picture.endpoints[network_id]
+        there = host.registry.cache.endpoints[network_id]
         await host.until(lambda there=there: len(there) == endpoints, _TIMEOUT_S)  # type: ignore[misc]
     report.figure(f"endpoints_{endpoints}.{kind}", "s", [time.perf_counter() - start])
     report.figure(f"endpoints_{endpoints}_cpu.{kind}", "s", [time.process_time() - cpu])

@@ -40,14 +40,16 @@ from swarmnet.core.text.timestamps import stamp
 from swarmnet.host.aio.grpc_loop import GrpcLoop
 from swarmnet.host.node.channel import node_channel
 from swarmnet.host.node.identity import Identity
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.stream import Session
 
 _TOLD_EVERY_S: Final = 0.05
 
 
 class Worker:
-    def __init__(self, number: int, images: int, identity: Identity, managers: Managers, roll: Roll) -> None:
+    def __init__(
+        self, number: int, images: int, identity: Identity, managers: KnownManagers, roll: Roll
+    ) -> None:
         self.here = False
         self.beats_s = 0.0
         self._identity = identity
@@ -158,7 +160,7 @@ class Roll:
 async def run(company: Mapping[str, Any]) -> None:
     roll = Roll()
     with tempfile.TemporaryDirectory() as folder:
-        managers = Managers(Path(folder), random.Random(0))
+        managers = KnownManagers(Path(folder), random.Random(0))
         managers.replace_addresses(company["managers"])
         for entry in company["workers"]:
             certificate, key = entry["certificate"].encode(), SecretBytes(entry["key"].encode())

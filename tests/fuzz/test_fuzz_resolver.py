@@ -9,7 +9,7 @@ import dns.message
 from tests.fuzz.rounds import rounds
 
 from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.worker.network.dns.answers import NotHere, answer, failure
+from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
 
 ADDRESS = ip_address("10.0.1.2")
 VIEW = View("web.1", (), (Zone("net", ("10.0.1.0/24",), {"web": (ADDRESS,)}, {ADDRESS: "web.net"}),))
@@ -37,8 +37,8 @@ def test_any_bytes_are_answered_or_ignored() -> None:
         raw = damaged(rng.choice(queries), rng) if rng.random() < 0.9 else rng.randbytes(rng.randrange(64))
         try:
             response = answer(raw, VIEW, rng, tcp=rng.random() < 0.5)
-        except NotHere:
-            response = failure(raw)
+        except ForwardQuery:
+            response = server_failure(raw)
             outcomes["outside"] += 1
         outcomes["answered" if response else "ignored"] += 1
         assert not response or response[:2] == raw[:2]

@@ -43,9 +43,9 @@ class Host:
         self.held: set[str] = set()
         self.endpoints = LocalEndpoints(self.registry, self._changed, self.held.__contains__, lambda _: None)
         self.keyring = Keyring(self.registry, sealing, lambda: self.presence.lease)
-        why_plain = "" if sealing else "the test has no keys"
-        self.desk = StoreModeService(
-            self.registry, self.endpoints, self.keyring, self.adopt_namespace, why_plain
+        no_encryption_reason = "" if sealing else "the test has no keys"
+        self.service = StoreModeService(
+            self.registry, self.endpoints, self.keyring, self.adopt_namespace, no_encryption_reason
         )
         self.endpoints.resume(lambda _: True)
         self._news = asyncio.Event()
@@ -53,7 +53,7 @@ class Host:
             asyncio.create_task(work)
             for work in (
                 self.registry.watch(),
-                self.registry.remember(),
+                self.registry.keep_saved(),
                 self.presence.run(),
                 self.endpoints.run(),
                 Reaper(self.registry).run(),
@@ -73,7 +73,7 @@ class Host:
 
     async def present(self) -> None:
         """Until the others see this host."""
-        await self.until(lambda: self.registry.picture.is_present(self.registry.host_id))
+        await self.until(lambda: self.registry.cache.is_present(self.registry.host_id))
 
     async def until(self, condition: Callable[[], object], within_s: float = TIMEOUT_S) -> None:
         async with asyncio.timeout(within_s):
@@ -97,4 +97,4 @@ async def create(host: Host, name: str, *options: str, subnet: str = "") -> str:
     request = control.CreateNetworkRequest(
         name=name, options=dict.fromkeys(options, ""), subnets=[subnet] if subnet else []
     )
-    return (await host.desk.create_network(request)).id
+    return (await host.service.create_network(request)).id

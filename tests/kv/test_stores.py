@@ -152,7 +152,7 @@ async def test_hosts_share_networks_and_addresses_through_it(url: str, tmp_path:
         network_id = await create(hosts[0], "blue")
         given = await asyncio.gather(*(each.run("blue") for _ in range(5) for each in hosts))
         assert len(set(given)) == 10
-        await hosts[0].until(lambda: len(hosts[0].registry.picture.endpoints[network_id]) == 10)
+        await hosts[0].until(lambda: len(hosts[0].registry.cache.endpoints[network_id]) == 10)
     finally:
         for host in hosts:
             await host.close()

@@ -8,7 +8,7 @@ from tests.sim.cluster import NETWORK, settled, signed
 from tests.sim.gossip_wire import Wire
 
 from swarmnet.core.ids import make_id, make_task_id, service_mark
-from swarmnet.core.network.dns_names import rotation
+from swarmnet.core.network.dns_names import select_backends
 from swarmnet.core.network.gossip.limits import MAX_ORIGINALS
 
 WEB = make_id(b"w" * 16)
@@ -24,7 +24,10 @@ def test_an_old_task_is_the_target_until_its_successor_is_heard_of():
         node.core.publish(NETWORK, node.published, cluster.now)
         cluster.settle(node)
         assert cluster.converges(5.0)
-        return [str(each) for each in rotation(caller.core.endpoints(NETWORK), ()).get(service_mark(WEB), ())]
+        return [
+            str(each)
+            for each in select_backends(caller.core.endpoints(NETWORK), ()).get(service_mark(WEB), ())
+        ]
 
     assert targets_after(old, "10.1.0.1") == ["10.1.0.1"]
     assert targets_after(new, "10.1.0.2", serving=False) == ["10.1.0.1"]

@@ -6,7 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from itertools import count
 
-from swarmnet.worker.network.kvstore.stores.store import ABSENT, Entry, Seen, unanswered, unreachable
+from swarmnet.worker.network.kvstore.stores.store import (
+    ABSENT,
+    Entry,
+    WatchUpdate,
+    outcome_unknown,
+    unreachable,
+)
 
 
 class MemoryStore:
@@ -21,7 +27,7 @@ class MemoryStore:
         self._away = False
         self._version = count(1)
         self._numbers = count(1)
-        self._watches: set[asyncio.Queue[Seen | None]] = set()
+        self._watches: set[asyncio.Queue[WatchUpdate | None]] = set()
 
     @property
     def away(self) -> bool:
@@ -76,7 +82,7 @@ class MemoryStore:
         row = self.rows[key] = Entry(value, next(self._version))
         self._tell({key: row})
         if self.slow in key:
-            raise unanswered("memory")
+            raise outcome_unknown("memory")
         return row.version
 
     async def delete(self, key: str, *, expect: int) -> bool:
@@ -88,12 +94,12 @@ class MemoryStore:
         self._tell({key: None})
         return True
 
-    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+    async def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
         entries = await self.scan(prefix)
-        queue: asyncio.Queue[Seen | None] = asyncio.Queue()
+        queue: asyncio.Queue[WatchUpdate | None] = asyncio.Queue()
         self._watches.add(queue)
         try:
-            yield Seen(whole=True, entries=entries)
+            yield WatchUpdate(whole=True, entries=entries)
             while (seen := await queue.get()) is not None:
                 yield seen
             raise unreachable("memory", "the changes asked for are not kept")
@@ -120,7 +126,7 @@ class MemoryStore:
 
     def _tell(self, entries: Mapping[str, Entry | None]) -> None:
         for queue in self._watches:
-            queue.put_nowait(Seen(whole=False, entries=entries))
+            queue.put_nowait(WatchUpdate(whole=False, entries=entries))
 
     def _check(self) -> None:
         if self.away:

@@ -596,7 +596,7 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """New connections do not go on to a task that has probably gone until its endpoint is forgotten, too."""
-    monkeypatch.setattr(remote_endpoints, "DOUBT_S", 0.001)
+    monkeypatch.setattr(remote_endpoints, "UNCONFIRMED_S", 0.001)
     monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * TIMEOUT_S)
     monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     service = "s" * 25

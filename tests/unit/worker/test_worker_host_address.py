@@ -13,7 +13,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.worker import command, host_address
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import Home, is_for_guests
+from swarmnet.worker.host_address import AddressWatch, is_guest_bridge
 from swarmnet.worker.network.netlink.rtnetlink import Link
 
 OLD, NEW, SHARED, ELSEWHERE = "192.0.2.21", "192.0.2.77", "192.0.2.100", "198.51.100.1"
@@ -28,7 +28,7 @@ class Host:
         self.moves: asyncio.Queue[Config] = asyncio.Queue()
         self.troubles: asyncio.Queue[str] = asyncio.Queue()
         self.read = asyncio.Event()
-        self.home = Home(config, self.moves.put, self.troubles.put_nowait)
+        self.home = AddressWatch(config, self.moves.put, self.troubles.put_nowait)
 
     def read_addresses(self) -> dict[str, str]:
         self.read.set()
@@ -45,7 +45,7 @@ class Host:
             del self.has[lost]
         self.has |= {address: link for link, address in come.items()}
         self.read.clear()
-        self.home.look()
+        self.home.check()
         async with asyncio.timeout(TIMEOUT_S):
             await self.read.wait()
 
@@ -109,7 +109,7 @@ async def test_without_one_there_the_worker_goes_by_what_a_new_one_would_find(
     await host.change(OLD)
     assert OLD in await host.trouble(bool)
     host.default = ELSEWHERE
-    host.home.look()
+    host.home.check()
     async with asyncio.timeout(TIMEOUT_S):
         assert (await host.moves.get()).advertise == ELSEWHERE
     await host.trouble(lambda said: not said)
@@ -143,6 +143,6 @@ def test_a_bridge_of_containers_alone_leads_to_no_other_host() -> None:
         return Link(index, name, kind, up=True, mac="", mtu=1500, master=master, peer=0)
 
     docker = {each.name: each for each in (link(1, "docker0", "bridge"), link(2, "veth1", "veth", 1))}
-    assert is_for_guests("docker0", docker)
-    assert not is_for_guests("docker0", docker | {"eth0": link(3, "eth0", master=1)})
-    assert not is_for_guests("veth1", {"veth1": replace(docker["veth1"], master=0)})
+    assert is_guest_bridge("docker0", docker)
+    assert not is_guest_bridge("docker0", docker | {"eth0": link(3, "eth0", master=1)})
+    assert not is_guest_bridge("veth1", {"veth1": replace(docker["veth1"], master=0)})

@@ -60,7 +60,7 @@ def test_a_process_is_started_again_as_it_was(monkeypatch: pytest.MonkeyPatch) -
     started: list[tuple[str, list[str], dict[str, str]]] = []
     monkeypatch.setattr(os, "execve", lambda *how: started.append(how))
     monkeypatch.setenv("PYTHONMALLOC", "")
-    memory.wipe_what_is_freed()
+    memory.enable_memory_wiping()
     ((program, arguments, environment),) = started
     assert (program, arguments) == (sys.executable, sys.orig_argv)
     assert environment["PYTHONMALLOC"] == "malloc"
@@ -117,8 +117,8 @@ async def test_what_is_dropped_together_is_swept_once_and_soon(monkeypatch: pyte
     swept: asyncio.Queue[int] = asyncio.Queue()
     sweeper = memory.Sweeper(lambda: swept.put_nowait(1))
     for _ in range(3):
-        sweeper.soon()
+        sweeper.schedule()
         async with asyncio.timeout(TIMEOUT_S):
-            sweeper.soon()
+            sweeper.schedule()
             await swept.get()
         assert swept.empty()

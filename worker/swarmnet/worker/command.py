@@ -34,7 +34,7 @@ from swarmnet.host.system import own_address
 from swarmnet.worker.config import RESOLV_CONF, Config
 from swarmnet.worker.host_address import FLAG as _ADVERTISE
 from swarmnet.worker.host_address import detect
-from swarmnet.worker.memory import look_for_garbage_seldom
+from swarmnet.worker.memory import make_full_collections_rare
 from swarmnet.worker.network.kvstore.stores.address import OPTIONS, StoreAddress
 from swarmnet.worker.network.kvstore.stores.address import parse as parse_store
 from swarmnet.worker.network.kvstore.stores.open import check_client
@@ -42,7 +42,7 @@ from swarmnet.worker.network.kvstore.stores.open import check_client
 if TYPE_CHECKING:
     from swarmnet.core.network.keys.pair_key import PairKey
     from swarmnet.worker.node import Worker
-    from swarmnet.worker.store_mode import SharedWorker
+    from swarmnet.worker.store_mode import StoreModeWorker
 
 _STORE = "--cluster-store"
 
@@ -203,7 +203,7 @@ def config_of(arguments: argparse.Namespace) -> Config:
         labels=tuple(_labels(arguments.label)),
         cluster_store=store,
         cluster_store_keys=_store_keys(arguments.cluster_store_keys, store),
-        found=_detected_fields(arguments) if not named else frozenset(),
+        detected=_detected_fields(arguments) if not named else frozenset(),
     )
     prepare(config.state_dir, "state", 0o700, _NAME)
     prepare(config.run_dir, "run", 0o755, _NAME)
@@ -244,7 +244,7 @@ def _cluster_store(arguments: argparse.Namespace) -> StoreAddress | None:
 def _store_keys(file: Path | None, store: StoreAddress | None) -> tuple[SecretBytes, ...]:
     if file is None:
         return ()
-    if store is None or not store.proves_itself:
+    if store is None or not store.has_client_certificate:
         raise InvalidArgument(
             f"{_STORE}-keys requires TLS with a client certificate to the store",
             hint=f"Give {_STORE}-opt kv.cacertfile=..., kv.certfile=... and kv.keyfile=... as well.",
@@ -284,7 +284,7 @@ async def serve(config: Config) -> None:
         await worker.start()
         server = make_server(config.socket, worker)
         await server.start()
-        look_for_garbage_seldom()  # again, because the data path and gRPC were imported since startup
+        make_full_collections_rare()  # again, because the data path and gRPC were imported since startup
         notify("READY=1")
         erasure = asyncio.create_task(prune_caches_forever())
         ends = (stopping, worker.failed, erasure)
@@ -299,16 +299,16 @@ async def serve(config: Config) -> None:
         await worker.stop()
 
 
-def _make_worker(config: Config) -> Worker | SharedWorker:
+def _make_worker(config: Config) -> Worker | StoreModeWorker:
     from swarmnet.worker.network.datapath.datapath import Datapath
 
     def make_datapath(config: Config) -> Datapath:
         return Datapath(config.run_dir, config.state_dir, config.egress_subnets)
 
     if config.cluster_store is not None:
-        from swarmnet.worker.store_mode import SharedWorker
+        from swarmnet.worker.store_mode import StoreModeWorker
 
-        return SharedWorker(config, config.cluster_store, make_datapath)
+        return StoreModeWorker(config, config.cluster_store, make_datapath)
     from swarmnet.worker.network.gossip.transport import Gossip
     from swarmnet.worker.node import Worker
 

@@ -44,7 +44,7 @@ class Config:
     """The loopback host:port of the metrics server; empty to disable it."""
     cluster_store_keys: tuple[SecretBytes, ...] = ()
     """The keys that encrypt network keys in the cluster store. The first encrypts; all of them decrypt."""
-    found: frozenset[str] = frozenset()
+    detected: frozenset[str] = frozenset()
     """The names of the address fields (`advertise`, `data_path`, `data_path_advertise`) that were detected
     automatically rather than set by the operator.
     """
@@ -54,8 +54,8 @@ class Config:
         _, port = hostport.split(self.gossip_advertise, 0)
         return replace(
             self,
-            gossip_advertise=hostport.join(address if "advertise" in self.found else self.advertise, port),
-            **dict.fromkeys(self.found, address),  # type: ignore[arg-type] # all three are strings
+            gossip_advertise=hostport.join(address if "advertise" in self.detected else self.advertise, port),
+            **dict.fromkeys(self.detected, address),  # type: ignore[arg-type] # all three are strings
         )
 
     @property

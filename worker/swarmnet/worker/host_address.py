@@ -61,7 +61,7 @@ def detect() -> str:
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         links = rtnetlink.list_links(netlink)
     link = read_addresses().get(address, "")
-    if is_for_guests(link, links):
+    if is_guest_bridge(link, links):
         raise InvalidArgument(
             f"cannot detect this host's address: there is no default route, and {address} on {link} is a "
             "bridge for containers or virtual machines",
@@ -70,7 +70,7 @@ def detect() -> str:
     return address
 
 
-def refreshed(config: Config) -> Config:
+def with_current_address(config: Config) -> Config:
     """Return the configuration with a newly detected address if the host has lost the old one.
 
     Raise InvalidArgument if there is no clear choice.
@@ -80,7 +80,7 @@ def refreshed(config: Config) -> Config:
     return config.at(detect())
 
 
-def is_for_guests(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
+def is_guest_bridge(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
     """Report whether the link is a bridge whose ports lead only to local containers or virtual machines."""
     bridge = links.get(name)
     return (
@@ -90,7 +90,7 @@ def is_for_guests(name: str, links: Mapping[str, rtnetlink.Link]) -> bool:
     )
 
 
-class Home:
+class AddressWatch:
     """Watches for the loss of the host's address.
 
     `on_moved` receives the new configuration when the address is replaced. `on_error` receives the reason
@@ -129,7 +129,7 @@ class Home:
             finally:
                 loop.remove_reader(events)
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Request another check of the host's addresses."""
         self._changed.set()
 
@@ -143,7 +143,7 @@ class Home:
         except OSError as error:
             if error.errno != errno.ENOBUFS:
                 raise
-        self.look()
+        self.check()
 
     async def _until_lost(self) -> None:
         while not self._missing_address(now := read_addresses()):

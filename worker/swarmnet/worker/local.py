@@ -26,7 +26,7 @@ from swarmnet.core.status import refusal_of
 from swarmnet.host.daemon.logs import log_lines
 from swarmnet.worker.network.kvstore.service import network_rpcs
 from swarmnet.worker.node import Worker
-from swarmnet.worker.store_mode import SharedWorker
+from swarmnet.worker.store_mode import StoreModeWorker
 
 log = structlog.get_logger()
 
@@ -41,7 +41,7 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any] | None"
 
 
 class LocalService(local_pb2_grpc.LocalServicer):
-    def __init__(self, worker: Worker | SharedWorker) -> None:
+    def __init__(self, worker: Worker | StoreModeWorker) -> None:
         self._worker = worker
 
     async def GetInfo(self, request: local.GetInfoRequest, context: object) -> local.LocalInfo:
@@ -93,7 +93,7 @@ class LocalService(local_pb2_grpc.LocalServicer):
 
 
 class EndpointsService(local_pb2_grpc.EndpointsServicer):
-    def __init__(self, worker: Worker | SharedWorker) -> None:
+    def __init__(self, worker: Worker | StoreModeWorker) -> None:
         self._worker = worker
 
     async def Connect(self, request: local.ConnectRequest, context: object) -> local.ConnectResponse:
@@ -107,7 +107,7 @@ class EndpointsService(local_pb2_grpc.EndpointsServicer):
 
 
 class PlacesService(local_pb2_grpc.PlacesServicer):
-    def __init__(self, worker: Worker | SharedWorker) -> None:
+    def __init__(self, worker: Worker | StoreModeWorker) -> None:
         self._worker = worker
 
     async def Make(self, request: local.MakePlaceRequest, context: object) -> local.MakePlaceResponse:
@@ -115,7 +115,7 @@ class PlacesService(local_pb2_grpc.PlacesServicer):
 
 
 class ImageStoreService(local_pb2_grpc.ImageStoreServicer):
-    def __init__(self, worker: Worker | SharedWorker) -> None:
+    def __init__(self, worker: Worker | StoreModeWorker) -> None:
         self._worker = worker
 
     async def Manage(self, request: ImagesQuestion, context: object) -> NodeImages:
@@ -180,14 +180,14 @@ class _ErrorInterceptor(grpc.aio.ServerInterceptor):
         )
 
 
-def make_server(path: Path, worker: Worker | SharedWorker) -> grpc.aio.Server:
+def make_server(path: Path, worker: Worker | StoreModeWorker) -> grpc.aio.Server:
     """Return a server that is bound to the root-only socket at `path` but not started.
 
     Raise FailedPrecondition if the socket cannot be bound.
     """
     handlers: tuple[grpc.GenericRpcHandler, ...] = (_ControlRefused(),)
-    if isinstance(worker, SharedWorker):
-        handlers = (network_rpcs(lambda: worker.member.desk), *handlers)
+    if isinstance(worker, StoreModeWorker):
+        handlers = (network_rpcs(lambda: worker.member.service), *handlers)
     server = grpc.aio.server(handlers=handlers, interceptors=(_ErrorInterceptor(),))
     local_pb2_grpc.add_LocalServicer_to_server(LocalService(worker), server)
     local_pb2_grpc.add_EndpointsServicer_to_server(EndpointsService(worker), server)

@@ -5,18 +5,18 @@ from __future__ import annotations
 from swarmnet.host.runtime.encoding import ensure_utf8_mode
 from swarmnet.host.runtime.memory import disable_core_dumps, keep_heap_small
 from swarmnet.host.runtime.switch_interval import set_switch_interval
-from swarmnet.worker.memory import look_for_garbage_seldom, wipe_what_is_freed
+from swarmnet.worker.memory import enable_memory_wiping, make_full_collections_rare
 
 
 def main() -> None:
     ensure_utf8_mode()
-    wipe_what_is_freed()
+    enable_memory_wiping()
     disable_core_dumps()
     keep_heap_small()
     set_switch_interval()
     from swarmnet.worker.command import main as command
 
-    look_for_garbage_seldom()
+    make_full_collections_rare()
     command()
 
 

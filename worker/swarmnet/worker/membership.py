@@ -33,24 +33,24 @@ from swarmnet.host.node.renewal import Renewal
 from swarmnet.worker import saved_state
 from swarmnet.worker.agent import Agent
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import Home
+from swarmnet.worker.host_address import AddressWatch
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import MemberReading
 from swarmnet.worker.network.datapath.datapath import Capability
 from swarmnet.worker.network.dns.query_sockets import QuerySockets
 from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.dns.upstream import Outside
+from swarmnet.worker.network.dns.upstream import UpstreamResolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.keys import epoch_pair_keys
 from swarmnet.worker.network.overlay.pathmtu import measure_path_mtu
-from swarmnet.worker.network.paths import Paths
+from swarmnet.worker.network.path_monitor import PathMtuMonitor
 from swarmnet.worker.network.reconciler import Discovery, Kernel, NetworkReconciler
 from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors
 from swarmnet.worker.orchestrator.reconciler import TaskReconciler
 from swarmnet.worker.session import node_queries
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 from swarmnet.worker.session.disk_watch import DiskWatch
 from swarmnet.worker.session.exec_sessions import ExecSessions
 from swarmnet.worker.session.hops import try_hops
@@ -58,7 +58,7 @@ from swarmnet.worker.session.host_health import read_health
 from swarmnet.worker.session.port_watch import PortWatch
 from swarmnet.worker.session.promotion import Promotion
 from swarmnet.worker.session.reachability import Reachability
-from swarmnet.worker.session.reconnection import check
+from swarmnet.worker.session.reconnection import probe_managers
 from swarmnet.worker.session.stream import Session
 
 log = structlog.get_logger()
@@ -109,7 +109,7 @@ class Membership:
         self,
         config: Config,
         identity: Identity,
-        managers: Managers,
+        managers: KnownManagers,
         datapath: Datapath,
         *,
         make_gossip: MakeGossip,
@@ -127,15 +127,17 @@ class Membership:
         self._rng = rng
         self._make_gossip = make_gossip
         self._gossip = self._create_gossip(config)
-        self._address_watch = Home(config, self._move, self._set_unreachable)
+        self._address_watch = AddressWatch(config, self._move, self._set_unreachable)
         self.cluster_version = UNKNOWN
         self._unreachable_reason = ""
         """The reason that other nodes cannot reach this one; empty if they can."""
         self.executor = make_executors(config, self._task_changed)
         self._query_sockets = QuerySockets(datapath.run_in_sandbox)
-        self._resolvers = Resolvers(self._query_sockets.sockets, Outside(config.resolv_conf), config.names)
+        self._resolvers = Resolvers(
+            self._query_sockets.sockets, UpstreamResolvers(config.resolv_conf), config.names
+        )
         self._renewal = Renewal(
-            identity, IdentityFiles(config.state_dir), managers.to_ask, rng, sign=pair_key.sign
+            identity, IdentityFiles(config.state_dir), managers.addresses_to_try, rng, sign=pair_key.sign
         )
         self.session = Session(
             managers,
@@ -147,7 +149,7 @@ class Membership:
             explain=self._renewal.explain,
             sign=pair_key.sign,
         )
-        sweep = Sweeper().soon
+        sweep = Sweeper().schedule
         self._network = NetworkReconciler(
             config.data_path,
             datapath,
@@ -162,7 +164,7 @@ class Membership:
             on_key_dropped=sweep,
         )
         self._agent = Agent(self._network, TaskReconciler(self.executor, sweep), self._report)
-        self._paths = Paths(datapath, measure_path_mtu, self.session.notice)
+        self._paths = PathMtuMonitor(datapath, measure_path_mtu, self.session.notice)
         self._reachability = Reachability(datapath)
         self._ports = PortWatch(datapath, self.executor.statuses, self._agent.wake)
         datapath.on_soft_limit, datapath.on_flush = self._agent.wake, self._agent.repair
@@ -239,7 +241,7 @@ class Membership:
 
     async def reconnect(self, addresses: Sequence[str]) -> list[str]:
         """Save and return those of the addresses at which a manager answers. Raise an error if none does."""
-        answered = await check(addresses, self._connect, self._renewal.explain)
+        answered = await probe_managers(addresses, self._connect, self._renewal.explain)
         self.managers.remember(answered)
         self._managers_writer.keep(self.managers.record)
         if not self.session.manager_id:
@@ -251,7 +253,7 @@ class Membership:
         if not await self.session.leave():
             log.warning("left the swarm without notifying a manager")
 
-    async def dissolve(self, *, comes_back: bool) -> None:
+    async def tear_down(self, *, comes_back: bool) -> None:
         """Stop the tasks and remove all kernel state. Raise FailedPrecondition if some cannot be removed."""
         await self._stop_jobs()
         self.managers.erase()  # again, in case a write was in progress when the identity was erased
@@ -334,7 +336,7 @@ class Membership:
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self.attachments.hear(statuses)
         keys.ledger = self._datapath.ledger_number
-        self.session.report(self._ports.hinted(statuses), keys)
+        self.session.report(self._ports.with_hints(statuses), keys)
 
     def _task_changed(self) -> None:
         """Handle a change of a task's status or of the node's capabilities."""
@@ -346,7 +348,7 @@ class Membership:
         def call(channel: Any) -> Awaitable[Any]:
             return ask(dispatcher_pb2_grpc.DispatcherStub(channel))
 
-        return await ask_any(self.managers.to_ask(), self._connect, call)
+        return await ask_any(self.managers.addresses_to_try(), self._connect, call)
 
     def _connect(self, address: str) -> Any:
         return node_channel(self._renewal.valid_identity(), address)
@@ -378,14 +380,14 @@ class Membership:
             os=platform.system().lower(),
             architecture=platform.machine(),
             unreachable=self._unreachable_reason,
-            disk_low=self._disk.trouble,
+            disk_low=self._disk.warning,
             features=FEATURES,
             generic_resources=parse_owned(self._config.generic_resources),
             engine_labels=dict(self._config.labels),
         )
 
     async def _answer(self, question: dispatcher.Question) -> dispatcher.Answer:
-        handlers = node_queries.Others(
+        handlers = node_queries.QueryHandlers(
             self.executor.read_logs,
             self._health,
             self._reachability.test,

@@ -20,13 +20,13 @@ SWEEP_AFTER_S: Final = 1.0
 """The delay before a collection. The pass that dropped a key has ended by then, and drops share one sweep."""
 
 
-def wipe_what_is_freed() -> None:
+def enable_memory_wiping() -> None:
     """Re-execute this process so that the allocator wipes freed memory, unless it already does."""
     if (environment := wiping_environment(os.environ)) is not None:
         os.execve(sys.executable, sys.orig_argv, environment)  # noqa: S606 - this program itself
 
 
-def look_for_garbage_seldom() -> None:
+def make_full_collections_rare() -> None:
     """Freeze the existing objects and make full garbage collections rare.
 
     A full collection blocks the event loop for 80 ms and finds almost nothing. Sweeper handles dropped keys.
@@ -45,7 +45,7 @@ class Sweeper:
         self._collect = collect
         self._due: asyncio.TimerHandle | None = None
 
-    def soon(self) -> None:
+    def schedule(self) -> None:
         import asyncio  # imported late: it would triple the time until the process re-executes
 
         if self._due is None:

@@ -30,7 +30,7 @@ from swarmnet.host.node.enrol import Enrolment, Preparation, enrol, identity_fro
 from swarmnet.host.node.identity import WORKER, Identity, SigningRequest, make_request
 from swarmnet.host.node.identity_files import IdentityFiles
 from swarmnet.worker.config import Config
-from swarmnet.worker.host_address import refreshed
+from swarmnet.worker.host_address import with_current_address
 from swarmnet.worker.locks import lock
 from swarmnet.worker.membership import Datapath, MakeDatapath, MakeGossip, Membership
 from swarmnet.worker.metrics import Reading
@@ -40,7 +40,7 @@ from swarmnet.worker.orchestrator.attachments import Attachments
 from swarmnet.worker.orchestrator.executors import make_executors, make_store
 from swarmnet.worker.orchestrator.images.image_service import ImageService
 from swarmnet.worker.orchestrator.process.executor import has_ended
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
 
@@ -92,9 +92,9 @@ class Worker:
         """Resume from the state on disk. Raise FailedPrecondition if another worker is using it."""
         self._locks = lock(self.config)
         identity = await asyncio.to_thread(self._files.load)
-        managers = Managers(self.config.state_dir, self._rng)
+        managers = KnownManagers(self.config.state_dir, self._rng)
         if identity is None:
-            is_lost = managers.are_kept and not self._leaving.exists()
+            is_lost = managers.are_saved and not self._leaving.exists()
             self._error = _NO_CERTIFICATE if is_lost else ""
             await self._clean_up()
             await self._prepare()
@@ -150,7 +150,7 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             token = parse_token(request.token)
-            self.config = refreshed(self.config)
+            self.config = with_current_address(self.config)
             self._pending, self._error = True, ""
             try:
                 prepared = self._preparation
@@ -185,7 +185,7 @@ class Worker:
         async with self._changing:
             self._check_not_in_swarm()
             identity = identity_from_take_over(request, self._offered, WORKER)
-            self.config = refreshed(self.config)
+            self.config = with_current_address(self.config)
             self._offered = None
             await self._join(Enrolment(identity, tuple(request.manager_addresses)))
             self._error = ""
@@ -264,7 +264,7 @@ class Worker:
         return "active" if self._member.session.established.is_set() else "pending"
 
     async def _join(self, enrolment: Enrolment) -> Membership:
-        managers = Managers(self.config.state_dir, self._rng)
+        managers = KnownManagers(self.config.state_dir, self._rng)
         managers.replace_addresses(enrolment.managers)
         await asyncio.to_thread(managers.save)
         # Saved last, so that a worker with an identity always knows its managers.
@@ -281,7 +281,7 @@ class Worker:
             self._forget_identity(managers)
             raise
 
-    async def _activate(self, identity: Identity, managers: Managers) -> Membership:
+    async def _activate(self, identity: Identity, managers: KnownManagers) -> Membership:
         pair_key = await asyncio.to_thread(self._pair_key.load)
         datapath = self._prepared or self._make_datapath(self.config)
         self._prepared = None
@@ -324,10 +324,10 @@ class Worker:
         self._leaving.touch()
         await asyncio.to_thread(self._forget_identity, member.managers)
         self._member = None
-        await member.dissolve(comes_back=comes_back)
+        await member.tear_down(comes_back=comes_back)
         self._leaving.unlink()
 
-    def _forget_identity(self, managers: Managers) -> None:
+    def _forget_identity(self, managers: KnownManagers) -> None:
         self._files.erase()
         self._pair_key.erase()
         managers.erase()

@@ -34,11 +34,11 @@ from swarmnet.worker.membership import Datapath
 from swarmnet.worker.memory import Sweeper
 from swarmnet.worker.metrics import Reading
 from swarmnet.worker.network.dns.resolver import Resolvers
-from swarmnet.worker.network.dns.upstream import Outside
+from swarmnet.worker.network.dns.upstream import UpstreamResolvers
 from swarmnet.worker.network.esp_watch import EspWatch
 from swarmnet.worker.network.firewall import firewall_watch
 from swarmnet.worker.network.kvstore.assignment import network_assignment, sandbox_of
-from swarmnet.worker.network.kvstore.endpoint_source import StoreRumours
+from swarmnet.worker.network.kvstore.discovery import StoreDiscovery
 from swarmnet.worker.network.kvstore.keyring import Keyring
 from swarmnet.worker.network.kvstore.local_endpoints import PAUSE_S, LocalEndpoints
 from swarmnet.worker.network.kvstore.presence import Presence
@@ -61,14 +61,14 @@ _BATCH_S: Final = 0.01
 """The delay for batching store changes: a new endpoint's name and address arrive one round trip apart."""
 
 
-class SharedDatapath(Datapath, Protocol):
+class StoreModeDatapath(Datapath, Protocol):
     """A data path that can also adopt the network namespace of an existing process."""
 
     async def adopt_namespace(self, sandbox_id: str, pid: int) -> None: ...
     def is_adopted(self, sandbox_id: str, pid: int) -> bool: ...
 
 
-class SharedMember:
+class StoreModeMember:
     """Creates, connects and runs the components of a worker in store mode.
 
     `failed` receives an exception if a component fails. The process should then be restarted, which does not
@@ -76,7 +76,7 @@ class SharedMember:
     """
 
     def __init__(
-        self, config: Config, address: StoreAddress, store: KeyValueStore, datapath: SharedDatapath
+        self, config: Config, address: StoreAddress, store: KeyValueStore, datapath: StoreModeDatapath
     ) -> None:
         self._address, self._store, self._datapath = address, store, datapath
         folder = config.state_dir / "cluster-store"
@@ -87,22 +87,24 @@ class SharedMember:
         self.endpoints = LocalEndpoints(self.registry, self._assign, self._is_in_kernel, self.check)
         self.executors = make_executors(config, self._task_changed)
         self._exits = ExitWatch(self.endpoints.remove)
-        self._resolvers = Resolvers(datapath.run_in_sandbox, Outside(config.resolv_conf), config.names)
+        self._resolvers = Resolvers(
+            datapath.run_in_sandbox, UpstreamResolvers(config.resolv_conf), config.names
+        )
         self._network = NetworkReconciler(
             config.data_path,
             datapath,
-            StoreRumours(self.registry),
+            StoreDiscovery(self.registry),
             endpoints_file=config.endpoints,
             retired_file=config.retired_epochs,
             encap=config.data_path_udp,
             serve_dns=self._resolvers.serve,
-            on_key_dropped=Sweeper().soon,
+            on_key_dropped=Sweeper().schedule,
         )
         self._agent = Agent(self._network, TaskReconciler(self.executors), self._report)
         datapath.on_soft_limit = self._agent.wake
         datapath.on_flush = self._agent.repair
         self._keyring = Keyring(self.registry, config.cluster_store_keys, lambda: self._presence.lease)
-        self.desk = StoreModeService(
+        self.service = StoreModeService(
             self.registry,
             self.endpoints,
             self._keyring,
@@ -133,7 +135,7 @@ class SharedMember:
         self._assign()
         components = (
             self.registry.watch(),
-            self.registry.remember(),
+            self.registry.keep_saved(),
             self._presence.run(),
             self.endpoints.run(),
             self._keyring.run(),
@@ -202,7 +204,7 @@ class SharedMember:
         self._exits.watch({id_: each.pid for id_, each in endpoints.items() if each.pid})
         if not (host := self._presence.host).index:
             return
-        network = network_assignment(self.registry.picture, host, endpoints.values(), self._keyring.of)
+        network = network_assignment(self.registry.cache, host, endpoints.values(), self._keyring.of)
         commands = {
             id_: AssignedTask(each.task, each.name, sandbox_of(each), id_ not in self.endpoints.ending)
             for id_, each in endpoints.items()
@@ -241,23 +243,23 @@ class SharedMember:
         return self._datapath.sandbox_namespace(endpoint_id).exists()
 
 
-class SharedWorker:
+class StoreModeWorker:
     """A store-mode worker as the local gRPC service sees it. It refuses all swarm operations.
 
     `failed` receives an exception when a component fails and the process should be restarted.
     """
 
     def __init__(
-        self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], SharedDatapath]
+        self, config: Config, address: StoreAddress, make_datapath: Callable[[Config], StoreModeDatapath]
     ) -> None:
         self._config, self._address = config, address
         self._make_datapath = make_datapath
-        self._member: SharedMember | None = None
+        self._member: StoreModeMember | None = None
         self._locks: list[int] = []
         self.failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @property
-    def member(self) -> SharedMember:
+    def member(self) -> StoreModeMember:
         assert self._member is not None, "it was started"
         return self._member
 
@@ -268,7 +270,7 @@ class SharedWorker:
         if identity is not None or await _is_in_swarm(self._config.manager_socket):
             raise swarm_in_use()
         store, datapath = open_store(self._address), self._make_datapath(self._config)
-        self._member = SharedMember(self._config, self._address, store, datapath)
+        self._member = StoreModeMember(self._config, self._address, store, datapath)
         self.failed = self._member.failed
         await self._member.start()
 
@@ -291,7 +293,7 @@ class SharedWorker:
         return self.member.attachments.run(request, secrets.token_hex(16))
 
     async def connect(self, request: local.ConnectRequest) -> local.ConnectResponse:
-        return await self.member.desk.connect(request)
+        return await self.member.service.connect(request)
 
     async def make_place(self, request: local.MakePlaceRequest) -> NoReturn:
         raise FailedPrecondition(
@@ -300,10 +302,10 @@ class SharedWorker:
         )
 
     async def disconnect(self, request: local.DisconnectRequest) -> local.DisconnectResponse:
-        return await self.member.desk.disconnect(request)
+        return await self.member.service.disconnect(request)
 
     async def list_endpoints(self, request: local.ListEndpointsRequest) -> local.ListEndpointsResponse:
-        return await self.member.desk.list_endpoints(request)
+        return await self.member.service.list_endpoints(request)
 
     async def manage_images(self, question: ImagesQuestion) -> NodeImages:
         return await self.member.executors.image_service.manage(question)
@@ -343,6 +345,6 @@ def _host_record(config: Config) -> shared.SharedHost:
 
 def _no_encryption_reason(config: Config, address: StoreAddress) -> str:
     """Return the reason that this host cannot encrypt networks, or an empty string."""
-    if not address.proves_itself:
+    if not address.has_client_certificate:
         return "the connection to it does not use TLS with a client certificate"
     return "" if config.cluster_store_keys else "--cluster-store-keys is not given"

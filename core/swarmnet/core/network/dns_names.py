@@ -20,7 +20,7 @@ from swarmnet.core.network.datapath.balancing import HostPort
 from swarmnet.core.network.endpoints import Endpoint
 
 Address: TypeAlias = IPv4Address | IPv6Address
-Rotation: TypeAlias = Mapping[str, tuple[Address, ...]]
+Backends: TypeAlias = Mapping[str, tuple[Address, ...]]
 """The addresses that receive new connections, keyed by their group's `service_mark`."""
 
 _BACKENDS_PREFIX: Final = "tasks."
@@ -52,7 +52,7 @@ class Zone:
     subnets: tuple[str, ...]
     addresses: Mapping[str, tuple[Address, ...]]
     names: Mapping[Address, str]
-    targets: Rotation = field(default_factory=dict, compare=False)
+    targets: Backends = field(default_factory=dict, compare=False)
 
     def find(self, name: str) -> tuple[Address, ...] | None:
         """Return the addresses of a name, which may end with the network's name, or None if it is unknown."""
@@ -97,7 +97,7 @@ class View:
         return "" if any(zone.covers(address) for zone in self.zones) else None
 
 
-def rotation(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Rotation:
+def select_backends(endpoints: Collection[Endpoint], unconfirmed: Iterable[Endpoint]) -> Backends:
     """Return the addresses that receive new connections for each group, sorted.
 
     `unconfirmed` endpoints belong to silent nodes, where perhaps only the worker is down. They are used for
@@ -123,7 +123,7 @@ def make_zone(
     subnets: Iterable[str],
     groups: Iterable[EndpointGroup],
     endpoints: Iterable[Endpoint],
-    targets: Rotation,
+    targets: Backends,
 ) -> Zone:
     """Build the forward and reverse DNS records of a network. `targets` holds each group's backends."""
     addresses: dict[str, tuple[Address, ...]] = {}

@@ -6,7 +6,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from swarmnet.core.ids import make_id, make_task_id
-from swarmnet.core.network.dns_names import EndpointGroup, View, Zone, make_zone, rotation
+from swarmnet.core.network.dns_names import EndpointGroup, View, Zone, make_zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, mac_of
 
 WEB, DB = make_id(b"w" * 16), make_id(b"d" * 16)
@@ -20,7 +20,7 @@ def endpoint(service: str, number: int, *, serving: bool = True) -> Endpoint:
 
 
 def zone(*services: EndpointGroup, endpoints: tuple[Endpoint, ...] = (), network: str = "front") -> Zone:
-    return make_zone(network, ["10.0.1.0/24"], services, endpoints, rotation(endpoints, ()))
+    return make_zone(network, ["10.0.1.0/24"], services, endpoints, select_backends(endpoints, ()))
 
 
 def found(view: View | Zone, name: str) -> list[str] | None:
@@ -55,17 +55,17 @@ def test_services_share_an_alias() -> None:
 
 def test_tasks_of_silent_nodes_are_asked_only_if_there_are_no_others() -> None:
     mark = WEB[-9:]
-    assert rotation([ONE], [TWO])[mark] == (ONE.ip,)
-    assert rotation([IDLE], [TWO])[mark] == (TWO.ip,)
-    assert rotation([IDLE], []) == {}
+    assert select_backends([ONE], [TWO])[mark] == (ONE.ip,)
+    assert select_backends([IDLE], [TWO])[mark] == (TWO.ip,)
+    assert select_backends([IDLE], []) == {}
 
 
 def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> None:
     mark, old = WEB[-9:], replace(IDLE, superseded=True)
-    assert rotation([old, OTHER], [])[mark] == (old.ip,)
-    assert rotation([old, ONE], [])[mark] == (ONE.ip,)
-    assert rotation([old], [TWO])[mark] == (TWO.ip,)
-    assert rotation([], [old]) == {}
+    assert select_backends([old, OTHER], [])[mark] == (old.ip,)
+    assert select_backends([old, ONE], [])[mark] == (ONE.ip,)
+    assert select_backends([old], [TWO])[mark] == (TWO.ip,)
+    assert select_backends([], [old]) == {}
 
 
 def test_a_task_sees_its_own_networks_the_first_one_first() -> None:

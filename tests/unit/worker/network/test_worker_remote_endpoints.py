@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmnet.core.network.endpoints import Endpoint, mac_of
-from swarmnet.worker.network.remote_endpoints import DOUBT_S, LINGER_S, RemoteEndpoints, load, save
+from swarmnet.worker.network.remote_endpoints import LINGER_S, UNCONFIRMED_S, RemoteEndpoints, load, save
 
 NET, HERE, THERE = "n" * 25, "a" * 25, "b" * 25
 BOTH = frozenset({HERE, THERE})
@@ -25,7 +25,7 @@ ONE, TWO = endpoint("10.0.1.3"), endpoint("10.0.1.4", THERE, "t2")
 def test_what_is_heard_is_believed() -> None:
     remote_endpoints = RemoteEndpoints()
     assert remote_endpoints.update(NET, (ONE, TWO), BOTH, BOTH, 1) == (ONE, TWO)
-    assert remote_endpoints.next_end(20) is None
+    assert remote_endpoints.next_deadline(20) is None
 
 
 def test_a_silent_nodes_endpoints_are_believed_while_it_is_a_peer() -> None:
@@ -38,8 +38,8 @@ def test_a_silent_nodes_endpoints_are_believed_while_it_is_a_peer() -> None:
 def test_a_node_that_speaks_is_believed_after_a_while_that_it_has_them_no_more() -> None:
     remote_endpoints = RemoteEndpoints([ONE])
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10) == (ONE,)
-    assert remote_endpoints.next_end(10) == 10 + DOUBT_S
-    assert remote_endpoints.next_end(20) == 10 + LINGER_S
+    assert remote_endpoints.next_deadline(10) == 10 + UNCONFIRMED_S
+    assert remote_endpoints.next_deadline(20) == 10 + LINGER_S
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S - 0.1) == (ONE,)
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == ()
 
@@ -50,7 +50,7 @@ def test_silence_in_between_starts_the_while_anew() -> None:
     remote_endpoints.update(NET, (), BOTH, frozenset(), 12)
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == (ONE,)
     assert remote_endpoints.update(NET, (ONE,), BOTH, BOTH, 14) == (ONE,)
-    assert remote_endpoints.next_end(20) is None
+    assert remote_endpoints.next_deadline(20) is None
 
 
 def test_a_silent_nodes_address_is_not_taken_by_who_had_it_before(tmp_path: Path) -> None:
@@ -70,10 +70,10 @@ def test_who_has_the_address_now_takes_it_at_once(claim: Endpoint) -> None:
 def test_new_connections_go_there_only_while_it_is_in_doubt() -> None:
     remote_endpoints = RemoteEndpoints([ONE, TWO])
     remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), 10)
-    assert remote_endpoints.doubtful(NET, 10_000) == (ONE,), "its node is silent"
+    assert remote_endpoints.unconfirmed(NET, 10_000) == (ONE,), "its node is silent"
     remote_endpoints.update(NET, (TWO,), BOTH, BOTH, 20)
-    assert remote_endpoints.doubtful(NET, 20) == (ONE,), "its node may not have told yet"
-    assert remote_endpoints.doubtful(NET, 20 + DOUBT_S) == ()
+    assert remote_endpoints.unconfirmed(NET, 20) == (ONE,), "its node may not have told yet"
+    assert remote_endpoints.unconfirmed(NET, 20 + UNCONFIRMED_S) == ()
 
 
 def test_a_network_that_is_left_is_forgotten() -> None:
@@ -84,8 +84,8 @@ def test_a_network_that_is_left_is_forgotten() -> None:
 
 def test_they_survive_the_process_and_a_damaged_file_is_as_none(tmp_path: Path) -> None:
     path = tmp_path / "endpoints.json"
-    assert load(path).everything() == ()
+    assert load(path).all_endpoints() == ()
     save(path, [ONE, TWO])
-    assert load(path).everything() == (ONE, TWO)
+    assert load(path).all_endpoints() == (ONE, TWO)
     path.write_text("[[1,")
-    assert load(path).everything() == ()
+    assert load(path).all_endpoints() == ()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from swarmnet.api.v1 import health_pb2 as health
 from swarmnet.core.text.timestamps import seconds
-from swarmnet.worker.session.host_health import read_health, use_of
+from swarmnet.worker.session.host_health import read_health, read_host_use
 
 
 def test_cpus_that_wait_for_a_disk_are_idle_and_guests_are_not_counted_twice(tmp_path: Path) -> None:
@@ -17,7 +17,7 @@ def test_cpus_that_wait_for_a_disk_are_idle_and_guests_are_not_counted_twice(tmp
     (tmp_path / "meminfo").write_text(
         "MemTotal:  8000 kB\nMemFree:  100 kB\nMemAvailable:  6000 kB\nHugePages_Total:  0\n"
     )
-    use = use_of(tmp_path)
+    use = read_host_use(tmp_path)
     assert (seconds(use.busy), seconds(use.idle)) == (63, 150)
     assert (use.memory_bytes, use.memory_total_bytes) == (2000 * 1024, 8000 * 1024)
 

@@ -34,7 +34,7 @@ async def test_whatever_fails_is_the_answer(error: Exception, said: str) -> None
     async def fail(*_: object) -> Any:
         raise error
 
-    others = node_queries.Others(*[fail] * 9)
+    others = node_queries.QueryHandlers(*[fail] * 9)
     kernel: Any = None
     question = dispatcher.Question(id=7, execution=dispatcher.ExecutionQuestion(task_id="t"))
     assert await node_queries.answer(question, kernel, others) == dispatcher.Answer(id=7, error=said)
@@ -48,7 +48,7 @@ async def test_what_never_ends_leaves_room_for_other_questions(monkeypatch: pyte
     kernel: Any = None
     question = dispatcher.Question(id=7, usage=UsageQuestion(task_ids=["t"]))
     async with asyncio.timeout(TIMEOUT_S):
-        answer = await node_queries.answer(question, kernel, node_queries.Others(*[hang] * 9))
+        answer = await node_queries.answer(question, kernel, node_queries.QueryHandlers(*[hang] * 9))
     assert answer == dispatcher.Answer(id=7, error="this node could not answer within 0.01 s")
 
 

@@ -11,7 +11,7 @@ import pytest
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.worker.network.netlink.listeners import _KINDS, Listener, listeners
-from swarmnet.worker.session.port_watch import AGAIN_S, START_S, PortWatch, hint_of, published_ports
+from swarmnet.worker.session.port_watch import RECHECK_S, START_S, PortWatch, listener_hint, published_ports
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ def published(
     ],
 )
 def test_what_is_said(ports: list[int], listening: list[tuple[str, int, bool]], said: str) -> None:
-    assert hint_of(published(*ports), {Listener(*each) for each in listening}) == said
+    assert listener_hint(published(*ports), {Listener(*each) for each in listening}) == said
 
 
 def assignment(host: list[types.PublishedPort], mesh: list[types.PublishedPort]) -> dispatcher.Assignment:
@@ -72,7 +72,7 @@ class Desk:
         return {"t1": dispatcher.TaskStatus(task_id="t1", state=self.state)}
 
     def hint(self) -> str:
-        return self.watch.hinted(self.statuses())["t1"].hint
+        return self.watch.with_hints(self.statuses())["t1"].hint
 
     async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         return work()
@@ -88,19 +88,19 @@ async def test_a_task_that_begins_to_listen(near: socket.socket) -> None:
     port = near.getsockname()[1]
     desk = Desk()
     desk.watch.assigned(assignment(host=[], mesh=published(port)))
-    await desk.watch.look(0)
-    await desk.watch.look(START_S - 1)
+    await desk.watch.check(0)
+    await desk.watch.check(START_S - 1)
     assert (desk.hint(), desk.told) == ("", 0)
     for now in (START_S, START_S + 5):
-        await desk.watch.look(now)
+        await desk.watch.check(now)
         assert (desk.hint()[-35:], desk.told) == ("listens on 127.0.0.1 only, not on 0.0.0.0"[-35:], 1)
     near.close()
     with socket.create_server(("", port)):
-        await desk.watch.look(START_S + 10)
+        await desk.watch.check(START_S + 10)
         assert (desk.hint(), desk.told) == ("", 2)
-    await desk.watch.look(START_S + 15)
+    await desk.watch.check(START_S + 15)
     assert not desk.hint(), "who listens is looked at rarely"
-    await desk.watch.look(START_S + 10 + AGAIN_S)
+    await desk.watch.check(START_S + 10 + RECHECK_S)
     assert desk.hint().startswith("nothing listens")
     desk.state = types.TASK_STATE_FAILED
     assert not desk.hint()

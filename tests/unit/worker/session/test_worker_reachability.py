@@ -38,7 +38,7 @@ def wish(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
 
 async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_packets() -> None:
     reachability = Reachability(Here())
-    reachability.look(wish("net", "task", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3")))
+    reachability.update(wish("net", "task", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3")))
     reaches = (await reachability.test([])).reaches
     assert [(each.peer_node_id, each.destination) for each in reaches] == [
         ("w2", "127.0.0.2"),
@@ -54,7 +54,7 @@ async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
     (network,), (task,) = plain.networks, plain.sandboxes
     ingress = replace(network, mesh=frozenset({network.endpoints[1].mac}))
     reachability = Reachability(Here())
-    reachability.look(
+    reachability.update(
         replace(plain, networks=(ingress,), sandboxes=(task, replace(task, id="mesh", is_mesh=True)))
     )
     (only,) = (await reachability.test([])).reaches
@@ -63,6 +63,6 @@ async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
 
 async def test_a_task_that_has_gone_and_ip_versions_that_do_not_meet() -> None:
     reachability = Reachability(Here())
-    reachability.look(wish("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
+    reachability.update(wish("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
     (only,) = (await reachability.test(["net"])).reaches
     assert (only.peer_node_id, only.answered) == ("w2", False)

@@ -8,7 +8,7 @@ from tests.unit.stand_in_manager import StandIn, running
 
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unavailable
 from swarmnet.host.node.channel import node_channel
-from swarmnet.worker.session.reconnection import MAX_ADDRESSES, check
+from swarmnet.worker.session.reconnection import MAX_ADDRESSES, probe_managers
 
 
 async def test_only_managers_of_this_swarm_are_taken() -> None:
@@ -23,10 +23,10 @@ async def test_only_managers_of_this_swarm_are_taken() -> None:
 
     async with running(manager, stranger):
         asked = [stranger.address, manager.address, manager.address]
-        assert await check(asked, connect, explain) == [manager.address]
+        assert await probe_managers(asked, connect, explain) == [manager.address]
         for wrong in (stranger.address, manager.bootstrap):
             with pytest.raises(Unavailable, match=f"explained: {wrong}"):
-                await check([wrong], connect, explain)
+                await probe_managers([wrong], connect, explain)
     for nonsense in ([], ["a b"], ["a:0"], ["a"] * (MAX_ADDRESSES + 1)):
         with pytest.raises(InvalidArgument):
-            await check(nonsense, connect, explain)
+            await probe_managers(nonsense, connect, explain)

@@ -36,7 +36,7 @@ from swarmnet.core.secret import SecretBytes
 from swarmnet.host.aio import reachability
 from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session import stream as session_module
-from swarmnet.worker.session.addresses import MAX_EARLIER, Managers
+from swarmnet.worker.session.addresses import MAX_EARLIER, KnownManagers
 from swarmnet.worker.session.stream import Session
 
 BOOT_KEY = PairKey(SecretBytes(bytes(range(32))))
@@ -49,7 +49,7 @@ class Worker:
     def __init__(self, state_dir: Path, *managers: StandIn) -> None:
         identity = managers[0].worker()
         self.got: asyncio.Queue[dispatcher.Assignment] = asyncio.Queue()
-        self.managers = Managers(state_dir, random.Random(1))
+        self.managers = KnownManagers(state_dir, random.Random(1))
         self.managers.replace(assignment(*managers).managers)
         self.session = Session(
             self.managers,
@@ -521,7 +521,7 @@ async def test_a_manager_of_another_swarm_is_not_believed(manager: StandIn, tmp_
 
 
 def test_the_manager_tried_last_comes_last(tmp_path: Path) -> None:
-    managers = Managers(tmp_path, random.Random(3))
+    managers = KnownManagers(tmp_path, random.Random(3))
     managers.replace(
         [dispatcher.ManagerAddress(node_id=each, address=f"{each}:2377") for each in ("a", "b", "c")]
     )
@@ -530,11 +530,11 @@ def test_the_manager_tried_last_comes_last(tmp_path: Path) -> None:
 
 
 def test_managers_are_found_again_after_a_restart(tmp_path: Path) -> None:
-    managers = Managers(tmp_path, random.Random(3))
+    managers = KnownManagers(tmp_path, random.Random(3))
     managers.replace([dispatcher.ManagerAddress(node_id="a", address="a:2377")])
     assert not managers.replace([])
     managers.save()
-    again = Managers(tmp_path, random.Random(3))
+    again = KnownManagers(tmp_path, random.Random(3))
     again.load()
     assert again.addresses == ("a:2377",)
 
@@ -544,18 +544,18 @@ def test_a_worker_whose_addresses_are_damaged_is_told_them_again_and_joins_no_se
 ) -> None:
     (tmp_path / "managers.json").write_text("{")
     with pytest.raises(Internal) as refused:
-        Managers(tmp_path, random.Random(3)).load()
+        KnownManagers(tmp_path, random.Random(3)).load()
     assert "swarm reconnect" in refused.value.hint
     assert "join" not in refused.value.hint
 
 
 def test_where_managers_were_is_remembered(tmp_path: Path) -> None:
-    managers = Managers(tmp_path, random.Random(3))
+    managers = KnownManagers(tmp_path, random.Random(3))
     for number in range(2 * MAX_EARLIER):
         managers.replace([dispatcher.ManagerAddress(node_id="a", address=f"a{number}:2377")])
     managers.remember(["typed:2377", managers.addresses[0]])
     managers.save()
-    again = Managers(tmp_path, random.Random(3))
+    again = KnownManagers(tmp_path, random.Random(3))
     again.load()
     tried = [each.address for each in again.order("")]
     last = 2 * MAX_EARLIER - 1

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from swarmnet.core.ids import service_mark
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort, VirtualIp
 from swarmnet.core.network.datapath.desired import DesiredNetwork, DesiredSandbox
-from swarmnet.core.network.dns_names import EndpointGroup, Rotation, Zone
+from swarmnet.core.network.dns_names import Backends, EndpointGroup, Zone
 from swarmnet.core.network.endpoints import Endpoint
 from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.networks import has_open_egress
@@ -85,7 +85,7 @@ def _mesh_ports(assignment: NetworkAssignment, zones: Mapping[str, Zone]) -> Ite
                 yield MeshPort(port.protocol, port.number, port.target, backends)
 
 
-def _virtual_ips(group: EndpointGroup, targets: Rotation) -> Iterator[VirtualIp]:
+def _virtual_ips(group: EndpointGroup, targets: Backends) -> Iterator[VirtualIp]:
     backends = targets.get(service_mark(group.id), ())
     for address in group.virtual:
         yield VirtualIp(

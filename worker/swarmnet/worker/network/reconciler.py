@@ -173,7 +173,7 @@ class NetworkReconciler:
         self._epoch_pair_keys = EpochPairKeys(pair_keys_dir, pair_key)
         self._remote = remote_endpoints.load(endpoints_file)
         self._remote_writer = BackgroundWriter[tuple[Endpoint, ...]](
-            lambda endpoints: remote_endpoints.save(endpoints_file, endpoints), self._remote.everything()
+            lambda endpoints: remote_endpoints.save(endpoints_file, endpoints), self._remote.all_endpoints()
         )
         self._zones = ResultCache(build_zone)
         self._connected: set[str] = set()
@@ -222,7 +222,7 @@ class NetworkReconciler:
         # A new endpoint is published only once its interface exists.
         if connected != existing:
             self._announcer.publish(assignment, connected)
-        self._remote_writer.keep(self._remote.everything())
+        self._remote_writer.keep(self._remote.all_endpoints())
         return self._status(assignment, sandboxes, report, error)
 
     def failed_status(
@@ -237,7 +237,7 @@ class NetworkReconciler:
         """Return the time of the next pass that a timer requires, given that the last one began at `now`."""
         if self._zones_outdated:
             return now
-        times = self._programmer.repair_at, self._remote.next_end(now)
+        times = self._programmer.repair_at, self._remote.next_deadline(now)
         return min((at for at in times if at is not None and at > now), default=None)
 
     def move(self, address: str, discovery: Discovery) -> None:
@@ -288,7 +288,7 @@ class NetworkReconciler:
             local = (endpoint for endpoint, _ in self._announcer.networks[id_][1])
             confirmed = *local, *self._announcer.discovery.endpoints(id_)
             subnets = tuple(subnet.cidr for subnet in each.network.subnets)
-            unconfirmed = self._remote.doubtful(id_, now)
+            unconfirmed = self._remote.unconfirmed(id_, now)
             zones[id_] = self._zones.of(id_, each.network.name, subnets, each.groups, confirmed, unconfirmed)
         return zones
 

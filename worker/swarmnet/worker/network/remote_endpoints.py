@@ -32,7 +32,7 @@ LINGER_S: Final = 30.0
 Too long a time sends packets to an unused address; too short a time loses packets.
 """
 
-DOUBT_S: Final = 0.5
+UNCONFIRMED_S: Final = 0.5
 """The part of LINGER_S in which the node may still be silent. After it, the endpoint is probably gone."""
 
 
@@ -96,14 +96,14 @@ class RemoteEndpoints:
             network.effective = effective
         return network.effective
 
-    def doubtful(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
+    def unconfirmed(self, network_id: str, now: float) -> tuple[Endpoint, ...]:
         """Return the retained endpoints that may well still exist, because their nodes are or just were
         silent.
         """
         return tuple(
             retained.endpoint
             for retained in self._networks[network_id].retained
-            if retained.missing_since is None or now - retained.missing_since < DOUBT_S
+            if retained.missing_since is None or now - retained.missing_since < UNCONFIRMED_S
         )
 
     def keep_only(self, network_ids: Iterable[str]) -> None:
@@ -111,13 +111,15 @@ class RemoteEndpoints:
         for gone in self._networks.keys() - set(network_ids):
             del self._networks[gone]
 
-    def next_end(self, now: float) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         """Return the next time at which a retained endpoint loses its traffic or expires, or None."""
         retained = (each for network in self._networks.values() for each in network.retained)
         since = [each.missing_since for each in retained if each.missing_since is not None]
-        return min((s + (LINGER_S if s + DOUBT_S <= now else DOUBT_S) for s in since), default=None)
+        return min(
+            (s + (LINGER_S if s + UNCONFIRMED_S <= now else UNCONFIRMED_S) for s in since), default=None
+        )
 
-    def everything(self) -> tuple[Endpoint, ...]:
+    def all_endpoints(self) -> tuple[Endpoint, ...]:
         return tuple(chain.from_iterable(network.effective for network in self._networks.values()))
 
 

@@ -19,7 +19,7 @@ MAX_EARLIER: Final = 256
 """The limit on former and operator-supplied addresses. All are tried concurrently if no manager answers."""
 
 
-class Managers:
+class KnownManagers:
     """The managers' current addresses (host:port) by node id, and their former addresses.
 
     Former addresses are kept because a manager may return to one, or another manager may take it over, while
@@ -43,7 +43,7 @@ class Managers:
         return tuple(sorted(self._known.values()))
 
     @property
-    def are_kept(self) -> bool:
+    def are_saved(self) -> bool:
         """True if the file exists: the host has joined a swarm and has not left it."""
         return self._path.exists()
 
@@ -96,7 +96,7 @@ class Managers:
     def erase(self) -> None:
         self._path.unlink(missing_ok=True)
 
-    def to_ask(self) -> list[str]:
+    def addresses_to_try(self) -> list[str]:
         """Return all addresses in the order in which to try them, for a call that any manager can answer."""
         return [each.address for each in self.order("")]
 

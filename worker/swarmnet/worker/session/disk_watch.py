@@ -20,19 +20,19 @@ class DiskWatch:
     def __init__(self, folder: Path, changed: Callable[[], None]) -> None:
         self._folder = folder
         self._changed = changed
-        self.trouble = ""
-        self.look()
+        self.warning = ""
+        self.check()
 
-    def look(self) -> None:
+    def check(self) -> None:
         room = disk.room(self._folder)
-        enough = room.low_bytes * (_MARGIN if self.trouble else 1.0)
-        before, self.trouble = self.trouble, ""
+        enough = room.low_bytes * (_MARGIN if self.warning else 1.0)
+        before, self.warning = self.warning, ""
         if room.free_bytes < enough:
-            self.trouble = f"less than {room.low_bytes >> 20} MiB are free on the disk of {self._folder}"
-        if self.trouble != before:
+            self.warning = f"less than {room.low_bytes >> 20} MiB are free on the disk of {self._folder}"
+        if self.warning != before:
             self._changed()
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(_POLL_S)
-            self.look()
+            self.check()

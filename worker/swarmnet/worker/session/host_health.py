@@ -37,7 +37,7 @@ async def read_health(state_dir: Path, members: Iterable[Rumor]) -> health.NodeH
         version=version("swarmnet"),
         clock=stamp(time.time()),
         disk=_disk_space(state_dir),
-        use=use_of(_PROC),
+        use=read_host_use(_PROC),
     )
 
 
@@ -46,7 +46,7 @@ def _disk_space(state_dir: Path) -> health.DiskRoom:
     return health.DiskRoom(free_bytes=room.free_bytes, low_bytes=room.low_bytes, total_bytes=room.total_bytes)
 
 
-def use_of(proc: Path) -> health.HostUse:
+def read_host_use(proc: Path) -> health.HostUse:
     """Return the host's CPU time and memory use, read from the procfs mounted at `proc`."""
     ticks = [int(each) for each in (proc / "stat").read_text().partition("\n")[0].split()[1:9]]
     idle = sum(ticks[i] for i in _IDLE)

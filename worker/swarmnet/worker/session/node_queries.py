@@ -47,7 +47,7 @@ class Kernel(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Others:
+class QueryHandlers:
     """The handlers of all queries that the data path does not answer."""
 
     read_logs: Callable[[dispatcher.LogQuestion], Awaitable[dispatcher.LogAnswer]]
@@ -72,7 +72,7 @@ class Others:
         }
 
 
-async def answer(question: dispatcher.Question, kernel: Kernel, handlers: Others) -> dispatcher.Answer:
+async def answer(question: dispatcher.Question, kernel: Kernel, handlers: QueryHandlers) -> dispatcher.Answer:
     """Answer a query. Never raise: any failure becomes the answer's `error`.
 
     The timeout is the manager's, so that a query stuck on a disk or engine does not keep its slot.
@@ -92,7 +92,7 @@ async def answer(question: dispatcher.Question, kernel: Kernel, handlers: Others
 
 
 async def _dispatch(
-    question: dispatcher.Question, reply: dispatcher.Answer, kernel: Kernel, handlers: Others
+    question: dispatcher.Question, reply: dispatcher.Answer, kernel: Kernel, handlers: QueryHandlers
 ) -> None:
     if question.HasField("encryption"):
         wanted = frozenset(question.encryption.network_ids)

@@ -23,7 +23,7 @@ log = structlog.get_logger()
 _POLL_S: Final = 5.0
 START_S: Final = 10.0
 """The time that a new task has to start listening before it is first checked."""
-AGAIN_S: Final = 60.0
+RECHECK_S: Final = 60.0
 """The interval between checks of a task that listens. Other tasks are checked at every poll."""
 _PROTOCOLS: Final = {types.PORT_PROTOCOL_TCP: "tcp", types.PORT_PROTOCOL_UDP: "udp"}
 _NAMED_PORTS: Final = 3
@@ -58,9 +58,9 @@ class PortWatch:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(_POLL_S)
-            await self.look(asyncio.get_running_loop().time())
+            await self.check(asyncio.get_running_loop().time())
 
-    async def look(self, now: float) -> None:
+    async def check(self, now: float) -> None:
         """Check the tasks that are due, and update their hints."""
         published, statuses = published_ports(self._assignment), self._statuses()
         running = [each for each in published if _is_running(statuses.get(each))]
@@ -68,7 +68,7 @@ class PortWatch:
         hints = {each: self._hints[each] for each in running if each in self._hints}
         for task_id in (each for each in running if self._due[each] <= now):
             hints[task_id] = await self._check_task(task_id, published[task_id])
-            self._due[task_id] = now if hints[task_id] else now + AGAIN_S
+            self._due[task_id] = now if hints[task_id] else now + RECHECK_S
         hints = {task_id: hint for task_id, hint in hints.items() if hint}
         if hints != self._hints:
             self._hints = hints
@@ -81,7 +81,7 @@ class PortWatch:
         """Return a task's hint; empty if it listens, has just exited, or its sockets cannot be listed."""
         protocols = {_PROTOCOLS[each.protocol] for each in ports}
         try:
-            return hint_of(
+            return listener_hint(
                 ports, await self._sandboxes.run_in_sandbox(task_id, partial(listeners, protocols))
             )
         except OSError as error:
@@ -110,7 +110,7 @@ def published_ports(assignment: dispatcher.Assignment) -> dict[str, tuple[types.
     return published
 
 
-def hint_of(ports: Iterable[types.PublishedPort], listeners: Collection[Listener]) -> str:
+def listener_hint(ports: Iterable[types.PublishedPort], listeners: Collection[Listener]) -> str:
     """Describe the published ports that no listener serves from outside the task; empty if there are none.
 
     Ports in a consecutive range may be opened on demand, as in passive FTP. They are not reported if the task

@@ -21,12 +21,12 @@ from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.grpc_channels import DIRECT
 from swarmnet.core.identity.session_proof import renewal_message
 from swarmnet.host.node.channel import ask_any, translate_rpc_error
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
 T = TypeVar("T")
 
-LOOK_S: Final = 10.0
+POLL_S: Final = 10.0
 """The interval between checks of whether the local manager daemon could take over."""
 _RETRY_S: Final = 1.0
 _INFO_TIMEOUT_S: Final = 2.0
@@ -49,7 +49,7 @@ class Promotion:
     def __init__(
         self,
         socket: Path,
-        managers: Managers,
+        managers: KnownManagers,
         connect: Callable[[str], grpc.aio.Channel],
         changed: Callable[[], None],
         sign: Callable[[bytes], bytes],
@@ -82,7 +82,7 @@ class Promotion:
         """Poll the manager daemon, and attempt the handover while it is requested. Never returns."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_S if self._wanted else LOOK_S):
+                async with asyncio.timeout(_RETRY_S if self._wanted else POLL_S):
                     await self._wake.wait()
             self._wake.clear()
             await self.look()
@@ -120,7 +120,7 @@ class Promotion:
         )
         request.proof = self._sign(renewal_message(request.csr_pem))
         return await ask_any(
-            self._managers.to_ask(),
+            self._managers.addresses_to_try(),
             self._connect,
             lambda channel: ca_pb2_grpc.CertificateAuthorityStub(channel).RenewCertificate(
                 request, timeout=_CALL_TIMEOUT_S

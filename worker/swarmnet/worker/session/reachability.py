@@ -46,7 +46,7 @@ class Reachability:
         """The endpoints of other nodes, by network."""
         self._mesh: dict[str, frozenset[str]] = {}
 
-    def look(self, desired: Desired) -> None:
+    def update(self, desired: Desired) -> None:
         """Record the sandboxes and endpoints of a desired state. The state itself holds keys, so it is not
         kept.
         """

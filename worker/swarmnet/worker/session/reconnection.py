@@ -18,7 +18,7 @@ MAX_ADDRESSES: Final = 16
 _TIMEOUT_S: Final = 5.0
 
 
-async def check(
+async def probe_managers(
     addresses: Sequence[str],
     connect: Callable[[str], grpc.aio.Channel],
     explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]],

@@ -32,7 +32,7 @@ from swarmnet.core.network.keys.key_chain import Opener
 from swarmnet.host.aio.reachability import Port, probe_addresses
 from swarmnet.host.aio.streams import preserve_status
 from swarmnet.host.node.channel import translate_rpc_error, unreachable
-from swarmnet.worker.session.addresses import Managers
+from swarmnet.worker.session.addresses import KnownManagers
 
 log = structlog.get_logger()
 
@@ -54,7 +54,7 @@ Answering: TypeAlias = Callable[[dispatcher.Question], Coroutine[Any, Any, dispa
 _MAX_NOTICES: Final = 64
 
 
-async def unexplained(address: str, error: Unavailable) -> SwarmnetError:
+async def keep_error(address: str, error: Unavailable) -> SwarmnetError:
     del address
     return error
 
@@ -69,14 +69,14 @@ class Session:
 
     def __init__(
         self,
-        managers: Managers,
+        managers: KnownManagers,
         connect: Callable[[str], grpc.aio.Channel],
         hello: Callable[[], dispatcher.Hello],
         assigned: Callable[[dispatcher.Assignment], None],
         rng: random.Random,
         *,
         answer: Answering,
-        explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = unexplained,
+        explain: Callable[[str, Unavailable], Awaitable[SwarmnetError]] = keep_error,
         sign: Callable[[bytes], bytes] = lambda message: b"",
     ) -> None:
         self._managers = managers
@@ -87,7 +87,7 @@ class Session:
         self._assigned = assigned
         self._rng = rng
         self._answer = answer
-        self._state = News()
+        self._state = NodeState()
         self._life = secrets.token_bytes(8)
         self._stream: Outgoing | None = None
         self._timeout: asyncio.Timeout | None = None
@@ -293,7 +293,7 @@ class Session:
 
 
 @dataclass(slots=True)
-class News:
+class NodeState:
     """The state that this node reports, independent of any stream. `heartbeat_s` is set by the managers."""
 
     statuses: Mapping[str, dispatcher.TaskStatus] = field(default_factory=dict)
@@ -309,7 +309,7 @@ class News:
 class Outgoing:
     """The sending side of one stream. `messages` yields what to send until `end` is called."""
 
-    def __init__(self, state: News, answer: Answering) -> None:
+    def __init__(self, state: NodeState, answer: Answering) -> None:
         self._state = state
         self._wake = asyncio.Event()
         self._ended = asyncio.Event()

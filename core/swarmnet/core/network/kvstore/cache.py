@@ -47,8 +47,8 @@ class StoreCache:
         self.endpoints: dict[str, dict[str, shared.SharedEndpoint]] = {}
         """Endpoints by network id and address."""
         self.keys: dict[str, shared.SharedKeys] = {}
-        self.strange: set[str] = set()
-        self.behind: set[str] = set()
+        self.invalid: set[str] = set()
+        self.outdated: set[str] = set()
         """The keys for which the store has an older value than the cache, which keeps the newer one."""
         self._parsed_endpoints: dict[str, dict[str, Endpoint]] = {}
         self._remote_endpoints: dict[str, tuple[Endpoint, ...]] = {}
@@ -58,7 +58,7 @@ class StoreCache:
         self._claimants: dict[str, str] = {}
         """The host that claims each key."""
 
-    def see(self, changes: Mapping[str, Row | None], now: float, *, whole: bool = False) -> None:
+    def apply(self, changes: Mapping[str, Row | None], now: float, *, whole: bool = False) -> None:
         """Apply changed entries, where None is a deletion. With `whole`, delete all others too."""
         gone = dict.fromkeys(self.rows.keys() - changes.keys()) if whole else {}
         for key, change in {**gone, **changes}.items():
@@ -78,7 +78,7 @@ class StoreCache:
         """Report whether the host holds its lease."""
         return any(each.host_id == host_id for each in self.present.values())
 
-    def dead(self, now: float) -> list[shared.SharedHost]:
+    def dead_hosts(self, now: float) -> list[shared.SharedHost]:
         """Return the hosts that this cache has seen without a lease for at least SILENT_S."""
         return [
             host
@@ -86,12 +86,12 @@ class StoreCache:
             if index not in self.present and now - self._gone_at.setdefault(index, now) >= SILENT_S
         ]
 
-    def on_network(self, network_id: str) -> list[shared.SharedHost]:
+    def hosts_on_network(self, network_id: str) -> list[shared.SharedHost]:
         """Return the hosts that have endpoints on the network."""
         ids = {each.task.node_id for each in self.endpoints.get(network_id, {}).values()}
         return [host for host in self.hosts.values() if host.id in ids]
 
-    def others(self, network_id: str, host_id: str) -> tuple[Endpoint, ...]:
+    def remote_endpoints(self, network_id: str, host_id: str) -> tuple[Endpoint, ...]:
         """Return the network's endpoints on other present hosts; the same object while they are unchanged."""
         entries = {each.host_id for each in self.present.values()} - {host_id}
         endpoints = tuple(
@@ -101,7 +101,7 @@ class StoreCache:
             self._remote_endpoints[network_id] = endpoints
         return self._remote_endpoints.get(network_id, ())
 
-    def of_host(self, host_id: str) -> list[shared.SharedEndpoint]:
+    def endpoints_of_host(self, host_id: str) -> list[shared.SharedEndpoint]:
         return [
             endpoint
             for entries in self.endpoints.values()
@@ -113,7 +113,7 @@ class StoreCache:
         """Return the endpoint id for each key that a host has claimed, addresses before names."""
         return dict(sorted(self._claims.get(host_id, {}).items()))
 
-    def lasting(self) -> dict[str, bytes]:
+    def persistent_entries(self) -> dict[str, bytes]:
         """Return the entries that are not bound to a lease."""
         return {
             key: value
@@ -126,22 +126,22 @@ class StoreCache:
 
         That happens after a store is restored. Reusing an old key would repeat its sequence numbers.
         """
-        self.behind.discard(key)
+        self.outdated.discard(key)
         known = self.rows.get(key)
         if row is None or known is None or not key.startswith(KEYS):
             return row
         with suppress(DecodeError):
             if is_earlier(row[0], known[0]):
-                self.behind.add(key)
+                self.outdated.add(key)
                 return known[0], row[1]
         return row
 
     def _parse(self, key: str, value: bytes | None, now: float) -> None:
-        self.strange.discard(key)
+        self.invalid.discard(key)
         try:
             self._put(key, value, now)
         except (ValueError, DecodeError):
-            self.strange.add(key)
+            self.invalid.add(key)
             with suppress(ValueError):
                 self._put(key, None, now)
 

@@ -67,7 +67,7 @@ def with_network(
     return changed
 
 
-def marked(
+def with_leaving_mark(
     stored: shared.SharedNetworks, network: types.Network, *, leaving: bool
 ) -> shared.SharedNetworks | None:
     """Return the table with the network's leaving mark set or cleared, or None if nothing changes."""
@@ -81,7 +81,7 @@ def marked(
     return changed
 
 
-def without(stored: shared.SharedNetworks, network: types.Network) -> shared.SharedNetworks:
+def without_network(stored: shared.SharedNetworks, network: types.Network) -> shared.SharedNetworks:
     """Return the table without the network and its leaving mark."""
     changed = _next_revision(stored)
     kept = [each for each in stored.networks if each.meta.id != network.meta.id]
@@ -116,7 +116,7 @@ def find(networks: Iterable[types.Network], ref: str) -> types.Network:
     return matches[0]
 
 
-def joinable(stored: shared.SharedNetworks, ref: str) -> types.Network:
+def find_joinable(stored: shared.SharedNetworks, ref: str) -> types.Network:
     """Return the network that `ref` names. Raise FailedPrecondition if it is being removed."""
     network = find(stored.networks, ref)
     if network.meta.id in stored.leaving:

@@ -23,7 +23,7 @@ from swarmnet.worker.network.dns import resolver
 from swarmnet.worker.network.dns.naming import build_view
 from swarmnet.worker.network.dns.resolver import Resolvers, Sockets
 from swarmnet.worker.network.dns.saved_views import load, save
-from swarmnet.worker.network.dns.upstream import Outside, framed, read_framed, task_resolv_conf
+from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed, task_resolv_conf
 
 TASK = "t" * 25
 WEB, OTHER = ip_address("10.0.1.2"), ip_address("10.0.1.3")
@@ -49,7 +49,9 @@ class Host:
         self.resolvers = self.process()
 
     def process(self) -> Resolvers:
-        return Resolvers(self._inside, Outside(self.folder / "resolv.conf"), self.folder / "names.json")
+        return Resolvers(
+            self._inside, UpstreamResolvers(self.folder / "resolv.conf"), self.folder / "names.json"
+        )
 
     async def _inside(self, task_id: str, work: Callable[[], Sockets]) -> Sockets:
         if task_id != TASK:
@@ -160,7 +162,7 @@ async def test_a_resolver_that_refuses_is_followed_by_the_next(host: Host, refus
     """By UDP and by TCP; should nobody know better, the refusal is what the task is told. Without an error it
     is that of a server which asks nobody, and sends one to others."""
     first, second = "127.77.0.1", "127.77.0.2"
-    outside = Outside(host.folder / "resolv.conf")
+    outside = UpstreamResolvers(host.folder / "resolv.conf")
     query = dns.message.make_query("example.org", "A")
     async with _server(first, refusal) as asked, _server(second, dns.rcode.NXDOMAIN):
         for tcp in (False, True):

@@ -12,7 +12,7 @@ import dns.rcode
 import pytest
 
 from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.worker.network.dns.answers import NotHere, answer, failure
+from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
 
 TASKS = tuple(ip_address(f"10.0.1.{n}") for n in range(3, 203))
 ZONE = Zone(
@@ -61,9 +61,9 @@ def test_names_of_the_swarm(name: str, kind: str, rcode: dns.rcode.Rcode, record
 @pytest.mark.parametrize("name", ["example.org", "db", "8.8.8.8.in-addr.arpa"])
 def test_other_names_are_for_outside_unless_the_task_has_no_way_there(name: str) -> None:
     query = dns.message.make_query(name, "PTR").to_wire()
-    with pytest.raises(NotHere):
+    with pytest.raises(ForwardQuery):
         answer(query, VIEW, RNG)
-    assert dns.message.from_wire(failure(query)).rcode() == dns.rcode.SERVFAIL
+    assert dns.message.from_wire(server_failure(query)).rcode() == dns.rcode.SERVFAIL
     inside = View("web.1", (), (ZONE,), forwards=False)
     assert ask(name, view=inside).rcode() == dns.rcode.NXDOMAIN
 

@@ -42,7 +42,7 @@ _HEADER: Final = struct.Struct("!HHHHHH")
 _RESPONSE: Final = 0x8000
 
 
-class NotHere(Exception):
+class ForwardQuery(Exception):
     """Raised for a name that is unknown in the swarm: the query must be forwarded upstream."""
 
 
@@ -81,7 +81,7 @@ def answer(raw: bytes, view: View, rng: random.Random, *, tcp: bool = False) -> 
     return response.to_wire(max_size=max_bytes)
 
 
-def failure(raw: bytes) -> bytes:
+def server_failure(raw: bytes) -> bytes:
     """Return a SERVFAIL response for a query that no upstream server answered."""
     return _error_response(dns.message.from_wire(raw, ignore_trailing=True), dns.rcode.SERVFAIL)
 
@@ -97,7 +97,7 @@ def _records(question: dns.rrset.RRset, view: View) -> list[dns.rdata.Rdata] | N
     if addresses is None and name == _LOCAL:
         addresses = (_LOOPBACK,)
     if addresses is None and view.forwards:
-        raise NotHere
+        raise ForwardQuery
     return (
         None
         if addresses is None

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 
-from swarmnet.core.network.dns_names import Address, EndpointGroup, View, Zone, make_zone, rotation
+from swarmnet.core.network.dns_names import Address, EndpointGroup, View, Zone, make_zone, select_backends
 from swarmnet.core.network.endpoints import Endpoint, with_ipv6
 from swarmnet.core.text.cidr import ip_of
 from swarmnet.worker.network.interface import AssignedNetwork, Sandbox
@@ -21,7 +21,7 @@ def build_zone(
 ) -> Zone:
     """Build a network's DNS zone. `unconfirmed` endpoints belong to nodes that have gone silent."""
     known, stale = (tuple(with_ipv6(each, subnets)) for each in (confirmed, unconfirmed))
-    return make_zone(network, subnets, groups, (*known, *stale), rotation(known, stale))
+    return make_zone(network, subnets, groups, (*known, *stale), select_backends(known, stale))
 
 
 def build_view(sandbox: Sandbox, networks: Mapping[str, AssignedNetwork], zones: Mapping[str, Zone]) -> View:

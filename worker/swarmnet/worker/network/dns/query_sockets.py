@@ -14,7 +14,7 @@ from typing import Final, ParamSpec
 import structlog
 
 from swarmnet.host.daemon import systemd
-from swarmnet.worker.network.dns.resolver import Inside, Sockets
+from swarmnet.worker.network.dns.resolver import OpenSockets, Sockets
 
 log = structlog.get_logger()
 
@@ -26,7 +26,7 @@ _KINDS: Final = (socket.SOCK_DGRAM, socket.SOCK_STREAM)
 class QuerySockets:
     """Provides each sandbox's DNS sockets. `run_in_sandbox` calls a function in a sandbox's namespace."""
 
-    def __init__(self, run_in_sandbox: Inside) -> None:
+    def __init__(self, run_in_sandbox: OpenSockets) -> None:
         self._run_in_sandbox = run_in_sandbox
         held = systemd.inherited_descriptors(os.environ)
         mine = {name.removeprefix(_PREFIX): held[name] for name in held if name.startswith(_PREFIX)}

@@ -20,15 +20,15 @@ import structlog
 from swarmnet.core.limits import RESOLVER_ADDRESS, RESOLVER_PORT
 from swarmnet.core.network.dns_names import View
 from swarmnet.host.aio.background_writer import BackgroundWriter
-from swarmnet.worker.network.dns.answers import NotHere, answer, failure
+from swarmnet.worker.network.dns.answers import ForwardQuery, answer, server_failure
 from swarmnet.worker.network.dns.saved_views import load, save
-from swarmnet.worker.network.dns.upstream import Outside, framed, read_framed
+from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed
 
 log = structlog.get_logger()
 
 Sockets: TypeAlias = tuple[socket.socket, socket.socket]
 """A UDP socket and a listening TCP socket."""
-Inside: TypeAlias = Callable[[str, Callable[[], Sockets]], Awaitable[Sockets]]
+OpenSockets: TypeAlias = Callable[[str, Callable[[], Sockets]], Awaitable[Sockets]]
 """Calls a function in the namespace of the sandbox with that id. Raises OSError if there is none."""
 
 _MAX_FORWARDED: Final = 64
@@ -61,7 +61,7 @@ def listen() -> Sockets:
 class Resolvers:
     """Runs a DNS server in each sandbox. The views are saved in `views_file` for the next process."""
 
-    def __init__(self, open_sockets: Inside, upstream: Outside, views_file: Path) -> None:
+    def __init__(self, open_sockets: OpenSockets, upstream: UpstreamResolvers, views_file: Path) -> None:
         self._open_sockets = open_sockets
         self._upstream = upstream
         self._path = views_file
@@ -109,7 +109,7 @@ class Resolvers:
 class _Resolver:
     """The DNS server of one sandbox."""
 
-    def __init__(self, sockets: Sockets, view: View, upstream: Outside) -> None:
+    def __init__(self, sockets: Sockets, view: View, upstream: UpstreamResolvers) -> None:
         self._udp, self._tcp = sockets
         self._view = view
         self._upstream = upstream
@@ -150,7 +150,7 @@ class _Resolver:
                 continue  # ICMP error from a client that closed its socket
             try:
                 self._send(self._answer(query), client)
-            except NotHere:
+            except ForwardQuery:
                 if len(self._jobs) < _MAX_FORWARDED:
                     self._spawn(self._forward(query, client))
         loop = asyncio.get_running_loop()
@@ -174,7 +174,9 @@ class _Resolver:
                 self._udp.sendto(response, client)
 
     async def _forward(self, query: bytes, client: tuple[str, int]) -> None:
-        self._send(await self._upstream.ask(query, self._view.resolvers, tcp=False) or failure(query), client)
+        self._send(
+            await self._upstream.ask(query, self._view.resolvers, tcp=False) or server_failure(query), client
+        )
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         job = asyncio.create_task(work)
@@ -202,5 +204,5 @@ class _Resolver:
     async def _answer_by_tcp(self, query: bytes) -> bytes:
         try:
             return answer(query, self._view, self._rng, tcp=True)
-        except NotHere:
-            return await self._upstream.ask(query, self._view.resolvers, tcp=True) or failure(query)
+        except ForwardQuery:
+            return await self._upstream.ask(query, self._view.resolvers, tcp=True) or server_failure(query)

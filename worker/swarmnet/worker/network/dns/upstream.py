@@ -47,7 +47,7 @@ def read_resolv_conf(path: Path) -> str:
         return ""
 
 
-class Outside:
+class UpstreamResolvers:
     """Forwards queries to the servers in the host's resolv.conf, which is read for each query."""
 
     def __init__(self, resolv_conf: Path) -> None:

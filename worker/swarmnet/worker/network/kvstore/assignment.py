@@ -48,7 +48,7 @@ def _network(
     names |= {each.task.meta.id: each.name for each in own if each.task.attachments[0].network_id == id_}
     peers = (
         Peer(each.id, each.index, each.data_path_address, each.data_path_udp)
-        for each in cache.on_network(id_)
+        for each in cache.hosts_on_network(id_)
         if each.id != host.id
     )
     return AssignedNetwork(

@@ -62,7 +62,7 @@ class Keyring:
         """
         keys, self.last_error = [], ""
         for network_id in network_ids:
-            if (row := self._registry.picture.keys.get(network_id)) is None:
+            if (row := self._registry.cache.keys.get(network_id)) is None:
                 continue
             try:
                 secrets = unseal(self._sealing, row)
@@ -107,7 +107,7 @@ class Keyring:
                     wait_s = min(wait_s, await self._advance_all())
             except FailedPrecondition as error:  # another host may be able to decrypt them
                 log.warning("this host cannot rotate keys", error=error.message)
-                await self._registry.give_up(KEEPER)
+                await self._registry.try_delete(KEEPER)
                 await asyncio.sleep(_LONGEST_WAIT_S)
             except SwarmnetError as error:
                 log.warning("failed to advance key rotations", error=error.message)
@@ -120,7 +120,7 @@ class Keyring:
     async def _is_keeper(self) -> bool:
         """Report whether this host drives rotations, taking the role if it is vacant."""
         host_id = self._registry.host_id.encode()
-        if (row := self._registry.picture.rows.get(KEEPER)) is not None:
+        if (row := self._registry.cache.rows.get(KEEPER)) is not None:
             return row[0] == host_id
         lease = self._lease()
         return bool(lease) and await self._registry.put(KEEPER, host_id, expect=ABSENT, lease=lease)
@@ -128,7 +128,7 @@ class Keyring:
     async def _advance_all(self) -> float:
         """Take every rotation step that is due, and return the seconds until the next check."""
         await self._drop_orphans()
-        network_ids = self._registry.picture.keys.keys()
+        network_ids = self._registry.cache.keys.keys()
         self._last_steps.keep_only(network_ids)
         waits, errors = [_LONGEST_WAIT_S], list[FailedPrecondition]()
         for network_id in list(network_ids):
@@ -142,8 +142,8 @@ class Keyring:
 
     async def _drop_orphans(self) -> None:
         """Delete old keys without a network, which an interrupted creation or removal left behind."""
-        picture, now = self._registry.picture, time.monotonic()
-        orphans = picture.keys.keys() - {each.meta.id for each in picture.networks.networks}
+        cache, now = self._registry.cache, time.monotonic()
+        orphans = cache.keys.keys() - {each.meta.id for each in cache.networks.networks}
         self._orphans = {network_id: self._orphans.get(network_id, now) for network_id in orphans}
         old = {network_id for network_id, since in self._orphans.items() if now - since > _ORPHAN_S}
         if old:  # confirm with the store, since the cache may lag
@@ -153,7 +153,7 @@ class Keyring:
     async def _advance(self, network_id: str) -> float:
         """Take all rotation steps of one network that are due, and return the seconds until the next."""
         left_behind: frozenset[str] = frozenset()
-        while (stored := self._registry.picture.keys.get(network_id)) is not None:
+        while (stored := self._registry.cache.keys.get(network_id)) is not None:
             scope, now = read_scope(stored), Moment(time.time(), time.monotonic())
             up, reports = self.holders(network_id)
             step = rotation.advance(
@@ -168,7 +168,7 @@ class Keyring:
             if step.scope is None:
                 self._last_steps.note(scope, step.timers)
                 return max(step.wake_at - now, 0.05)
-            version = self._registry.picture.rows[KEYS + network_id][1]
+            version = self._registry.cache.rows[KEYS + network_id][1]
             if not await self._put(
                 step.scope, unseal(self._sealing, stored), create=step.create, expect=version
             ):
@@ -177,16 +177,16 @@ class Keyring:
 
     def holders(self, network_id: str) -> tuple[frozenset[str], dict[str, Ack]]:
         """Return the ids of the present hosts on a network, and the hosts' acknowledgements of its keys."""
-        picture = self._registry.picture
-        on = {each.task.node_id for each in picture.endpoints.get(network_id, {}).values()}
+        cache = self._registry.cache
+        on = {each.task.node_id for each in cache.endpoints.get(network_id, {}).values()}
         reports = {}
-        for host in picture.present.values():
+        for host in cache.present.values():
             for report in host.scopes:
                 if report.scope == network_id:
                     reports[host.host_id] = Ack(
                         frozenset(report.installed), report.sending, report.exhausted, retired=report.retired
                     )
-        return frozenset(each.host_id for each in picture.present.values() if each.host_id in on), reports
+        return frozenset(each.host_id for each in cache.present.values() if each.host_id in on), reports
 
     async def _put(
         self, scope: types.KeyScope, secrets: dict[int, bytes], *, create: int, expect: int

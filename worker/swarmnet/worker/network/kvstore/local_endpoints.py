@@ -24,7 +24,7 @@ from swarmnet.core.errors import AlreadyExists, FailedPrecondition, ResourceExha
 from swarmnet.core.ids import check_name
 from swarmnet.core.network.addresses import bare, free_places
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.kvstore.changes import joinable
+from swarmnet.core.network.kvstore.changes import find_joinable
 from swarmnet.core.network.kvstore.claims import CLAIMS, claimant, claims, endpoint_key, name_claim
 from swarmnet.worker.network.kvstore.registry import Registry
 from swarmnet.worker.network.kvstore.stores.store import ABSENT
@@ -71,7 +71,7 @@ class LocalEndpoints:
 
     def resume(self, is_alive: Callable[[shared.SharedEndpoint], bool]) -> None:
         """Adopt the previous process's endpoints that are still in use."""
-        known = self._registry.picture.of_host(self._registry.host_id)
+        known = self._registry.cache.endpoints_of_host(self._registry.host_id)
         self.by_id = {each.task.meta.id: each for each in known if is_alive(each)}
 
     async def claim(self, network_ref: str, endpoint: shared.SharedEndpoint) -> None:
@@ -79,7 +79,7 @@ class LocalEndpoints:
 
         Raise NotFound, AlreadyExists if the name is taken, or ResourceExhausted if the network is full.
         """
-        network, id_ = joinable(await self._registry.networks(), network_ref), endpoint.task.meta.id
+        network, id_ = find_joinable(await self._registry.networks(), network_ref), endpoint.task.meta.id
         self._check(network)
         check_name(endpoint.name, "endpoint")
         endpoint.task.spec.networks.append(network.meta.id)
@@ -87,7 +87,7 @@ class LocalEndpoints:
         try:
             await self._claim_name(endpoint, network)
             await self._claim_address(endpoint, network)
-            joinable(await self._registry.networks(), network.meta.id)  # not removed meanwhile
+            find_joinable(await self._registry.networks(), network.meta.id)  # not removed meanwhile
             await self._registry.save()  # a worker that is killed now finds the endpoint again
             self.by_id[id_] = endpoint
         finally:
@@ -131,7 +131,7 @@ class LocalEndpoints:
                 await asyncio.sleep(_RETRY_S)
 
     async def _follow(self) -> None:
-        claimed = self._registry.picture.claims_of(self._registry.host_id)
+        claimed = self._registry.cache.claims_of(self._registry.host_id)
         held = Counter(claimed.values())
         disputed, self._disputed = self._disputed, {}
         for id_, endpoint in list(self.by_id.items()):
@@ -179,7 +179,7 @@ class LocalEndpoints:
 
         Raise ResourceExhausted if the network is full.
         """
-        used = set(self._registry.picture.endpoints.get(network.meta.id, ()))
+        used = set(self._registry.cache.endpoints.get(network.meta.id, ()))
         free = free_places(network.subnets, used, set())
         while candidates := list(islice(free, int(self._candidates))):
             random.shuffle(candidates)

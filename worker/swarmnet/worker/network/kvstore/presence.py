@@ -30,7 +30,7 @@ class Presence:
     ) -> None:
         self._registry, self._store, self._ttl_s = registry, store, ttl_s
         host.id = registry.host_id
-        known = registry.picture.host_of(host.id)
+        known = registry.cache.host_of(host.id)
         host.index = known.index if known is not None else 0
         self.host = host
         self.lease = ""
@@ -67,7 +67,7 @@ class Presence:
     async def _register(self) -> None:
         """Write this host's record, allocating an index if it has none."""
         while True:
-            stored = await self._registry.look(HOSTS)
+            stored = await self._registry.read_prefix(HOSTS)
             await self._replace_predecessor(list(stored.hosts.values()))
             mine = stored.host_of(self.host.id)
             if mine is None:
@@ -98,7 +98,7 @@ class Presence:
                     "reinstalled, it registers automatically when the old lease expires.",
                 )
             log.info("replacing a host that had this address", host=other.id)
-            for key in self._registry.picture.claims_of(other.id):
+            for key in self._registry.cache.claims_of(other.id):
                 await self._registry.release(key)
             await self._registry.delete(f"{HOSTS}{other.index}")
 

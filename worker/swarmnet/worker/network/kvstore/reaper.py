@@ -35,26 +35,26 @@ class Reaper:
             await asyncio.sleep(_POLL_S)
 
     async def _reap(self) -> None:
-        picture = self._registry.picture
-        dead = picture.dead(self._registry.now())
-        first = picture.present.get(min(picture.present, default=0))
+        cache = self._registry.cache
+        dead_hosts = cache.dead_hosts(self._registry.now())
+        first = cache.present.get(min(cache.present, default=0))
         if first is not None and first.host_id == self._registry.host_id:
-            for each in dead:
+            for each in dead_hosts:
                 await self._free(each)
 
     async def _free(self, host: shared.SharedHost) -> None:
-        picture, key = self._registry.picture, f"{HOSTS}{host.index}"
-        known = picture.rows.get(key)
+        cache, key = self._registry.cache, f"{HOSTS}{host.index}"
+        known = cache.rows.get(key)
         is_present = await self._registry.get(f"{PRESENT}{host.index}") is not None
         if is_present or await self._registry.get(key) != known:
             return  # the host has returned, and this process's cache is behind
-        claims = picture.claims_of(host.id)
+        claims = cache.claims_of(host.id)
         log.warning(
             "releasing the addresses and names of a silent host",
             host=host.hostname,
             claims=len(claims),
         )
         for claim in (*claims, key):
-            if picture.rows.get(key) != known:  # the host has just registered again
+            if cache.rows.get(key) != known:  # the host has just registered again
                 return
             await self._registry.release(claim)

@@ -26,11 +26,11 @@ from swarmnet.core.errors import Conflict, FailedPrecondition, ResourceExhausted
 from swarmnet.core.ids import make_id
 from swarmnet.core.network.kvstore.cache import NETWORKS, ROOT, Row, StoreCache
 from swarmnet.host.system.files import replace_file
-from swarmnet.worker.network.kvstore.stores.store import ABSENT, KeyValueStore, Seen
+from swarmnet.worker.network.kvstore.stores.store import ABSENT, KeyValueStore, WatchUpdate
 
 log = structlog.get_logger()
 
-FOUNDING_S: Final = 2.0
+INITIALIZE_DELAY_S: Final = 2.0
 """The time that a new host waits before initializing an empty store, so that other hosts can restore it."""
 _FIRST_RETRY_S: Final = 0.1
 _LONGEST_RETRY_S: Final = 5.0
@@ -54,7 +54,7 @@ class Registry:
         self._root = f"{prefix}/{ROOT}" if prefix else ROOT
         self._cache_file = cache_file
         self._changed = changed
-        self.picture = StoreCache()
+        self.cache = StoreCache()
         self.host_id = ""
         self.connected = asyncio.Event()
         """Set while the watch keeps the cache up to date."""
@@ -70,7 +70,7 @@ class Registry:
         """Load the cache and host id that the previous process saved. A new host gets a random id."""
         saved = _read_cache_file(self._cache_file)
         self.host_id = saved.host_id or make_id(secrets.token_bytes(16))
-        self.picture.see({key: (value, ABSENT) for key, value in saved.entries.items()}, self.now())
+        self.cache.apply({key: (value, ABSENT) for key, value in saved.entries.items()}, self.now())
         try:
             self._write(self._serialize())
         except OSError as error:
@@ -95,7 +95,7 @@ class Registry:
             await asyncio.sleep(retry_s)
             retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
 
-    async def remember(self) -> None:
+    async def keep_saved(self) -> None:
         """Save the cache after each change. Never returns."""
         while True:
             await self._unsaved.wait()
@@ -136,10 +136,10 @@ class Registry:
 
     async def release(self, key: str) -> None:
         """Delete a key if it is still at the cached version; otherwise another host may hold it by now."""
-        row = self.picture.rows.get(key)
+        row = self.cache.rows.get(key)
         if row is None or not await self._store.delete(self._root + key, expect=row[1]):
             return
-        if self.picture.rows.get(key) == row:  # otherwise the watch has already delivered a change
+        if self.cache.rows.get(key) == row:  # otherwise the watch has already delivered a change
             self._cache_write(key, None)
 
     async def delete(self, key: str) -> None:
@@ -149,7 +149,7 @@ class Registry:
                 break
         self._cache_write(key, None)
 
-    async def give_up(self, key: str) -> None:
+    async def try_delete(self, key: str) -> None:
         """Delete a key that is bound to this host's lease, ignoring errors: it expires anyway."""
         with suppress(SwarmnetError):
             await self.delete(key)
@@ -158,10 +158,10 @@ class Registry:
         found = await self._store.scan(self._root + prefix)
         return {key.removeprefix(self._root): row for key, row in found.items()}
 
-    async def look(self, prefix: str) -> StoreCache:
+    async def read_prefix(self, prefix: str) -> StoreCache:
         """Read the keys under `prefix` from the store, and return them parsed in a new cache."""
         stored = StoreCache()
-        stored.see(await self.scan(prefix), self.now())
+        stored.apply(await self.scan(prefix), self.now())
         return stored
 
     async def networks(self) -> shared.SharedNetworks:
@@ -195,7 +195,7 @@ class Registry:
             )
         return _parse_networks(row), row[1]
 
-    async def _on_update(self, update: Seen) -> None:
+    async def _on_update(self, update: WatchUpdate) -> None:
         rows: dict[str, Row | None] = {
             key.removeprefix(self._root): row for key, row in update.entries.items()
         }
@@ -209,7 +209,7 @@ class Registry:
             log.info("watching the cluster store", keys=len(rows))
         else:
             rows = {key: row for key, row in rows.items() if not self._is_newer(key, row)}
-        self.picture.see(rows, self.now(), whole=update.whole)
+        self.cache.apply(rows, self.now(), whole=update.whole)
         self.last_error = ""
         if not self.connected.is_set():
             self._downtime_s += self._loop.time() - self._down_since
@@ -219,8 +219,8 @@ class Registry:
 
     async def _restore_keys(self) -> None:
         """Overwrite outdated network keys in the store with the cached ones. Safe on several hosts."""
-        for key in tuple(self.picture.behind):
-            value, version = self.picture.rows[key]
+        for key in tuple(self.cache.outdated):
+            value, version = self.cache.rows[key]
             log.warning("cluster store has outdated keys; restoring the current ones", key=key)
             await self.put(key, value, expect=version)
 
@@ -229,7 +229,7 @@ class Registry:
 
         Raise FailedPrecondition if it belongs to another cluster.
         """
-        known = self.picture.networks
+        known = self.cache.networks
         if not known.cluster_id or row is None:
             return bool(known.cluster_id)
         stored = _parse_networks(row)
@@ -244,7 +244,7 @@ class Registry:
 
     async def _restore(self, row: Row | None) -> None:
         """Write the cached entries that the store lacks. Hosts may do this concurrently."""
-        saved = self.picture.lasting()
+        saved = self.cache.persistent_entries()
         log.warning("cluster store lost data; restoring it from the cache", keys=len(saved))
         present = await self.scan("")
         for key, value in saved.items():
@@ -255,7 +255,7 @@ class Registry:
 
     async def _initialize(self) -> None:
         """Initialize an empty store, unless another host restores it first."""
-        await asyncio.sleep(FOUNDING_S)
+        await asyncio.sleep(INITIALIZE_DELAY_S)
         first = shared.SharedNetworks(cluster_id=make_id(secrets.token_bytes(16)), revision=1)
         if await self._store.put(self._root + NETWORKS, first.SerializeToString(), expect=ABSENT) is not None:
             log.info("cluster store initialized", cluster=first.cluster_id)
@@ -263,12 +263,12 @@ class Registry:
     def _cache_write(self, key: str, row: Row | None) -> None:
         """Cache this host's own write ahead of the watch, unless the watch has delivered a newer version."""
         if not self._is_newer(key, row):
-            self.picture.see({key: row}, self.now())
+            self.cache.apply({key: row}, self.now())
             self._notify()
 
     def _is_newer(self, key: str, row: Row | None) -> bool:
         """Report whether the cache has a newer version of the key than `row`."""
-        known = self.picture.rows.get(key)
+        known = self.cache.rows.get(key)
         return row is not None and known is not None and known[1] > row[1]
 
     def _notify(self) -> None:
@@ -278,7 +278,7 @@ class Registry:
         self._changed()
 
     def _serialize(self) -> bytes:
-        cache_file = shared.SharedMemory(entries=self.picture.lasting(), host_id=self.host_id)
+        cache_file = shared.SharedMemory(entries=self.cache.persistent_entries(), host_id=self.host_id)
         return cache_file.SerializeToString()
 
     def _write(self, saved: bytes) -> None:

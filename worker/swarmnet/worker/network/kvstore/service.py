@@ -58,7 +58,7 @@ class StoreModeService:
     async def create_network(self, request: control.CreateNetworkRequest) -> control.CreateNetworkResponse:
         changes.check(request, self._no_encryption_reason)
         network_id = id_of_request(request.request_id, secrets.token_bytes(16))
-        underlay = [each.data_path_address for each in self._registry.picture.hosts.values()]
+        underlay = [each.data_path_address for each in self._registry.cache.hosts.values()]
 
         existing: types.Network | None = None
 
@@ -97,21 +97,25 @@ class StoreModeService:
         any.
         """
         network = changes.find((await self._registry.networks()).networks, request.ref)
-        await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=True))
+        await self._registry.change_networks(
+            lambda found: changes.with_leaving_mark(found, network, leaving=True)
+        )
         stored = await self._endpoints(network)
         try:
             changes.check_empty(network, {each.task.meta.id: each for each in stored})
         except FailedPrecondition:
-            await self._registry.change_networks(lambda found: changes.marked(found, network, leaving=False))
+            await self._registry.change_networks(
+                lambda found: changes.with_leaving_mark(found, network, leaving=False)
+            )
             raise
-        await self._registry.change_networks(lambda found: changes.without(found, network))
+        await self._registry.change_networks(lambda found: changes.without_network(found, network))
         await self._keyring.drop(network.meta.id)
         return control.RemoveResponse(id=network.meta.id)
 
     async def list_keys(self, request: control.ListKeysRequest) -> control.ListKeysResponse:
         """Return the rotation status of each encrypted network, from the cache."""
-        picture, answer = self._registry.picture, control.ListKeysResponse()
-        names = {each.meta.id: each.name for each in picture.networks.networks}
+        cache, answer = self._registry.cache, control.ListKeysResponse()
+        names = {each.meta.id: each.name for each in cache.networks.networks}
         for network_id, scope in self._scopes().items():
             up, reports = self._keyring.holders(network_id)
             waiting = rotation.waiting_for(scope, up, reports)
@@ -151,20 +155,20 @@ class StoreModeService:
 
     def _scopes(self) -> dict[str, types.KeyScope]:
         """Return the key scopes by network id, with store versions by which clients can order them."""
-        picture = self._registry.picture
-        scopes = {network_id: read_scope(each) for network_id, each in picture.keys.items()}
+        cache = self._registry.cache
+        scopes = {network_id: read_scope(each) for network_id, each in cache.keys.items()}
         for network_id, scope in scopes.items():
-            scope.meta.version = picture.rows[KEYS + network_id][1]
+            scope.meta.version = cache.rows[KEYS + network_id][1]
         return scopes
 
     async def list_endpoints(self, request: local.ListEndpointsRequest) -> local.ListEndpointsResponse:
         network = await self.get_network(control.GetRequest(ref=request.network))
-        picture = self._registry.picture
+        cache = self._registry.cache
         answer = local.ListEndpointsResponse()
         for endpoint in await self._endpoints(network):
-            host = picture.host_of(endpoint.task.node_id)
+            host = cache.host_of(endpoint.task.node_id)
             name = host.hostname if host is not None else ""
-            present = picture.is_present(endpoint.task.node_id)
+            present = cache.is_present(endpoint.task.node_id)
             answer.endpoints.add(endpoint=endpoint, hostname=name, present=present)
         return answer
 
@@ -183,9 +187,9 @@ class StoreModeService:
         if host_id == self._registry.host_id:
             self._local.end(endpoint_id)
             return local.DisconnectResponse()
-        host = self._registry.picture.host_of(host_id)
+        host = self._registry.cache.host_of(host_id)
         where = host.hostname if host is not None else host_id
-        if self._registry.picture.is_present(host_id):
+        if self._registry.cache.is_present(host_id):
             raise FailedPrecondition(
                 f"{endpoint.name} runs on host {where}", hint="Run the same command on that host."
             )
@@ -201,7 +205,7 @@ class StoreModeService:
 
     async def _endpoints(self, network: types.Network) -> list[shared.SharedEndpoint]:
         """Read the network's endpoints from the store."""
-        stored = await self._registry.look(f"{ENDPOINTS}{network.meta.id}/")
+        stored = await self._registry.read_prefix(f"{ENDPOINTS}{network.meta.id}/")
         return list(stored.endpoints.get(network.meta.id, {}).values())
 
 

@@ -67,7 +67,7 @@ class StoreAddress:
         return f"{self.kind}://{','.join(self.servers)}" + (f"/{self.prefix}" if self.prefix else "")
 
     @property
-    def proves_itself(self) -> bool:
+    def has_client_certificate(self) -> bool:
         """True if the connection uses TLS with a client certificate."""
         return self.tls is not None and self.tls.certificate_file is not None
 

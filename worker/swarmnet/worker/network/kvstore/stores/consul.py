@@ -19,10 +19,10 @@ from swarmnet.worker.network.kvstore.stores.store import (
     ABSENT,
     CALL_S,
     Entry,
-    Seen,
+    WatchUpdate,
     check_size,
-    slow,
-    unanswered,
+    outcome_unknown,
+    timed_out,
     unreachable,
 )
 
@@ -77,10 +77,10 @@ class Consul:
     async def delete(self, key: str, *, expect: int) -> bool:
         return await self._transact([{"Verb": "delete-cas", "Key": key, "Index": expect}]) is not None
 
-    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+    async def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
         """Yield all entries and then each change, found by comparing Consul's complete responses."""
         known, index = await self._scan(prefix)
-        yield Seen(whole=True, entries=known)
+        yield WatchUpdate(whole=True, entries=known)
         while True:
             await asyncio.sleep(len(known) / _ROWS_PER_S)
             rows, now = await self._scan(prefix, after=index)
@@ -90,7 +90,7 @@ class Consul:
             changes |= {key: row for key, row in rows.items() if known.get(key) != row}
             known, index = rows, now
             if changes:
-                yield Seen(whole=False, entries=changes)
+                yield WatchUpdate(whole=False, entries=changes)
 
     async def grant(self, ttl_s: float) -> str:
         wanted = {"Name": "swarmnet", "TTL": f"{ttl_s:g}s", "Behavior": "delete", "LockDelay": "1ms"}
@@ -139,15 +139,15 @@ class Consul:
             self._server_index += 1
             refused = isinstance(error, aiohttp.ClientConnectorError)
             if changes and not refused:
-                raise unanswered(str(self._address)) from None
+                raise outcome_unknown(str(self._address)) from None
             if isinstance(error, TimeoutError):
-                raise slow(str(self._address), within_s) from None
+                raise timed_out(str(self._address), within_s) from None
             raise unreachable(str(self._address), str(error) or type(error).__name__) from None
         if answer.status in _EXPECTED:
             return answer
         detail = f"{answer.status} {answer.body}"
         if changes and _is_server_error(answer):  # the server may have lost its leader during the write
-            raise unanswered(str(self._address), f"answered a change with: {detail}")
+            raise outcome_unknown(str(self._address), f"answered a change with: {detail}")
         raise unreachable(str(self._address), detail)
 
     async def _request(self, method: str, path: str, json: Any) -> _Answer:

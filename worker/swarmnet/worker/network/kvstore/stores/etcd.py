@@ -22,10 +22,10 @@ from swarmnet.worker.network.kvstore.stores.connect_errors import connect_error
 from swarmnet.worker.network.kvstore.stores.store import (
     CALL_S,
     Entry,
-    Seen,
+    WatchUpdate,
     check_size,
-    slow,
-    unanswered,
+    outcome_unknown,
+    timed_out,
     unreachable,
 )
 
@@ -84,9 +84,9 @@ class Etcd:
         change = pb.DeleteRangeRequest(key=key.encode())
         return (await self._swap(key, expect, pb.RequestOp(request_delete_range=change))).succeeded
 
-    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+    async def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
         found, revision = await self._scan(prefix)
-        yield Seen(whole=True, entries=found)
+        yield WatchUpdate(whole=True, entries=found)
         create = pb.WatchCreateRequest(
             key=prefix.encode(),
             range_end=_range_end(prefix),
@@ -103,7 +103,7 @@ class Etcd:
                     )
                     raise unreachable(str(self._address), gone or answer.cancel_reason)
                 if answer.events:
-                    yield Seen(whole=False, entries=dict(map(_entry_of, answer.events)))
+                    yield WatchUpdate(whole=False, entries=dict(map(_entry_of, answer.events)))
             raise unreachable(str(self._address), "it ended the watch")
         except asyncio.CancelledError:
             if _is_cancelled():
@@ -174,7 +174,7 @@ class Etcd:
                 if _is_cancelled():
                     raise
                 where = str(self._address)
-                raise (unanswered(where) if changes else unreachable(where, _SWITCHING)) from None
+                raise (outcome_unknown(where) if changes else unreachable(where, _SWITCHING)) from None
             except grpc.aio.AioRpcError as error:
                 failure = await self._convert_error(error, changes=changes)
                 if not (token and not self._token):
@@ -217,9 +217,9 @@ class Etcd:
             self._server_index += 1
             await self.close()
         if changes and code in _BROKEN and _NOT_SENT not in details:
-            return unanswered(str(self._address))
+            return outcome_unknown(str(self._address))
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-            return slow(str(self._address), CALL_S)
+            return timed_out(str(self._address), CALL_S)
         reason = (
             await connect_error(self._address, _GREETING, CALL_S)
             if code is grpc.StatusCode.UNAVAILABLE

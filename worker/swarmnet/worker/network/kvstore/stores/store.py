@@ -29,7 +29,7 @@ class Entry(NamedTuple):
     version: int
 
 
-class Seen(NamedTuple):
+class WatchUpdate(NamedTuple):
     """One result of a watch: all entries if `whole`, otherwise the changed ones, with None for a deletion."""
 
     whole: bool
@@ -58,7 +58,7 @@ class KeyValueStore(Protocol):
         """Delete a key if it is at version `expect`, and report whether it was deleted."""
         ...
 
-    def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+    def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
         """Yield all entries under the prefix and then their changes, possibly skipping intermediate values.
 
         Raise Unavailable if the watch breaks or the store has compacted needed changes; start a new watch
@@ -94,12 +94,12 @@ def unreachable(where: str, why: str) -> Unavailable:
     )
 
 
-def slow(where: str, within_s: float) -> Unavailable:
+def timed_out(where: str, within_s: float) -> Unavailable:
     """Return the error for a read that timed out."""
     return unreachable(where, f"no answer within {within_s:g} s")
 
 
-def unanswered(where: str, instead: str = "did not answer in time") -> OutcomeUnknown:
+def outcome_unknown(where: str, instead: str = "did not answer in time") -> OutcomeUnknown:
     """Return the error for a write with an unknown outcome. `instead` describes what the store did."""
     return OutcomeUnknown(
         f"the cluster store at {where} {instead}",

@@ -31,10 +31,10 @@ from swarmnet.worker.network.kvstore.stores.store import (
     ABSENT,
     CALL_S,
     Entry,
-    Seen,
+    WatchUpdate,
     check_size,
-    slow,
-    unanswered,
+    outcome_unknown,
+    timed_out,
     unreachable,
 )
 
@@ -97,7 +97,7 @@ class ZooKeeper:
             return False
         return True
 
-    async def watch(self, prefix: str) -> AsyncGenerator[Seen]:
+    async def watch(self, prefix: str) -> AsyncGenerator[WatchUpdate]:
         """Yield all entries and then their changes. ZooKeeper's watches fire once, so each read sets a new
         one.
         """
@@ -116,7 +116,7 @@ class ZooKeeper:
             await self._call("ensure_path_async", f"/{root}")
             known: dict[str, Entry] = {}
             await self._visit(root, known, on_event)
-            yield Seen(whole=True, entries=dict(known))
+            yield WatchUpdate(whole=True, entries=dict(known))
             while None not in (events := await _next_batch(changed, len(known) / _ROWS_PER_S)):
                 now: dict[str, Entry] = {}
                 for event in events:
@@ -125,7 +125,7 @@ class ZooKeeper:
                 gone = dict.fromkeys({each.path[1:] for each in events} & known.keys() - now.keys())
                 known = {key: row for key, row in known.items() if key not in gone} | now
                 if gone or now:
-                    yield Seen(whole=False, entries={**gone, **now})
+                    yield WatchUpdate(whole=False, entries={**gone, **now})
             raise unreachable(str(self._address), "the connection broke")
         finally:
             self._lost.discard(lost)
@@ -205,9 +205,9 @@ class ZooKeeper:
             if not client.connected:
                 self._discard(client)
             if changes:
-                raise unanswered(str(self._address)) from None
+                raise outcome_unknown(str(self._address)) from None
             if isinstance(error, TimeoutError):
-                raise slow(str(self._address), CALL_S) from None
+                raise timed_out(str(self._address), CALL_S) from None
             raise unreachable(str(self._address), type(error).__name__) from None
         except _PRECONDITION_ERRORS:
             raise

@@ -21,7 +21,7 @@ from swarmnet.core.network.datapath.layout import endpoint_mtu
 
 log = structlog.get_logger()
 
-AGAIN_S: Final = 60.0
+RECHECK_S: Final = 60.0
 """The interval between measurements. A healthy path costs one packet in each direction."""
 _MAX_CONCURRENT: Final = 32
 """The limit on concurrent measurements. A narrow path takes several seconds to measure."""
@@ -35,7 +35,7 @@ Measure = Callable[[str, str, int], Awaitable[int]]
 """Returns the path MTU for (source, destination, upper bound), or 0 without a reply. May raise OSError."""
 
 
-class Paths:
+class PathMtuMonitor:
     """Measures the path MTU to each peer, and reports changes to operators through `notice`."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Paths:
         """The error of the last measurement, kept so that it is logged once."""
         self._wake = asyncio.Event()
 
-    def look(self, desired: Desired) -> None:
+    def update(self, desired: Desired) -> None:
         """Take the local address and the peers from a newly applied desired state."""
         self._source = desired.address  # the desired state itself holds keys, so it is not kept
         peers = {
@@ -78,7 +78,7 @@ class Paths:
                     await self._wake.wait()
             self._wake.clear()
             if is_due := clock() >= all_at:
-                all_at = clock() + AGAIN_S
+                all_at = clock() + RECHECK_S
             due = [each for each in self._peers if is_due or each not in self._known]
             try:
                 await self._measure_all(due)

@@ -12,8 +12,8 @@ from tests.unit.datapath_cases import desired, network
 
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.limits import MIN_TASK_MTU
-from swarmnet.worker.network import paths as paths_module
-from swarmnet.worker.network.paths import Paths, describe_path_change
+from swarmnet.worker.network import path_monitor as paths_module
+from swarmnet.worker.network.path_monitor import PathMtuMonitor, describe_path_change
 
 WIDE = 1500
 
@@ -51,7 +51,7 @@ class Bench:
         self.measured: asyncio.Queue[tuple[str, str, int]] = asyncio.Queue()
         self.told: asyncio.Queue[dispatcher.NodeNotice] = asyncio.Queue()
         self.broken = False
-        self.paths = Paths(self, self.measure, self.hear)
+        self.paths = PathMtuMonitor(self, self.measure, self.hear)
 
     def hear(self, notices: Iterable[dispatcher.NodeNotice]) -> None:
         for notice in notices:
@@ -82,13 +82,13 @@ async def bench() -> AsyncIterator[Bench]:
 
 async def test_a_new_peer_is_looked_at_once(bench: Bench) -> None:
     bench.carries["10.133.0.3"] = 1400
-    bench.paths.look(desired(network(1, peers=(2, 3))))
+    bench.paths.update(desired(network(1, peers=(2, 3))))
     assert {await bench.next_measured(), await bench.next_measured()} == {"10.133.0.2", "10.133.0.3"}
     async with asyncio.timeout(TIMEOUT_S):
         told = await bench.told.get()
     assert (told.action, told.peer_node_id) == ("path", "node3")
     assert "packets of 1500 bytes do not reach 10.133.0.3, of 1400 they do" in told.reason
-    bench.paths.look(desired(network(1, peers=(2, 3)), network(2, peers=(3, 4))))
+    bench.paths.update(desired(network(1, peers=(2, 3)), network(2, peers=(3, 4))))
     assert await bench.next_measured() == "10.133.0.4"
     assert bench.measured.empty()
 
@@ -97,7 +97,7 @@ async def test_all_are_looked_at_again_and_what_changed_is_told(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(paths_module, "AGAIN_S", 0.01)
-    bench.paths.look(desired(network(1, peers=(2,))))
+    bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
     bench.carries["10.133.0.2"] = 1400
     async with asyncio.timeout(TIMEOUT_S):
@@ -109,25 +109,25 @@ async def test_all_are_looked_at_again_and_what_changed_is_told(
 async def test_new_peers_do_not_put_off_the_others(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a busy swarm there is always one that has just come."""
     monkeypatch.setattr(paths_module, "AGAIN_S", 0.01)
-    bench.paths.look(desired(network(1, peers=(2,))))
+    bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
     async with asyncio.timeout(TIMEOUT_S):
         for newest in cycle(range(3, 200)):
-            bench.paths.look(desired(network(1, peers=(2, newest))))
+            bench.paths.update(desired(network(1, peers=(2, newest))))
             if await bench.next_measured() == "10.133.0.2":
                 return
 
 
 async def test_what_cannot_be_measured_is_tried_with_the_next_peer(bench: Bench) -> None:
     bench.broken = True
-    bench.paths.look(desired(network(1, peers=(2,))))
+    bench.paths.update(desired(network(1, peers=(2,))))
     await bench.next_measured()
     bench.broken = False
-    bench.paths.look(desired(network(1, peers=(2, 3))))
+    bench.paths.update(desired(network(1, peers=(2, 3))))
     assert {await bench.next_measured(), await bench.next_measured()} == {"10.133.0.2", "10.133.0.3"}
 
 
 async def test_a_node_that_is_no_peer_any_more_is_forgotten(bench: Bench) -> None:
     for peers, looked_at in (((2,), 2), ((2, 3), 3), ((3, 4), 4), ((2, 3, 4), 2)):
-        bench.paths.look(desired(network(1, peers=peers)))
+        bench.paths.update(desired(network(1, peers=peers)))
         assert await bench.next_measured() == f"10.133.0.{looked_at}"

@@ -10,7 +10,7 @@ from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.worker.network.kvstore.registry import Registry
 
 
-class StoreRumours:
+class StoreDiscovery:
     """The Discovery of store mode. Publishing does nothing: local endpoints are already in the store."""
 
     def __init__(self, registry: Registry) -> None:
@@ -18,11 +18,11 @@ class StoreRumours:
         self._epochs: dict[str, Epochs] = {}
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
-        return self._registry.picture.others(network_id, self._registry.host_id)
+        return self._registry.cache.remote_endpoints(network_id, self._registry.host_id)
 
     def members(self) -> tuple[Rumor, ...]:
         """Return the hosts that hold their leases, as live members."""
-        present = self._registry.picture.present.values()
+        present = self._registry.cache.present.values()
         return tuple(Rumor(each.host_id, "", 0, State.ALIVE) for each in present)
 
     def set_epochs(self, epochs: Epochs) -> None:
@@ -40,7 +40,7 @@ class StoreRumours:
     def set_endpoint_key(self, *public: bytes) -> None:
         """Do nothing: endpoints are not signed, and every writer of the store is trusted."""
 
-    def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None: ...
+    def set_pair_keys(self, voucher: bytes, remote_endpoints: Mapping[str, bytes]) -> None: ...
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None: ...
     def join(self, seeds: Sequence[tuple[str, str]]) -> None: ...
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None: ...

@@ -43,7 +43,7 @@ Hosts = Callable[..., Coroutine[Any, Any, Host]]
 
 @pytest.fixture
 def store(monkeypatch: pytest.MonkeyPatch) -> MemoryStore:
-    monkeypatch.setattr(registry, "FOUNDING_S", 0.01)
+    monkeypatch.setattr(registry, "INITIALIZE_DELAY_S", 0.01)
     monkeypatch.setattr(registry, "_FIRST_RETRY_S", 0.01)
     monkeypatch.setattr(registry, "_LONGEST_RETRY_S", 0.02)
     monkeypatch.setattr(presence, "_RETRY_S", 0.01)
@@ -67,7 +67,7 @@ async def hosts(store: MemoryStore, tmp_path: Path) -> AsyncIterator[Hosts]:
 
 
 async def networks(host: Host) -> dict[str, types.Network]:
-    return {each.name: each for each in (await host.desk.list_networks(control.ListRequest())).networks}
+    return {each.name: each for each in (await host.service.list_networks(control.ListRequest())).networks}
 
 
 async def test_networks_made_at_once_on_several_hosts_share_nothing(hosts: Hosts) -> None:
@@ -126,7 +126,7 @@ async def test_a_full_network_says_so_and_a_released_address_is_given_again(host
         await host.run("small")
     host.held.clear()
     host.endpoints.wake()
-    await host.until(lambda: len(host.registry.picture.of_host(host.registry.host_id)) == 4)
+    await host.until(lambda: len(host.registry.picture.endpoints_of_host(host.registry.host_id)) == 4)
     assert await host.run("small") == addresses[2]
 
 
@@ -135,11 +135,11 @@ async def test_a_network_in_use_stays_and_one_that_leaves_takes_nobody_in(hosts:
     await create(a, "blue")
     await b.run("blue", "web")
     with pytest.raises(InUse, match=r"network blue id .* has active endpoints"):
-        await a.desk.remove_network(control.GetRequest(ref="blue"))
+        await a.service.remove_network(control.GetRequest(ref="blue"))
     await b.run("blue")  # the mark is gone again
     await create(a, "red")
     results = await asyncio.gather(
-        a.desk.remove_network(control.GetRequest(ref="red")), b.run("red"), return_exceptions=True
+        a.service.remove_network(control.GetRequest(ref="red")), b.run("red"), return_exceptions=True
     )
     assert isinstance(results[0], InUse) != isinstance(results[1], FailedPrecondition | NotFound)
 
@@ -177,10 +177,10 @@ async def test_what_a_slow_store_did_without_saying_so_is_found_again_or_taken_b
     request = control.CreateNetworkRequest(name="blue", options={"encrypted": ""}, request_id="once")
     store.slow = f"{ROOT}{NETWORKS}"
     with pytest.raises(OutcomeUnknown, match="did not answer in time"):
-        await host.desk.create_network(request)
+        await host.service.create_network(request)
     store.slow = "nothing"
     assert any(KEYS in key for key in store.rows)  # the network is there
-    network_id = (await host.desk.create_network(request)).id
+    network_id = (await host.service.create_network(request)).id
     assert host.keyring.of([network_id])
 
     store.slow = ENDPOINTS
@@ -197,11 +197,11 @@ async def test_a_request_id_repeats_only_the_same_network(
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
     request = control.CreateNetworkRequest(name="blue", options=first, request_id="once")
-    created = await host.desk.create_network(request)
-    assert await host.desk.create_network(request) == created
+    created = await host.service.create_network(request)
+    assert await host.service.create_network(request) == created
     other = control.CreateNetworkRequest(name="red", options={"encrypted": ""}, request_id="once")
     with pytest.raises(InvalidArgument, match="already used"):
-        await host.desk.create_network(other)
+        await host.service.create_network(other)
     assert any(KEYS in key for key in store.rows) is bool(first)
 
 
@@ -248,10 +248,10 @@ async def test_a_lease_that_ran_out_hides_a_host_until_it_is_back_with_its_addre
     await b.close()
     store.expire()
     await a.until(lambda: not a.registry.picture.others(network_id, a.registry.host_id))
-    assert b_id in {each.id for each in a.registry.picture.on_network(network_id)}
+    assert b_id in {each.id for each in a.registry.picture.hosts_on_network(network_id)}
     assert await a.run("blue") != address
     with pytest.raises(FailedPrecondition, match="silent and may still use its address"):
-        await a.desk.disconnect(local.DisconnectRequest(network="blue", name="web"))
+        await a.service.disconnect(local.DisconnectRequest(network="blue", name="web"))
     again = await hosts(2)
     assert again.registry.host_id == b_id
     await a.until(lambda: a.registry.picture.others(network_id, a.registry.host_id))
@@ -275,7 +275,9 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
         mine = {each.name: each for each in again.endpoints.by_id.values()}
         await again.until(lambda: again.endpoints.ending)
     assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= told[-1].items()
-    await a.until(lambda: "db" in {each.name for each in a.registry.picture.of_host(again.registry.host_id)})
+    await a.until(
+        lambda: "db" in {each.name for each in a.registry.picture.endpoints_of_host(again.registry.host_id)}
+    )
     assert mine["db"].task.attachments[0].address == kept
     assert again.endpoints.ending == {mine["web"].task.meta.id}
 
@@ -325,7 +327,7 @@ async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
     store.away = False
     store.expire()
     await a.until(lambda: not a.registry.picture.is_present(b.registry.host_id))
-    await a.desk.disconnect(local.DisconnectRequest(network="small", name="web", force=True))
+    await a.service.disconnect(local.DisconnectRequest(network="small", name="web", force=True))
     assert await a.run("small") == address
     again = await hosts(2)
     await again.until(lambda: task_id in again.endpoints.ending)
@@ -388,13 +390,13 @@ async def test_keys_are_sealed_in_the_store_and_rotate_when_all_hosts_have_them(
     assert (list(first), live(b, network_id)) == ([1], first)
     assert not any(first[1] in row.value for row in store.rows.values())
 
-    watch = a.desk.watch(control.WatchRequest(kinds=[control.OBJECT_KIND_KEY_SCOPE]))
+    watch = a.service.watch(control.WatchRequest(kinds=[control.OBJECT_KIND_KEY_SCOPE]))
     await anext(watch)
-    await b.desk.rotate_keys(control.RotateKeysRequest(ref="secret"))
+    await b.service.rotate_keys(control.RotateKeysRequest(ref="secret"))
     await a.until(lambda: len(live(a, network_id)) == 2)
     acknowledge(a, network_id)  # one of two
     await a.until(lambda: any(2 in report.installed for report in a.keyring.holders(network_id)[1].values()))
-    (view,) = (await a.desk.list_keys(control.ListKeysRequest())).keys
+    (view,) = (await a.service.list_keys(control.ListKeysRequest())).keys
     assert list(view.waiting_for) == [b.registry.host_id]
 
     def done() -> bool:
@@ -420,7 +422,7 @@ async def test_a_store_that_comes_back_from_a_backup_brings_no_earlier_key_back(
     await host.run("secret")
     acknowledge(host, network_id)
     backup = dict(store.rows)
-    await host.desk.rotate_keys(control.RotateKeysRequest(ref="secret"))
+    await host.service.rotate_keys(control.RotateKeysRequest(ref="secret"))
 
     def done() -> bool:
         acknowledge(host, network_id)
@@ -442,12 +444,12 @@ async def test_nobody_is_left_behind_in_a_rotation_because_of_a_clock(
     host = await hosts(1, SecretBytes(bytes(32)))
     network_id = await create(host, "secret", "encrypted")
     await host.run("secret")
-    await host.desk.rotate_keys(control.RotateKeysRequest(ref="secret"))
+    await host.service.rotate_keys(control.RotateKeysRequest(ref="secret"))
     await host.until(lambda: len(live(host, network_id)) == 2)
     later = time.time() + 3600
     monkeypatch.setattr(time, "time", lambda: later)
     await host.keyring._advance(network_id)
-    (view,) = (await host.desk.list_keys(control.ListKeysRequest())).keys
+    (view,) = (await host.service.list_keys(control.ListKeysRequest())).keys
     assert view.scope.phase == types.ROTATION_PHASE_PREPARE
 
 
@@ -472,7 +474,7 @@ async def test_keys_that_nobody_can_open_keep_no_others_from_rotating(
     await b.close()
     await b.keyring.rotate(closed)
     network_id = await create(a, "secret", "encrypted")
-    await a.desk.rotate_keys(control.RotateKeysRequest(ref="secret"))
+    await a.service.rotate_keys(control.RotateKeysRequest(ref="secret"))
     await a.until(lambda: list(live(a, network_id)) == [2])
 
 
@@ -486,9 +488,9 @@ async def test_what_makes_no_sense_in_the_store_harms_no_host(store: MemoryStore
     address = (await host.run("blue", "web")).partition("/")[0]
     store.rows[f"here/{ROOT}{ENDPOINTS}{network_id}/{address}"] = Entry(nonsense, 1000)
     store.compact()
-    await host.until(lambda: host.registry.picture.strange >= {f"{ENDPOINTS}{network_id}/{address}"})
+    await host.until(lambda: host.registry.picture.invalid >= {f"{ENDPOINTS}{network_id}/{address}"})
     await host.endpoints._follow()
-    assert not (await host.desk.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
+    assert not (await host.service.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
     assert (len(host.endpoints.by_id), host.endpoints.ending) == (1, set())
 
 
@@ -536,5 +538,5 @@ async def test_a_network_that_could_not_be_made_leaves_no_keys(
     with pytest.raises(AlreadyExists):
         await create(host, "secret", "encrypted")
     assert sum("/keys/" in key for key in store.rows) == 1
-    await host.desk.remove_network(control.GetRequest(ref="secret"))
+    await host.service.remove_network(control.GetRequest(ref="secret"))
     assert not any("/keys/" in key for key in store.rows)
