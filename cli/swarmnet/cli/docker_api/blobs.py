@@ -9,7 +9,7 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.docker_api.gateway import body_of, filters_of, gateway_of, json_response, version_of
-from swarmnet.core.docker.blobs import TESTS, blob_document, blob_request, config_update, secret_update
+from swarmnet.core.docker.blobs import FILTERS, blob_document, blob_request, config_update, secret_update
 from swarmnet.core.docker.filters import select
 
 ROUTES: Final = web.RouteTableDef()
@@ -38,7 +38,7 @@ async def list_blobs(request: web.Request) -> web.Response:
         blobs += (await swarm.ListSecrets(_LIST_ALL)).secrets
     else:
         blobs += (await swarm.ListConfigs(_LIST_ALL)).configs
-    return json_response(select(map(blob_document, blobs), filters, TESTS))
+    return json_response(select(map(blob_document, blobs), filters, FILTERS))
 
 
 @ROUTES.get("/{kind:secrets|configs}/{ref}")

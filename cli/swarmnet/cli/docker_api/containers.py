@@ -14,8 +14,8 @@ from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.daemons import find_daemon, running_daemons
 from swarmnet.cli.docker_api.gateway import Gateway, body_of, gateway_of, json_response
-from swarmnet.core.docker.containers import networks_of, not_for_containers
-from swarmnet.core.docker.engine_attachments import TASK_LABEL, Asked
+from swarmnet.core.docker.containers import container_network_error, networks_of
+from swarmnet.core.docker.engine_attachments import TASK_LABEL, AttachedContainerRequest
 from swarmnet.core.errors import FailedPrecondition, NotAManager, NotFound, Unavailable
 
 ROUTES: Final = web.RouteTableDef()
@@ -27,8 +27,8 @@ async def create_container(request: web.Request) -> web.Response:
     for name in networks_of(body):
         if (network := await swarm_network(gateway, name)) is not None:
             if not network.attachable or not _has_worker(gateway):
-                raise not_for_containers(network, body)
-            return await _create_on(request, network, Asked(body, network.name))
+                raise container_network_error(network, body)
+            return await _create_on(request, network, AttachedContainerRequest(body, network.name))
     return await gateway.engine.relay(request)
 
 
@@ -49,7 +49,9 @@ def _has_worker(gateway: Gateway) -> bool:
     return bool(gateway.worker_dir) and "worker" in running_daemons(gateway.worker_dir)
 
 
-async def _create_on(request: web.Request, network: types.Network, asked: Asked) -> web.Response:
+async def _create_on(
+    request: web.Request, network: types.Network, asked: AttachedContainerRequest
+) -> web.Response:
     """Create a container in a network attachment that the worker sets up, and removes along with it."""
     gateway = gateway_of(request)
     wanted = local.MakePlaceRequest(network=network.meta.id, name=asked.hostname)
@@ -57,9 +59,9 @@ async def _create_on(request: web.Request, network: types.Network, asked: Asked)
     try:
         place = (await asyncio.to_thread(daemon.make_place, wanted)).task_id
     except NotAManager:  # 0.1.0 workers lack this call
-        raise not_for_containers(network, await body_of(request)) from None
+        raise container_network_error(network, await body_of(request)) from None
     holder = await _holder(gateway, place)
-    body = json.dumps(asked.placed(place, holder)).encode()
+    body = json.dumps(asked.rewritten(place, holder)).encode()
     response = await gateway.engine.relay(request, body)
     if response.status != HTTPStatus.CREATED:  # for example, the client must pull the image first
         await gateway.engine.ask("DELETE", f"/containers/{holder}", {"force": "1"})

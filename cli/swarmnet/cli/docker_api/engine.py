@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, UnixConnector, web
 
-from swarmnet.core.docker.networks import is_engines
+from swarmnet.core.docker.networks import is_engine_local
 from swarmnet.core.docker.versions import NEWEST, Version, parse_version
 from swarmnet.core.errors import Unavailable
 
@@ -89,7 +89,7 @@ class Engine:
             reply = await self.ask("GET", f"/networks/{quote(ref, safe='')}")
         except Unavailable:
             return False
-        return reply.status == HTTPStatus.OK and is_engines(reply.document)
+        return reply.status == HTTPStatus.OK and is_engine_local(reply.document)
 
     async def relay(self, request: web.Request, body: bytes | None = None) -> web.Response:
         """Forward a request to the engine, optionally with another body, and return its response.

@@ -12,7 +12,7 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.cli.docker_api.gateway import filters_of, gateway_of, revocable_stream
 from swarmnet.core.docker.filters import select
-from swarmnet.core.docker.streams import EVENT_TESTS, event_documents, parse_moment, removal_document
+from swarmnet.core.docker.streams import EVENT_FILTERS, disconnect_event, event_documents, parse_timestamp
 from swarmnet.core.errors import SwarmnetError, Unauthenticated
 
 ROUTES: Final = web.RouteTableDef()
@@ -22,12 +22,12 @@ ROUTES: Final = web.RouteTableDef()
 async def show_events(request: web.Request) -> web.StreamResponse:
     """Stream events from `since` (default: now) until `until` or until the client disconnects."""
     filters = filters_of(request)
-    select((), filters, EVENT_TESTS)  # validate the filters before sending the headers
+    select((), filters, EVENT_FILTERS)  # validate the filters before sending the headers
     events_request = control.EventsRequest(follow=True)
     events_request.since.FromNanoseconds(time.time_ns())
     for name, into in (("since", events_request.since), ("until", events_request.until)):
         if text := request.query.get(name):
-            into.CopyFrom(parse_moment(text, name))
+            into.CopyFrom(parse_timestamp(text, name))
     gateway = gateway_of(request)
     await gateway.swarm.GetCluster(control.GetClusterRequest())  # fail before sending the headers
     response = web.StreamResponse(headers={"Content-Type": "application/json"})
@@ -35,7 +35,7 @@ async def show_events(request: web.Request) -> web.StreamResponse:
 
     async def send_swarm_events() -> None:
         async for event in gateway.swarm.Events(events_request):
-            for each in select(event_documents(event), filters, EVENT_TESTS):
+            for each in select(event_documents(event), filters, EVENT_FILTERS):
                 await response.write(json.dumps(each).encode() + b"\n")
 
     async def send_engine_events() -> None:
@@ -47,7 +47,7 @@ async def show_events(request: web.Request) -> web.StreamResponse:
         with revocable_stream(request):
             await _wait_for_senders(senders)
     except Unauthenticated as error:
-        await response.write(json.dumps(removal_document(str(error), time.time_ns())).encode() + b"\n")
+        await response.write(json.dumps(disconnect_event(str(error), time.time_ns())).encode() + b"\n")
     finally:
         for each in senders:
             each.cancel()

@@ -14,7 +14,7 @@ from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.client.client import Client
 from swarmnet.client.read_only import ReadOnlyClient
 from swarmnet.core.docker.filters import Filters, parse_filters
-from swarmnet.core.docker.reading import parse
+from swarmnet.core.docker.json_fields import parse
 from swarmnet.core.errors import InvalidArgument
 
 

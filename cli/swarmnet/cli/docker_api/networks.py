@@ -12,22 +12,22 @@ from aiohttp import web
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.docker_api.gateway import Gateway, body_of, filters_of, gateway_of, json_response
-from swarmnet.core.docker.containers import not_for_containers
+from swarmnet.core.docker.containers import container_network_error
 from swarmnet.core.docker.filters import select
+from swarmnet.core.docker.http_errors import not_found
 from swarmnet.core.docker.networks import (
     BUILT_IN,
     CHOICES,
-    TESTS,
+    FILTERS,
     endpoint_document,
-    is_engines,
+    is_engine_local,
     is_local,
+    local_network_error,
     network_document,
     network_request,
-    not_for_services,
     prunable,
 )
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.refusals import not_found
 from swarmnet.core.docker.tasks import task_title
 from swarmnet.core.errors import InUse, NotAManager, NotFound, Unavailable
 from swarmnet.core.limits import NETWORK_REMOVAL_S
@@ -46,7 +46,7 @@ async def list_networks(request: web.Request) -> web.Response:
         if not local:
             raise
         return json_response(local)
-    return json_response(select(map(network_document, networks), filters, TESTS, CHOICES) + local)
+    return json_response(select(map(network_document, networks), filters, FILTERS, CHOICES) + local)
 
 
 async def _local(gateway: Gateway, request: web.Request) -> list[Document]:
@@ -55,7 +55,7 @@ async def _local(gateway: Gateway, request: web.Request) -> list[Document]:
     except Unavailable:
         return []
     listed = reply.document if reply.status == HTTPStatus.OK else []
-    return [each for each in listed if is_engines(each)]
+    return [each for each in listed if is_engine_local(each)]
 
 
 @ROUTES.get("/networks/{ref}")
@@ -64,7 +64,7 @@ async def get_network(request: web.Request) -> web.Response:
     network = await _find(gateway, ref)
     for_service = request.query.get("scope") == "swarm"  # docker resolves the ID before creating a service
     if network is None and for_service and ref in BUILT_IN:
-        raise not_for_services(ref)
+        raise local_network_error(ref)
     if network is None:
         return await _relay(request, ref)
     if for_service:
@@ -173,7 +173,7 @@ async def _prune_local(gateway: Gateway, request: web.Request) -> list[str] | No
     """
     try:
         before = (await gateway.engine.ask("GET", "/networks")).document or []
-        mirrors = {each["Name"] for each in before if not is_engines(each)}
+        mirrors = {each["Name"] for each in before if not is_engine_local(each)}
         reply = await gateway.engine.ask("POST", "/networks/prune", request.query)
     except Unavailable:
         return None
@@ -193,5 +193,5 @@ async def _prune(gateway: Gateway, network: types.Network) -> bool:
 async def connect_container(request: web.Request) -> web.Response:
     gateway, ref = gateway_of(request), request.match_info["ref"]
     if (network := await _find(gateway, ref)) is not None:
-        raise not_for_containers(network, None)
+        raise container_network_error(network, None)
     return await gateway.engine.relay(request)

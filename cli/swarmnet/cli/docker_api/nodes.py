@@ -19,7 +19,7 @@ from swarmnet.cli.docker_api.gateway import (
     version_of,
 )
 from swarmnet.core.docker.filters import select
-from swarmnet.core.docker.nodes import CHOICES, TESTS, node_document, node_update
+from swarmnet.core.docker.nodes import CHOICES, FILTERS, node_document, node_update
 
 ROUTES: Final = web.RouteTableDef()
 _ROOT_S: Final = 1.0
@@ -30,7 +30,9 @@ async def list_nodes(request: web.Request) -> web.Response:
     """List nodes with their trusted root, which `docker swarm ca --rotate` polls to detect completion."""
     filters, gateway = filters_of(request), gateway_of(request)
     found, root = await asyncio.gather(gateway.swarm.ListNodes(control.ListNodesRequest()), _root(gateway))
-    return json_response(select((node_document(each, root) for each in found.nodes), filters, TESTS, CHOICES))
+    return json_response(
+        select((node_document(each, root) for each in found.nodes), filters, FILTERS, CHOICES)
+    )
 
 
 async def _root(gateway: Gateway) -> str:

@@ -14,9 +14,9 @@ from typing import Any, Final
 from swarmnet.cli.connection.credentials import CLIENT_ROLE
 from swarmnet.cli.docker_api.clients import Clients, Peer, client_of, subject_values
 from swarmnet.cli.docker_api.engine import Engine
-from swarmnet.core.docker.refusals import in_dockers_words, status_of
+from swarmnet.core.docker.http_errors import status_of, with_docker_commands
 from swarmnet.core.docker.routing import MAX_HEAD_BYTES, Head, read_head
-from swarmnet.core.docker.streams import last_words
+from swarmnet.core.docker.streams import stream_error_trailer
 from swarmnet.core.errors import InvalidArgument, SwarmnetError, Unauthenticated
 
 _PIECE_BYTES: Final = 1 << 16
@@ -104,9 +104,9 @@ class _Connection(asyncio.Protocol):
             self._route(transport, head)
 
     def _route(self, transport: asyncio.Transport, head: Head) -> None:
-        if not head.is_ours:
+        if not head.for_swarmnet:
             transport.pause_reading()
-            self._router.proxy(transport, head.passed_on)
+            self._router.proxy(transport, head.forwarded)
             return
         handler = self._router.handlers()
         transport.set_protocol(handler)
@@ -146,7 +146,7 @@ async def _proxy(transport: asyncio.Transport, prefix: bytes, router: Router) ->
             )  # the connection ends when the engine's response does
     except Unauthenticated as error:
         if response_prefix:
-            to_client.write(last_words(bytes(response_prefix), in_dockers_words(str(error))))
+            to_client.write(stream_error_trailer(bytes(response_prefix), with_docker_commands(str(error))))
         else:
             refuse(transport, error)
     finally:
@@ -176,7 +176,7 @@ async def _copy(
 
 def refuse(transport: asyncio.Transport, error: SwarmnetError) -> None:
     """Write an HTTP error response directly to the transport, and close it."""
-    body = json.dumps({"message": in_dockers_words(str(error))}).encode() + b"\n"
+    body = json.dumps({"message": with_docker_commands(str(error))}).encode() + b"\n"
     head = (
         f"HTTP/1.1 {status_of(error)} Refused\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"

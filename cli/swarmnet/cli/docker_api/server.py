@@ -21,9 +21,9 @@ from swarmnet.cli.docker_api.clients import Clients
 from swarmnet.cli.docker_api.gateway import CLIENTS, GATEWAY, Gateway, error_response, gateway_of
 from swarmnet.cli.docker_api.router import Router
 from swarmnet.cli.docker_api.tls import TlsProtocol
-from swarmnet.core.docker.read_only import forbidden
-from swarmnet.core.docker.refusals import NO_PAGE, NOT_A_MANAGER, in_dockers_words, status_of
-from swarmnet.core.docker.versions import NEWEST, complaint, split_path
+from swarmnet.core.docker.http_errors import NO_PAGE, NOT_A_MANAGER, status_of, with_docker_commands
+from swarmnet.core.docker.read_only import denial_reason
+from swarmnet.core.docker.versions import NEWEST, split_path, version_error
 from swarmnet.core.errors import NotAManager, NotFound, SwarmnetError
 from swarmnet.core.limits import MAX_MESSAGE_BYTES
 
@@ -71,9 +71,9 @@ def _routes() -> Iterator[web.RouteDef]:
 @web.middleware
 async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     version, _ = split_path(request.path)
-    if version is not None and (why := complaint(version, NEWEST)):
+    if version is not None and (why := version_error(version, NEWEST)):
         return error_response(400, why)
-    if gateway_of(request).read_only and (why := forbidden(request.method, request.path)):
+    if gateway_of(request).read_only and (why := denial_reason(request.method, request.path)):
         return error_response(403, why)
     try:
         return await handler(request)
@@ -94,7 +94,7 @@ def _error_message(request: web.Request, error: SwarmnetError) -> str:
     if isinstance(error, NotFound) and ref and ref in error.message:
         resource = split_path(request.path)[1].split("/")[1].removesuffix("s")
         return f"{resource} {ref} not found"
-    return in_dockers_words(str(error))
+    return with_docker_commands(str(error))
 
 
 async def _finish_response(request: web.Request, response: web.StreamResponse) -> None:

@@ -20,12 +20,12 @@ from swarmnet.cli.docker_api.gateway import (
 )
 from swarmnet.core.docker.blobs import registry_auth
 from swarmnet.core.docker.filters import select
-from swarmnet.core.docker.networks import BUILT_IN, not_for_services
+from swarmnet.core.docker.http_errors import not_found, with_docker_commands
+from swarmnet.core.docker.networks import BUILT_IN, local_network_error
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
-from swarmnet.core.docker.refusals import in_dockers_words, not_found
 from swarmnet.core.docker.service_request import service_request
-from swarmnet.core.docker.services import TESTS, service_document
+from swarmnet.core.docker.services import FILTERS, service_document
 from swarmnet.core.errors import NotFound
 
 ROUTES: Final = web.RouteTableDef()
@@ -36,7 +36,7 @@ async def list_services(request: web.Request) -> web.Response:
     """List all services except the routing mesh, which is not a service in docker."""
     filters, status = filters_of(request), is_true(request, "status")
     found = (await gateway_of(request).swarm.ListServices(control.ListRequest())).services
-    chosen = select((each for each in found if not each.service.spec.mesh), filters, TESTS)
+    chosen = select((each for each in found if not each.service.spec.mesh), filters, FILTERS)
     return json_response([_filtered(request, service_document(each, status=status)) for each in chosen])
 
 
@@ -67,7 +67,7 @@ async def create_service(request: web.Request) -> web.Response:
     wanted = control.CreateServiceRequest(spec=parsed.spec, as_given=parsed.as_given, registry_auth=auth)
     with _only_swarm_networks():
         created = await gateway_of(request).swarm.CreateService(wanted)
-    warnings = [*map(in_dockers_words, created.warnings), *parsed.warnings]
+    warnings = [*map(with_docker_commands, created.warnings), *parsed.warnings]
     return json_response({"ID": created.id} | ({"Warnings": warnings} if warnings else {}), 201)
 
 
@@ -87,7 +87,7 @@ async def update_service(request: web.Request) -> web.Response:
     )
     with _only_swarm_networks():
         done = await swarm.UpdateService(wanted)
-    return json_response({"Warnings": [*map(in_dockers_words, done.warnings), *parsed.warnings] or None})
+    return json_response({"Warnings": [*map(with_docker_commands, done.warnings), *parsed.warnings] or None})
 
 
 @contextmanager
@@ -98,7 +98,7 @@ def _only_swarm_networks() -> Iterator[None]:
     except NotFound as error:
         for name in BUILT_IN:
             if error.message == f"network {name} not found":
-                raise not_for_services(name) from None
+                raise local_network_error(name) from None
         raise
 
 

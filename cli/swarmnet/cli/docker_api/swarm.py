@@ -14,7 +14,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.connection.daemons import Kind, find_daemon, running_daemons
 from swarmnet.cli.docker_api.gateway import body_of, gateway_of, is_true, json_response, version_of
 from swarmnet.core.docker.cluster import cluster_document
-from swarmnet.core.docker.reading import Fields
+from swarmnet.core.docker.json_fields import Fields
 from swarmnet.core.docker.swarm_requests import (
     Addresses,
     cluster_update,

@@ -17,8 +17,8 @@ from swarmnet.cli.docker_api.engine import Engine
 from swarmnet.cli.docker_api.gateway import Gateway, gateway_of, json_response
 from swarmnet.core.docker.cluster import (
     engineless_info,
-    no_swarm_info,
     swarm_info,
+    swarm_info_for_error,
     version_document,
     worker_info,
 )
@@ -85,7 +85,7 @@ async def _swarm(gateway: Gateway) -> Document:
             gateway.swarm.ListNodes(control.ListNodesRequest(), timeout_s=_TIMEOUT_S),
         )
     except SwarmnetError as error:
-        return no_swarm_info(error)
+        return swarm_info_for_error(error)
     return swarm_info(cluster.cluster, nodes.nodes)
 
 

@@ -18,11 +18,11 @@ from swarmnet.cli.docker_api.gateway import (
     revocable_stream,
 )
 from swarmnet.core.docker.filters import select
+from swarmnet.core.docker.http_errors import not_found, with_docker_commands
 from swarmnet.core.docker.objects import Document
 from swarmnet.core.docker.read_only import without_placeholders
-from swarmnet.core.docker.refusals import in_dockers_words, not_found
-from swarmnet.core.docker.streams import error_frame, log_frame, parse_moment
-from swarmnet.core.docker.tasks import CHOICES, task_document, task_tests
+from swarmnet.core.docker.streams import error_frame, log_frame, parse_timestamp
+from swarmnet.core.docker.tasks import CHOICES, task_document, task_filters
 from swarmnet.core.docker.versions import NEWEST, Version, split_path
 from swarmnet.core.errors import InvalidArgument, SwarmnetError
 
@@ -50,7 +50,7 @@ async def list_tasks(request: web.Request) -> web.Response:
     )
     by_id = {each.service.meta.id: each.service for each in known.services}
     shown = (each for each in listed.tasks if each.service_id in by_id and not each.spec.mesh)
-    chosen = select(shown, filters, task_tests(by_id), CHOICES)
+    chosen = select(shown, filters, task_filters(by_id), CHOICES)
     return json_response(await _documents(gateway_of(request), chosen, awaited=_WAITING in filters))
 
 
@@ -100,7 +100,7 @@ async def show_logs(request: web.Request) -> web.StreamResponse:
         with revocable_stream(request):
             await _write_logs(request, response, logs_request, origins)
     except SwarmnetError as failure:
-        await response.write(error_frame(in_dockers_words(str(failure))))
+        await response.write(error_frame(with_docker_commands(str(failure))))
     return response
 
 
@@ -142,5 +142,5 @@ def _logs_request(request: web.Request) -> control.ServiceLogsRequest:
             raise InvalidArgument(f"invalid tail {tail!r}", hint="Give a number of lines, or all.")
         logs_request.tail = int(tail)
     if since not in ("", "0"):
-        logs_request.since.CopyFrom(parse_moment(since, "since"))
+        logs_request.since.CopyFrom(parse_timestamp(since, "since"))
     return logs_request

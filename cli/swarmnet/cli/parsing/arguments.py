@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from swarmnet.cli.output.printing import echo
-from swarmnet.core.docker.env_files import doubts, settings_in
+from swarmnet.core.docker.env_files import env_file_warnings, parse_env_file
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.saved_text import saved_text
 
@@ -76,8 +76,8 @@ def read_text(file: str, named: str, hint: str = SAVE_AS_TEXT) -> str:
 def read_environment(file: str) -> list[str]:
     """Return the variables in an `--env-file`, skipping empty lines and comments."""
     text = read_text(file, f"--env-file {file!r}")
-    settings = parse_environment(settings_in(text, file), os.environ)
-    for warning in doubts(text, file, os.environ):
+    settings = parse_environment(parse_env_file(text, file), os.environ)
+    for warning in env_file_warnings(text, file, os.environ):
         echo(f"Warning: {warning}", err=True)
     return settings
 

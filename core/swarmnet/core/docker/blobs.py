@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Tests, has_label
+from swarmnet.core.docker.filters import Predicates, has_label
+from swarmnet.core.docker.json_fields import Fields, parse, reject_unread_fields
 from swarmnet.core.docker.objects import Document, meta, ordered
-from swarmnet.core.docker.reading import Fields, parse, refuse_rest
 from swarmnet.core.errors import InvalidArgument
 
 LABELS_ONLY: Final = "only updates to Labels are allowed"
 
-TESTS: Final[Tests[Document]] = {
+FILTERS: Final[Predicates[Document]] = {
     "id": lambda each, value: each["ID"].startswith(value),
     "name": lambda each, value: each["Spec"]["Name"].startswith(value),
     "names": lambda each, value: each["Spec"]["Name"] == value,
@@ -54,7 +54,7 @@ def blob_request(document: object, what: str) -> BlobRequest:
         _decode_base64(body.text("Data"), b64decode, "Data") or None,
         body.fields("Templating").text("Name"),
     )
-    refuse_rest(body, what)
+    reject_unread_fields(body, what)
     return request
 
 

@@ -8,9 +8,9 @@ from typing import Final
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
+from swarmnet.core.docker.http_errors import with_docker_commands
 from swarmnet.core.docker.nodes import join_address
 from swarmnet.core.docker.objects import Document, meta
-from swarmnet.core.docker.refusals import in_dockers_words
 from swarmnet.core.docker.versions import OLDEST, Version
 from swarmnet.core.errors import NotAManager, SwarmLocked, SwarmnetError
 from swarmnet.core.limits import CERTIFICATE_LIFETIME_S, HEARTBEAT_PERIOD_S, PLAIN_VXLAN_PORT, TASK_HISTORY
@@ -81,7 +81,7 @@ def swarm_info(cluster: types.Cluster, nodes: Sequence[control.NodeView]) -> Doc
     }
 
 
-def no_swarm_info(error: SwarmnetError) -> Document:
+def swarm_info_for_error(error: SwarmnetError) -> Document:
     """Return the `Swarm` field of `/info` for a manager that is not in a swarm or fails with `error`.
 
     `docker swarm unlock` prompts for the key only if the state is `locked`.
@@ -98,7 +98,7 @@ def worker_info(worker: local.LocalInfo) -> Document:
         "NodeAddr": "",
         "LocalNodeState": worker.state,
         "ControlAvailable": False,
-        "Error": in_dockers_words(worker.error),
+        "Error": with_docker_commands(worker.error),
         "RemoteManagers": None,
     }
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.reading import Fields
+from swarmnet.core.docker.json_fields import Fields
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.privileges import MAY_GAIN
 
@@ -48,7 +48,7 @@ def _read_program(spec: types.ServiceSpec, container: Fields) -> None:
     spec.groups.extend(container.texts("Groups"))
     spec.container_labels.extend(f"{name}={value}" for name, value in container.labels("Labels").items())
     spec.stop_signal, spec.init = container.text("StopSignal"), container.flag("Init")
-    if (grace := container.set_number("StopGracePeriod")) is not None:
+    if (grace := container.optional_number("StopGracePeriod")) is not None:
         spec.stop_grace_period.FromNanoseconds(grace)
     spec.hostname = container.text("Hostname")
     spec.tty, spec.open_stdin = container.flag("TTY"), container.flag("OpenStdin")
@@ -122,7 +122,7 @@ def _read_file(into: types.FileReference, reference: Fields, what: str) -> None:
     into.id, into.name = reference.text(f"{what}ID"), reference.text(f"{what}Name")
     file = reference.fields("File")
     into.target, into.uid, into.gid = file.text("Name"), file.text("UID"), file.text("GID")
-    if (mode := file.set_count("Mode")) is not None:
+    if (mode := file.optional_count("Mode")) is not None:
         into.mode = mode
 
 

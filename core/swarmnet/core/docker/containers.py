@@ -41,7 +41,7 @@ def _lowered(value: object) -> dict[str, object]:
     return {name.lower(): each for name, each in _object(value).items()}
 
 
-def not_for_containers(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:
+def container_network_error(network: types.Network, document: object) -> SwarmScoped | InvalidArgument:
     """Build the error for a container that cannot join a swarm network. The hint suggests a service."""
     body = _lowered(document)
     command = body.get("cmd")

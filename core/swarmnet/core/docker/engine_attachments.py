@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from swarmnet.core.docker.json_fields import is_set
 from swarmnet.core.docker.objects import Document
-from swarmnet.core.docker.reading import is_said
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.privileges import DEFAULT_CAPABILITIES, OPTIONAL_CAPABILITIES, capability_name
 
@@ -36,7 +36,7 @@ _RESTART_ON_BOOT: Final = ("always", "unless-stopped")
 """Restart policies that start a container after a host reboot, when its attachment no longer exists."""
 
 
-class Asked:
+class AttachedContainerRequest:
     """A `containers/create` request for a standalone container on an attachable network.
 
     The constructor raises InvalidArgument, naming the option, if the request uses an unsupported one.
@@ -58,16 +58,16 @@ class Asked:
 
     def _unsupported_options(self) -> Iterator[str]:
         yield from (
-            option for name, option in _UNSUPPORTED_HOST_CONFIG.items() if is_said(self._host.get(name))
+            option for name, option in _UNSUPPORTED_HOST_CONFIG.items() if is_set(self._host.get(name))
         )
         for name in map(str, self._host.get("CapAdd") or ()):
             if capability_name(name) not in DEFAULT_CAPABILITIES | OPTIONAL_CAPABILITIES:
                 yield f"--cap-add {name}: it could reconfigure its network"
-        if is_said(self._body.get("MacAddress")):
+        if is_set(self._body.get("MacAddress")):
             yield _UNSUPPORTED_ENDPOINT["MacAddress"]
         for endpoint in map(_CaseInsensitiveObject, self._endpoints.values.values()):
             yield from (
-                option for name, option in _UNSUPPORTED_ENDPOINT.items() if is_said(endpoint.get(name))
+                option for name, option in _UNSUPPORTED_ENDPOINT.items() if is_set(endpoint.get(name))
             )
         if len(self._endpoints.values) > 1:
             yield "additional networks"
@@ -85,7 +85,7 @@ class Asked:
         ]
         return [f"alias {name} will not resolve on network {self._network}" for name in names]
 
-    def placed(self, task_id: str, container_id: str) -> Document:
+    def rewritten(self, task_id: str, container_id: str) -> Document:
         """Return the request rewritten to share the network namespace of the container `container_id`.
 
         That container holds the namespace of the attachment `task_id`, which is recorded in a label.

@@ -16,7 +16,7 @@ _COMMENT: Final = re.compile(r"\s#")
 _SEPARATORS: Final = (",", ";")
 
 
-def settings_in(text: str, file: str) -> Iterator[str]:
+def parse_env_file(text: str, file: str) -> Iterator[str]:
     """Yield each NAME=VALUE or bare NAME in an env file. Raise InvalidArgument for a malformed line.
 
     `text` is the content as decoded by `saved_text`; `file` is the name used in errors.
@@ -30,7 +30,7 @@ def settings_in(text: str, file: str) -> Iterator[str]:
         yield setting
 
 
-def doubts(text: str, file: str, environment: Container[str]) -> Iterator[str]:
+def env_file_warnings(text: str, file: str, environment: Container[str]) -> Iterator[str]:
     """Yield warnings about env file lines that are valid but probably mistakes, such as quoted values.
 
     `environment` holds the names of the caller's variables, from which a bare NAME takes its value.

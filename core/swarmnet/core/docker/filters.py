@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, TypeAlias, TypeVar
 
-from swarmnet.core.docker.reading import parse
+from swarmnet.core.docker.json_fields import parse
 from swarmnet.core.errors import InvalidArgument
 
 T = TypeVar("T")
 Filters: TypeAlias = Mapping[str, list[str]]
-Tests: TypeAlias = Mapping[str, Callable[[T, str], bool]]
+Predicates: TypeAlias = Mapping[str, Callable[[T, str], bool]]
 """Predicates by filter name. Each reports whether an object matches one filter value."""
 Choices: TypeAlias = Mapping[str, Collection[str]]
 """The allowed values, in lower case, of each filter that accepts only a fixed set."""
@@ -34,7 +34,9 @@ def _values(name: str, given: object) -> list[str]:
     raise InvalidArgument(f"invalid filter {name!r}: expected an object or a list of strings")
 
 
-def select(objects: Iterable[T], filters: Filters, predicates: Tests[T], choices: Choices = _ANY) -> list[T]:
+def select(
+    objects: Iterable[T], filters: Filters, predicates: Predicates[T], choices: Choices = _ANY
+) -> list[T]:
     """Return the objects that match at least one value of every filter.
 
     Raise InvalidArgument for an unknown filter or a value outside `choices`, because an empty result would

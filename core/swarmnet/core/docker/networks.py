@@ -7,21 +7,21 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Choices, Filters, Tests, has_label
-from swarmnet.core.docker.objects import Document, moment, ordered
-from swarmnet.core.docker.reading import Fields, refuse_rest
+from swarmnet.core.docker.filters import Choices, Filters, Predicates, has_label
+from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
+from swarmnet.core.docker.objects import Document, format_time, ordered
 from swarmnet.core.docker.streams import parse_until
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.network.ipam import check_families, check_scope, subnet_document
 from swarmnet.core.text.timestamps import seconds
 
 _VNIS: Final = "com.docker.network.driver.overlay.vxlanid_list"
-SHOWN: Final = "swarmnet"
+PLACEHOLDER_DRIVER: Final = "swarmnet"
 """The driver name under which swarm networks appear in a worker's Docker engine."""
 BUILT_IN: Final = ("bridge", "host", "none")
 """The predefined local networks of every Docker engine."""
 
-TESTS: Final[Tests[Document]] = {
+FILTERS: Final[Predicates[Document]] = {
     "id": lambda each, value: each["Id"].startswith(value),
     "name": lambda each, value: value in each["Name"],
     "driver": lambda each, value: each["Driver"] == value,
@@ -40,7 +40,7 @@ def network_document(network: types.Network, containers: Document | None = None)
     return {
         "Name": network.name,
         "Id": network.meta.id,
-        "Created": moment(network.meta.created_at),
+        "Created": format_time(network.meta.created_at),
         "Scope": "swarm",
         "Driver": "overlay",
         "EnableIPv4": any(":" not in each.cidr for each in network.subnets),
@@ -72,15 +72,15 @@ def endpoint_document(task: types.Task, name: str, on: types.Attachment) -> Docu
     }
 
 
-def is_engines(document: Document) -> bool:
+def is_engine_local(document: Document) -> bool:
     """Report whether a network listed by the Docker engine is local to that engine.
 
     The list also has placeholders for swarm networks, which workers add to reject containers on them.
     """
-    return document["Scope"] != "swarm" and document.get("Driver") != SHOWN
+    return document["Scope"] != "swarm" and document.get("Driver") != PLACEHOLDER_DRIVER
 
 
-def not_for_services(name: str) -> InvalidArgument:
+def local_network_error(name: str) -> InvalidArgument:
     """Build the error for a service that requests a host-local network, which only Docker's swarm allows."""
     return InvalidArgument(
         f"cannot attach a service to network {name}: the network is local to each host",
@@ -139,7 +139,7 @@ def network_request(document: object) -> control.CreateNetworkRequest:
     _check_families(body, subnets)
     check_scope(body.text("Scope"))
     body.ignore("CheckDuplicate")
-    refuse_rest(body, "networks")
+    reject_unread_fields(body, "networks")
     return request
 
 

@@ -7,10 +7,10 @@ from typing import Final, TypeVar
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Choices, Tests, has_label
-from swarmnet.core.docker.objects import Document, meta, ordered, word
-from swarmnet.core.docker.reading import Fields, refuse_rest
-from swarmnet.core.docker.refusals import in_dockers_words
+from swarmnet.core.docker.filters import Choices, Predicates, has_label
+from swarmnet.core.docker.http_errors import with_docker_commands
+from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
+from swarmnet.core.docker.objects import Document, enum_name, meta, ordered
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.hostport import host_of
 
@@ -23,7 +23,7 @@ _AVAILABILITIES: Final = {
 }
 _REACHABILITY: Final = {"Unreachable": "unreachable"}
 
-TESTS: Final[Tests[Document]] = {
+FILTERS: Final[Predicates[Document]] = {
     "id": lambda each, value: each["ID"].startswith(value),
     "name": lambda each, value: each["Description"]["Hostname"].startswith(value),
     "role": lambda each, value: each["Spec"]["Role"] == value.lower(),
@@ -41,7 +41,7 @@ def node_document(view: control.NodeView, root_pem: str = "") -> Document:
         "Spec": {
             "Labels": ordered(node.labels),
             "Role": role,
-            "Availability": word(types.Availability, node.availability, "AVAILABILITY_"),
+            "Availability": enum_name(types.Availability, node.availability, "AVAILABILITY_"),
         },
         "Description": {
             "Hostname": node.hostname,
@@ -63,12 +63,12 @@ def node_document(view: control.NodeView, root_pem: str = "") -> Document:
             "TLSInfo": {"TrustRoot": root_pem},
         },
         "Status": {
-            "State": word(types.NodeState, node.state, "NODE_STATE_"),
+            "State": enum_name(types.NodeState, node.state, "NODE_STATE_"),
             "Addr": node.data_path_address or host_of(node.address),
         },
     }
     if node.message:
-        document["Status"]["Message"] = in_dockers_words(node.message)
+        document["Status"]["Message"] = with_docker_commands(node.message)
     if view.manager_status:
         document["ManagerStatus"] = {
             "Leader": view.manager_status == "Leader",
@@ -107,7 +107,7 @@ def node_update(ref: str, version: int, document: object, current: types.Node) -
     if role != (current.desired_role or current.role):
         request.role = role
     body.ignore("Name", "Id", "Version")  # dashboards repeat the node's identity
-    refuse_rest(body, "nodes")
+    reject_unread_fields(body, "nodes")
     return request
 
 

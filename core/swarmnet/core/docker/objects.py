@@ -14,7 +14,7 @@ Document: TypeAlias = dict[str, Any]
 NEVER: Final = "0001-01-01T00:00:00Z"
 
 
-def moment(at: Timestamp) -> str:
+def format_time(at: Timestamp) -> str:
     return at.ToJsonString() if at.seconds else NEVER
 
 
@@ -22,8 +22,8 @@ def meta(of: types.Meta) -> Document:
     return {
         "ID": of.id,
         "Version": {"Index": of.version},
-        "CreatedAt": moment(of.created_at),
-        "UpdatedAt": moment(of.updated_at),
+        "CreatedAt": format_time(of.created_at),
+        "UpdatedAt": format_time(of.updated_at),
     }
 
 
@@ -32,6 +32,6 @@ def ordered(pairs: Mapping[str, str]) -> dict[str, str]:
     return dict(sorted(pairs.items()))
 
 
-def word(enum: Any, value: int, prefix: str, separator: str = "-") -> str:
+def enum_name(enum: Any, value: int, prefix: str, separator: str = "-") -> str:
     """Return Docker's name for an enum value, such as `on-failure` for RESTART_CONDITION_ON_FAILURE."""
     return str(enum.Name(value)).removeprefix(prefix).lower().replace("_", separator)

@@ -17,7 +17,7 @@ _SECRET: Final = re.compile(r"/(secrets|swarm)(/.*)?")
 """Paths that expose secrets. `/swarm` includes the join tokens."""
 
 
-def forbidden(method: str, path: str) -> str:
+def denial_reason(method: str, path: str) -> str:
     """Return the reason why the read-only socket denies a request, or an empty string if it is allowed."""
     if method not in _READ_METHODS:
         return "this socket is read-only"

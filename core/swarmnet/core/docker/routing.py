@@ -23,8 +23,8 @@ class Head(NamedTuple):
     run`.
     """
 
-    is_ours: bool
-    passed_on: bytes
+    for_swarmnet: bool
+    forwarded: bytes
     """The bytes to forward to the engine in place of the bytes that were read."""
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.objects import Document, ordered, word
+from swarmnet.core.docker.objects import Document, enum_name, ordered
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent
 
 _FILE_MODE: Final = 0o444
@@ -21,7 +21,7 @@ def spec_document(spec: types.ServiceSpec) -> Document:
         "UpdateConfig": policy_document(spec.update),
         "RollbackConfig": policy_document(spec.rollback),
         "EndpointSpec": {
-            "Mode": word(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_"),
+            "Mode": enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_"),
             "Ports": [port_document(port) for port in spec.endpoint.ports],
         },
     }
@@ -46,7 +46,7 @@ def template_document(spec: types.ServiceSpec) -> Document:
             **({"MemorySwappiness": spec.limits.swappiness} if spec.limits.HasField("swappiness") else {}),
         },
         "RestartPolicy": {
-            "Condition": word(types.RestartCondition, spec.restart.condition, "RESTART_CONDITION_"),
+            "Condition": enum_name(types.RestartCondition, spec.restart.condition, "RESTART_CONDITION_"),
             "Delay": spec.restart.delay.ToNanoseconds(),
             "MaxAttempts": spec.restart.max_attempts,
             "Window": spec.restart.window.ToNanoseconds(),
@@ -139,7 +139,7 @@ def _resources(resources: types.Resources) -> Mapping[str, object]:
 
 def mount_document(mount: types.Mount) -> Document:
     document: Document = {
-        "Type": word(types.MountType, mount.type, "MOUNT_TYPE_"),
+        "Type": enum_name(types.MountType, mount.type, "MOUNT_TYPE_"),
         "Source": mount.source,
         "Target": mount.target,
         "ReadOnly": mount.read_only,
@@ -183,10 +183,10 @@ def policy_document(policy: types.UpdatePolicy) -> Document:
     return {
         "Parallelism": policy.parallelism,
         "Delay": policy.delay.ToNanoseconds(),
-        "FailureAction": word(types.FailureAction, policy.failure_action, "FAILURE_ACTION_"),
+        "FailureAction": enum_name(types.FailureAction, policy.failure_action, "FAILURE_ACTION_"),
         "Monitor": policy.monitor.ToNanoseconds(),
         "MaxFailureRatio": round(policy.max_failure_ratio, 6),
-        "Order": word(types.UpdateOrder, policy.order, "UPDATE_ORDER_"),
+        "Order": enum_name(types.UpdateOrder, policy.order, "UPDATE_ORDER_"),
     }
 
 
@@ -199,8 +199,8 @@ def endpoint_document(service: types.Service, endpoint_spec: Document) -> Docume
 
 def port_document(port: types.PublishedPort) -> Document:
     return {
-        "Protocol": word(types.PortProtocol, port.protocol, "PORT_PROTOCOL_"),
+        "Protocol": enum_name(types.PortProtocol, port.protocol, "PORT_PROTOCOL_"),
         "TargetPort": port.target,
         "PublishedPort": port.published,
-        "PublishMode": word(types.PublishMode, port.mode, "PUBLISH_MODE_"),
+        "PublishMode": enum_name(types.PublishMode, port.mode, "PUBLISH_MODE_"),
     }

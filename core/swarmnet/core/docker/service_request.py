@@ -15,7 +15,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.container_request import read_container
-from swarmnet.core.docker.reading import Fields, refuse_rest
+from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.modes import endless_job_error, is_job
 
@@ -80,7 +80,7 @@ def service_request(document: object) -> ServiceRequest:
     _read_endpoint(spec, body.fields("EndpointSpec"))
     as_given = json.dumps(body.document(), separators=(",", ":")).encode()
     body.ignore("registryId")  # a dashboard's private field, which the Docker engine drops too
-    refuse_rest(body, "services")
+    reject_unread_fields(body, "services")
     return ServiceRequest(spec, as_given, tuple(warnings))
 
 
@@ -92,7 +92,7 @@ def choice(known: dict[str, V], word: str, what: str) -> V:
 
 def read_duration(into: Duration, fields: Fields, name: str) -> None:
     """Read a duration in nanoseconds into `into`. An unset field leaves the managers' default in effect."""
-    if (found := fields.set_number(name)) is not None:
+    if (found := fields.optional_number(name)) is not None:
         into.FromNanoseconds(found)
 
 
@@ -106,9 +106,9 @@ def _read_template(spec: types.ServiceSpec, template: Fields) -> None:
             wanted = generic.fields("DiscreteResourceSpec")
             if kind := wanted.text("Kind"):
                 into.generic[kind] = wanted.count("Value")
-    if (swap := resources.set_number("SwapBytes")) is not None:
+    if (swap := resources.optional_number("SwapBytes")) is not None:
         spec.limits.swap_bytes = swap
-    if (swappiness := resources.set_count("MemorySwappiness")) is not None:
+    if (swappiness := resources.optional_count("MemorySwappiness")) is not None:
         spec.limits.swappiness = swappiness
     if template.has("RestartPolicy"):
         restart = template.fields("RestartPolicy")
@@ -154,10 +154,10 @@ def _read_mode(spec: types.ServiceSpec, mode: Fields) -> None:
         spec.mode = types.SERVICE_MODE_REPLICATED_JOB
         job = mode.fields("ReplicatedJob")
         spec.max_concurrent = job.count("MaxConcurrent") or 1
-        total = job.set_count("TotalCompletions")
+        total = job.optional_count("TotalCompletions")
         spec.replicas = spec.max_concurrent if total is None else total
     else:
-        replicas = mode.fields("Replicated").set_count("Replicas")
+        replicas = mode.fields("Replicated").optional_count("Replicas")
         spec.replicas = 1 if replicas is None else replicas
 
 

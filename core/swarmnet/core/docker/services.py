@@ -7,12 +7,12 @@ from typing import Final
 
 from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Tests, has_label
-from swarmnet.core.docker.objects import Document, meta, moment, word
+from swarmnet.core.docker.filters import Predicates, has_label
+from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
 from swarmnet.core.docker.service_document import endpoint_document, networks_document, spec_document
 from swarmnet.core.orchestrator.modes import is_job, max_concurrent, mode_name
 
-TESTS: Final[Tests[control.ServiceView]] = {
+FILTERS: Final[Predicates[control.ServiceView]] = {
     "id": lambda each, value: each.service.meta.id.startswith(value),
     "name": lambda each, value: each.service.spec.name.startswith(value),
     "label": lambda each, value: has_label(each.service.spec.labels, value),
@@ -27,11 +27,11 @@ def service_document(view: control.ServiceView, *, status: bool = False, default
     `status` adds task counts. `defaults` adds the managers' defaults, as `docker service inspect` shows.
     """
     service = view.service
-    spec = said_document(service.spec, defaults=defaults)
+    spec = sent_spec_document(service.spec, defaults=defaults)
     endpoint = endpoint_document(service, spec["EndpointSpec"])
     document = meta(service.meta) | {"Spec": spec, "Endpoint": endpoint}
     if service.HasField("previous_spec"):
-        document["PreviousSpec"] = said_document(service.previous_spec, defaults=defaults)
+        document["PreviousSpec"] = sent_spec_document(service.previous_spec, defaults=defaults)
     if service.update_status.state:
         document["UpdateStatus"] = _update_status(service.update_status)
     if status:
@@ -43,7 +43,7 @@ def service_document(view: control.ServiceView, *, status: bool = False, default
     if is_job(service.spec):
         document["JobStatus"] = {
             "JobIteration": {"Index": service.spec_version},
-            "LastExecution": moment(service.run_at),
+            "LastExecution": format_time(service.run_at),
         }
     return document
 
@@ -52,12 +52,12 @@ def _update_status(status: types.UpdateStatus) -> Document:
     """Return the UpdateStatus JSON. Unset times are omitted: clients treat any time as a finished update."""
     times = {"StartedAt": status.started_at, "CompletedAt": status.completed_at}
     return {
-        "State": word(types.UpdateState, status.state, "UPDATE_STATE_", "_"),
+        "State": enum_name(types.UpdateState, status.state, "UPDATE_STATE_", "_"),
         "Message": status.message,
-    } | {name: moment(at) for name, at in times.items() if at.seconds}
+    } | {name: format_time(at) for name, at in times.items() if at.seconds}
 
 
-def said_document(spec: types.ServiceSpec, *, defaults: bool = False) -> Document:
+def sent_spec_document(spec: types.ServiceSpec, *, defaults: bool = False) -> Document:
     """Return a service spec as its Docker client sent it, or as generated JSON if it came from another
     client.
 

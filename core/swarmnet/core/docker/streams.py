@@ -11,8 +11,8 @@ from typing import Final
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Tests, has_label
-from swarmnet.core.docker.objects import Document, moment
+from swarmnet.core.docker.filters import Predicates, has_label
+from swarmnet.core.docker.objects import Document, format_time
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.quantities import duration_ns
 from swarmnet.core.text.timestamps import seconds
@@ -47,7 +47,7 @@ def event_documents(event: types.Event) -> Iterator[Document]:
         }
 
 
-def _object_filter(kind: str) -> Tests[Document]:
+def _object_filter(kind: str) -> Predicates[Document]:
     return {
         kind: lambda each, value: (
             each["Type"] == kind and value in (each["Actor"]["ID"], each["Actor"]["Attributes"]["name"])
@@ -55,7 +55,7 @@ def _object_filter(kind: str) -> Tests[Document]:
     }
 
 
-EVENT_TESTS: Final[Tests[Document]] = {
+EVENT_FILTERS: Final[Predicates[Document]] = {
     "type": lambda each, value: each["Type"] == value,
     "event": lambda each, value: each["Action"] == value,
     "scope": lambda each, value: each["scope"] == value,
@@ -65,7 +65,7 @@ EVENT_TESTS: Final[Tests[Document]] = {
 }
 
 
-def parse_moment(text: str, what: str) -> Timestamp:
+def parse_timestamp(text: str, what: str) -> Timestamp:
     """Parse a Unix timestamp or an RFC 3339 time. Raise InvalidArgument for anything else."""
     timestamp = Timestamp()
     whole, _, fraction = text.partition(".")
@@ -85,12 +85,12 @@ def parse_until(text: str, now_s: float) -> float:
     """Parse an absolute time, or a duration before now such as `1h30m`, into Unix seconds."""
     if (before := duration_ns(text)) is not None:
         return now_s - before / 1e9
-    return seconds(parse_moment(text, "until"))
+    return seconds(parse_timestamp(text, "until"))
 
 
 def log_frame(line: types.LogLine, task: types.Task | None, *, timestamps: bool, details: bool) -> bytes:
     """Encode a log line as a Docker stream frame: stream ID, length, optional timestamp and details, text."""
-    head = f"{moment(line.at)} " if timestamps else ""
+    head = f"{format_time(line.at)} " if timestamps else ""
     if details:
         head += (
             ",".join(f"com.docker.swarm.{name}={value}" for name, value in _origin(line, task).items()) + " "
@@ -104,7 +104,7 @@ def error_frame(reason: str) -> bytes:
     return _frame(_SYSTEM, reason.encode())
 
 
-def last_words(response: bytes, reason: str) -> bytes:
+def stream_error_trailer(response: bytes, reason: str) -> bytes:
     """Encode an error to append to an interrupted engine response, in that response's format.
 
     `response` holds the response's headers. A tar archive cannot carry an error, so the result is then empty.
@@ -120,7 +120,7 @@ def last_words(response: bytes, reason: str) -> bytes:
     return b"%x\r\n%b\r\n0\r\n\r\n" % (len(payload), payload) if _CHUNKED.search(head) else payload
 
 
-def removal_document(reason: str, at_ns: int) -> Document:
+def disconnect_event(reason: str, at_ns: int) -> Document:
     """Build the `disconnect` event that a client receives just before its event stream is closed."""
     return {
         "Type": "daemon",

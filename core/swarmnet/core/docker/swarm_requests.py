@@ -9,7 +9,7 @@ from swarmnet.api.v1 import control_pb2 as control
 from swarmnet.api.v1 import local_pb2 as local
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.cluster import RAFT, cluster_document
-from swarmnet.core.docker.reading import Fields, refuse_rest
+from swarmnet.core.docker.json_fields import Fields, reject_unread_fields
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.limits import BOOTSTRAP_PORT
 from swarmnet.core.text.hostport import split
@@ -38,7 +38,7 @@ def init_request(document: object, own: Addresses) -> local.InitRequest:
     request.autolock |= spec.fields("EncryptionConfig").flag("AutoLockManagers")
     if body.text("Availability") not in ("", "active"):
         raise InvalidArgument("a manager's availability must be active: managers run no tasks")
-    refuse_rest(body, "swarms")
+    reject_unread_fields(body, "swarms")
     return request
 
 
@@ -51,7 +51,7 @@ def join_request(document: object, own: Addresses) -> local.JoinRequest:
             "a node must join with availability active",
             hint="Run `docker node update --availability` after joining.",
         )
-    refuse_rest(body, "nodes")
+    reject_unread_fields(body, "nodes")
     return request
 
 
@@ -95,7 +95,7 @@ def cluster_update(document: object, version: int, current: types.Cluster) -> co
     """
     body, current_spec = Fields(document), cluster_document(current)["Spec"]
     request = control.UpdateClusterRequest(version=version)
-    history = body.fields("Orchestration").set_count("TaskHistoryRetentionLimit")
+    history = body.fields("Orchestration").optional_count("TaskHistoryRetentionLimit")
     if history is not None and history != current_spec["Orchestration"]["TaskHistoryRetentionLimit"]:
         request.task_history = history
     heartbeat = body.fields("Dispatcher").number("HeartbeatPeriod")
@@ -115,5 +115,5 @@ def cluster_update(document: object, version: int, current: types.Cluster) -> co
             "Raft settings cannot be changed", hint="Omit --snapshot-interval and --max-snapshots."
         )
     body.ignore("Name", "Labels")
-    refuse_rest(body, "swarms")
+    reject_unread_fields(body, "swarms")
     return request

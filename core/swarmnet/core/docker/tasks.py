@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.filters import Choices, Tests, has_label
-from swarmnet.core.docker.objects import Document, meta, moment, word
-from swarmnet.core.docker.refusals import in_dockers_words
+from swarmnet.core.docker.filters import Choices, Predicates, has_label
+from swarmnet.core.docker.http_errors import with_docker_commands
+from swarmnet.core.docker.objects import Document, enum_name, format_time, meta
 from swarmnet.core.docker.service_document import port_document, template_document
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.task_display import desired_state, published_on_node, task_name
@@ -22,7 +22,7 @@ _DOCKER_STATES: Final = (
 CHOICES: Final[Choices] = {"desired-state": _DOCKER_STATES.split()}
 
 
-def task_tests(services: Mapping[str, types.Service]) -> Tests[types.Task]:
+def task_filters(services: Mapping[str, types.Service]) -> Predicates[types.Task]:
     """Return the predicates for task filters. `services` maps IDs to the tasks' services.
 
     The `service` and `node` predicates match everything, because the managers apply those filters.
@@ -37,7 +37,7 @@ def task_tests(services: Mapping[str, types.Service]) -> Tests[types.Task]:
         "name": lambda each, value: task_title(each).startswith(value),
         "label": lambda each, value: has_label(services[each.service_id].spec.labels, value),
         "desired-state": lambda each, value: (
-            word(types.TaskState, desired_state(each), _STATE) == value.lower()
+            enum_name(types.TaskState, desired_state(each), _STATE) == value.lower()
         ),
         "runtime": lambda each, value: value == "container",
         "_up-to-date": is_up_to_date,
@@ -56,9 +56,9 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     `awaited` numbers a job's slots from 0. A docker CLI that waits for a job to finish hangs without a slot
     0.
     """
-    state = word(types.TaskState, task.state, _STATE)
+    state = enum_name(types.TaskState, task.state, _STATE)
     status: Document = {
-        "Timestamp": moment(task.state_at),
+        "Timestamp": format_time(task.state_at),
         "State": state,
         "Message": state,
         "PortStatus": {},
@@ -66,7 +66,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
     if ports := published_on_node(task):
         status["PortStatus"] = {"Ports": [port_document(port) for port in ports]}
     if task.message:
-        status["Err"] = in_dockers_words(task.message)
+        status["Err"] = with_docker_commands(task.message)
     if task.state >= types.TASK_STATE_RUNNING:  # includes rejected tasks: Ansible reads this field
         status["ContainerStatus"] = {"ContainerID": "", "PID": 0, "ExitCode": task.exit_code}
     document = meta(task.meta) | {
@@ -75,7 +75,7 @@ def task_document(task: types.Task, networks: Mapping[str, str], *, awaited: boo
         "ServiceID": task.service_id,
         "NodeID": task.node_id,
         "Status": status,
-        "DesiredState": word(types.TaskState, desired_state(task), _STATE),
+        "DesiredState": enum_name(types.TaskState, desired_state(task), _STATE),
         "NetworksAttachments": [
             {
                 "Network": {

@@ -34,7 +34,7 @@ def split_path(path: str) -> tuple[Version | None, str]:
     return Version(int(match[1]), int(match[2])), path[match.end() :]
 
 
-def complaint(requested: Version, newest: Version) -> str:
+def version_error(requested: Version, newest: Version) -> str:
     """Return Docker's error message for an unsupported API version, or an empty string if it is supported."""
     if requested > newest:
         return f"client version {requested} is too new. Maximum supported API version is {newest}"

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.control_api import make_swarm
 from tests.unit.docker_gateway import Docker, serving
 
-from swarmnet.core.docker.refusals import in_dockers_words
+from swarmnet.core.docker.http_errors import with_docker_commands
 
 WEB: Final = {
     "Name": "shop",
@@ -141,4 +141,4 @@ async def test_hints_use_docker_commands(docker: Docker) -> None:
     ],
 )
 def test_command_in_a_hint_is_translated_only_if_docker_has_it(original: str, expected: str) -> None:
-    assert in_dockers_words(original) == expected
+    assert with_docker_commands(original) == expected

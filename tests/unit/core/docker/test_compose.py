@@ -9,15 +9,15 @@ from typing import Any, Final
 import pytest
 import yaml
 
-from swarmnet.core.docker.compose.interpolation import interpolated
-from swarmnet.core.docker.compose.services import Place
-from swarmnet.core.docker.compose.stack import Plan, Stack, ignored, read_stack
+from swarmnet.core.docker.compose.interpolation import interpolate
+from swarmnet.core.docker.compose.services import StackContext
+from swarmnet.core.docker.compose.stack import Plan, Stack, ignored_key_warnings, read_stack
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.errors import InvalidArgument
 
 FOLDER: Final = Path(__file__).parent / "stacks"
 RECORDED: Final = json.loads((FOLDER / "asked.json").read_text())
-CONTEXT: Final = Place(
+CONTEXT: Final = StackContext(
     "/srv/stack", "/root", {"HOST": "example.org", "HOME": "/root"}, lambda name: (FOLDER / name).read_text()
 )
 
@@ -46,7 +46,7 @@ def recorded_requests(which: str, path: str) -> dict[str, Any]:
 )
 def test_requests_match_the_docker_cli(which: str, files: list[str]) -> None:
     plan = Plan("st", read(*files))
-    wanted = plan.wanted()
+    required_objects = plan.required_objects()
     names = [each["SecretName"] for each in secrets_of(plan)]
     ids = {f"secrets/{name}": f"id-{name}" for name in names} | {
         f"configs/{name}": f"id-{name}" for name in ("st_site", "given-2")
@@ -55,10 +55,12 @@ def test_requests_match_the_docker_cli(which: str, files: list[str]) -> None:
     assert {each["Name"]: without_unset(each) for each in plan.services(ids)} == recorded_requests(
         which, "services/create"
     )
-    assert {each["Name"]: without_unset(each) for each in wanted.networks} == recorded_requests(
+    assert {each["Name"]: without_unset(each) for each in required_objects.networks} == recorded_requests(
         which, "networks/create"
     )
-    assert {name: without_unset({"Name": name, "Labels": own}) for name, own, *_ in wanted.secrets} == {
+    assert {
+        name: without_unset({"Name": name, "Labels": own}) for name, own, *_ in required_objects.secrets
+    } == {
         name: {key: value for key, value in body.items() if key != "Data"}
         for name, body in recorded_requests(which, "secrets/create").items()
     }
@@ -73,14 +75,14 @@ def secrets_of(plan: Plan) -> list[dict[str, Any]]:
 
 
 def test_ignored_keys_produce_dockers_warnings() -> None:
-    unsupported, deprecated = ignored(read("tools.yml"))
+    unsupported, deprecated = ignored_key_warnings(read("tools.yml"))
     assert unsupported == "Ignoring unsupported options: links, restart, tmpfs"
     assert deprecated.startswith("Ignoring deprecated options:\n\ncontainer_name: Setting the container name")
-    assert ignored(read("base.yml")) == []
+    assert ignored_key_warnings(read("base.yml")) == []
 
 
 def test_external_objects_are_not_created() -> None:
-    external = Plan("st", read("tools.yml")).wanted().external
+    external = Plan("st", read("tools.yml")).required_objects().external
     assert external == {
         "networks": ["my-multi-host-network"],
         "volumes": [],
@@ -106,8 +108,11 @@ def test_services_can_be_jobs() -> None:
 def test_configs_and_secrets_can_be_templates() -> None:
     blob = {"key": {"file": "./key", "template_driver": "golang"}}
     stack = read_stack([{"services": {"web": {"image": "a"}}, "configs": blob, "secrets": blob}], CONTEXT)
-    wanted = Plan("st", stack).wanted()
-    assert [each.template_driver for each in (*wanted.configs, *wanted.secrets)] == ["golang", "golang"]
+    required_objects = Plan("st", stack).required_objects()
+    assert [each.template_driver for each in (*required_objects.configs, *required_objects.secrets)] == [
+        "golang",
+        "golang",
+    ]
 
 
 def test_short_volume_syntax_supports_dockers_modes() -> None:
@@ -139,7 +144,7 @@ def test_merged_stack_round_trips_as_a_stack_file() -> None:
     ],
 )
 def test_variables_are_interpolated(value: object, found: object) -> None:
-    assert interpolated(value, {"A": "1", "B": ""}) == found
+    assert interpolate(value, {"A": "1", "B": ""}) == found
 
 
 @pytest.mark.parametrize(
@@ -200,7 +205,7 @@ def test_invalid_network_error_names_the_key(ranges: object, message: str) -> No
         [{"services": {"web": service}, "networks": {"n": {"ipam": {"config": ranges}}}}], CONTEXT
     )
     with pytest.raises(InvalidArgument) as refused:
-        Plan("st", stack).wanted()
+        Plan("st", stack).required_objects()
     assert message in refused.value.message
 
 

@@ -12,7 +12,7 @@ from swarmnet.core.docker.networks import network_document, network_request
 from swarmnet.core.docker.nodes import node_document, node_update
 from swarmnet.core.docker.swarm_requests import cluster_update, root_request
 from swarmnet.core.docker.tasks import task_document
-from swarmnet.core.docker.versions import NEWEST, Version, complaint, parse_version, split_path
+from swarmnet.core.docker.versions import NEWEST, Version, parse_version, split_path, version_error
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.timestamps import stamp
 
@@ -174,8 +174,8 @@ def test_api_versions_are_parsed_and_checked() -> None:
     assert split_path("/v1.41/services") == (Version(1, 41), "/services")
     assert split_path("/services/v1.41/x") == (None, "/services/v1.41/x")
     assert parse_version("1.4x") is None
-    assert complaint(Version(1, 99), Version(1, 41)) == (
+    assert version_error(Version(1, 99), Version(1, 41)) == (
         "client version 1.99 is too new. Maximum supported API version is 1.41"
     )
-    assert "too old" in complaint(Version(1, 5), NEWEST)
-    assert complaint(NEWEST, NEWEST) == ""
+    assert "too old" in version_error(Version(1, 5), NEWEST)
+    assert version_error(NEWEST, NEWEST) == ""

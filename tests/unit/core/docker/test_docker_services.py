@@ -13,7 +13,13 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.docker.service_document import spec_document
 from swarmnet.core.docker.service_request import service_request
 from swarmnet.core.docker.services import service_document
-from swarmnet.core.docker.streams import EVENT_TESTS, event_documents, last_words, log_frame, parse_moment
+from swarmnet.core.docker.streams import (
+    EVENT_FILTERS,
+    event_documents,
+    log_frame,
+    parse_timestamp,
+    stream_error_trailer,
+)
 from swarmnet.core.docker.tasks import task_document
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.text.timestamps import stamp
@@ -313,7 +319,7 @@ def test_events_have_dockers_format_and_exclude_key_events() -> None:
     documents = list(event_documents(event))
     assert differences(recorded, documents[0]) == []
     assert [
-        each["Actor"]["Attributes"]["name"] for each in documents if EVENT_TESTS["network"](each, "n2")
+        each["Actor"]["Attributes"]["name"] for each in documents if EVENT_FILTERS["network"](each, "n2")
     ] == ["n2"]
     assert list(event_documents(types.Event(type=types.EVENT_TYPE_KEY, subjects=subjects))) == []
 
@@ -328,10 +334,10 @@ def test_log_frames_carry_the_stream_and_origin() -> None:
 
 
 def test_timestamps_are_parsed() -> None:
-    assert parse_moment("1700000000.5", "since").ToNanoseconds() == 1_700_000_000_500_000_000
-    assert parse_moment("2026-12-23T00:00:00Z", "since").seconds == 1_798_070_400 - 86_400
+    assert parse_timestamp("1700000000.5", "since").ToNanoseconds() == 1_700_000_000_500_000_000
+    assert parse_timestamp("2026-12-23T00:00:00Z", "since").seconds == 1_798_070_400 - 86_400
     with pytest.raises(InvalidArgument, match="invalid since 'yesterday'"):
-        parse_moment("yesterday", "since")
+        parse_timestamp("yesterday", "since")
 
 
 @pytest.mark.parametrize(
@@ -344,4 +350,6 @@ def test_timestamps_are_parsed() -> None:
     ],
 )
 def test_interrupted_engine_stream_ends_with_an_error_in_its_format(head: str, expected: bytes) -> None:
-    assert last_words(f"HTTP/1.1 200 OK\r\n{head}\r\n\r\nContent-Type: x".encode(), "why") == expected
+    assert (
+        stream_error_trailer(f"HTTP/1.1 200 OK\r\n{head}\r\n\r\nContent-Type: x".encode(), "why") == expected
+    )

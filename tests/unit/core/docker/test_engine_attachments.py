@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.docker.containers import not_for_containers
-from swarmnet.core.docker.engine_attachments import Asked
-from swarmnet.core.docker.networks import is_engines
+from swarmnet.core.docker.containers import container_network_error
+from swarmnet.core.docker.engine_attachments import AttachedContainerRequest
+from swarmnet.core.docker.networks import is_engine_local
 from swarmnet.core.errors import InvalidArgument
 
 ENDPOINTS = {"open": {"Aliases": ["web"], "IPAMConfig": None, "Links": []}}
@@ -28,12 +28,12 @@ def body(**host: object) -> dict[str, Any]:
 
 
 def test_container_joins_its_attachments_namespace() -> None:
-    request = Asked(body(), "open")
-    placed = request.placed("task1", "c0ffee")
+    request = AttachedContainerRequest(body(), "open")
+    rewritten = request.rewritten("task1", "c0ffee")
     assert request.hostname == "guest"
     assert request.warnings() == ["alias web will not resolve on network open"]
-    assert placed["HostConfig"].pop("NetworkMode") == "container:c0ffee"
-    assert placed == {
+    assert rewritten["HostConfig"].pop("NetworkMode") == "container:c0ffee"
+    assert rewritten == {
         "Image": "nginx",
         "Labels": {"a": "b", "swarmnet.place": "task1"},
         "HostConfig": {"AutoRemove": True, "RestartPolicy": {"Name": "no"}},
@@ -41,10 +41,10 @@ def test_container_joins_its_attachments_namespace() -> None:
 
 
 def test_keys_are_case_insensitive() -> None:
-    placed = Asked({"image": "x", "hostconfig": {"networkmode": "open"}, "labels": None}, "open").placed(
-        "t", "c"
-    )
-    assert placed == {
+    rewritten = AttachedContainerRequest(
+        {"image": "x", "hostconfig": {"networkmode": "open"}, "labels": None}, "open"
+    ).rewritten("t", "c")
+    assert rewritten == {
         "image": "x",
         "HostConfig": {"NetworkMode": "container:c"},
         "Labels": {"swarmnet.place": "t"},
@@ -66,7 +66,7 @@ def test_keys_are_case_insensitive() -> None:
 )
 def test_unsupported_option_is_rejected_by_name(change: dict[str, object], message: str) -> None:
     with pytest.raises(InvalidArgument) as refused:
-        Asked(body(**change), "open")
+        AttachedContainerRequest(body(**change), "open")
     assert f"a container on network open cannot have {message}" in refused.value.message
 
 
@@ -76,11 +76,13 @@ def test_unsupported_option_is_rejected_by_name(change: dict[str, object], messa
 )
 def test_static_address_and_second_network_are_rejected(endpoints: dict[str, object]) -> None:
     with pytest.raises(InvalidArgument, match="cannot have"):
-        Asked(body() | {"NetworkingConfig": {"EndpointsConfig": endpoints}}, "open")
+        AttachedContainerRequest(body() | {"NetworkingConfig": {"EndpointsConfig": endpoints}}, "open")
 
 
 def test_error_on_a_host_without_a_worker_suggests_a_service() -> None:
-    refused = not_for_containers(types.Network(name="open", attachable=True), {"Image": "x", "Cmd": ["a b"]})
+    refused = container_network_error(
+        types.Network(name="open", attachable=True), {"Image": "x", "Cmd": ["a b"]}
+    )
     assert "on hosts whose swarmnet-worker uses the same engine" in refused.message
     assert refused.hint == "docker service create --name NAME --network open x 'a b'"
 
@@ -94,4 +96,4 @@ def test_error_on_a_host_without_a_worker_suggests_a_service() -> None:
     ],
 )
 def test_engine_local_networks_are_recognized(network: dict[str, str], own: bool) -> None:
-    assert is_engines(network) is own
+    assert is_engine_local(network) is own

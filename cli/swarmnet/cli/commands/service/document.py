@@ -12,7 +12,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.output.durations import ago, rfc3339
 from swarmnet.cli.output.printing import sorted_map
 from swarmnet.cli.parsing.values import port_text
-from swarmnet.core.docker.objects import word
+from swarmnet.core.docker.objects import enum_name
 from swarmnet.core.docker.service_document import (
     endpoint_document,
     mount_document,
@@ -62,7 +62,7 @@ def service_document(view: control_pb2.ServiceView) -> Mapping[str, Any]:
 
 
 def _update_state(status: types.UpdateStatus) -> str:
-    return word(types.UpdateState, status.state, "UPDATE_STATE_", "_")
+    return enum_name(types.UpdateState, status.state, "UPDATE_STATE_", "_")
 
 
 def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) -> list[tuple[str, object]]:
@@ -90,7 +90,7 @@ def service_summary(view: control_pb2.ServiceView, networks: Mapping[str, str]) 
         ("Limits", _resource_lines(spec.limits)),
         ("Reservations", _resource_lines(spec.reservations)),
         ("Networks", [networks.get(each, each) for each in spec.networks]),
-        ("Endpoint Mode", word(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
+        ("Endpoint Mode", enum_name(types.EndpointMode, spec.endpoint.mode, "ENDPOINT_MODE_")),
         ("Ports", [port_text(port) for port in spec.endpoint.ports]),
     ]
     return [(heading, value) for heading, value in lines if value]

@@ -51,11 +51,11 @@ def deploy(
     from swarmnet.cli.commands.service.registry_auth import config_file, registry_auth
     from swarmnet.cli.commands.stack.deploy import Deployment
     from swarmnet.cli.commands.stack.files import STDIN, load_stack
-    from swarmnet.core.docker.compose.stack import Plan, ignored
+    from swarmnet.core.docker.compose.stack import Plan, ignored_key_warnings
 
     check_name(name, "stack")
     stack_ = load_stack(files, os.environ)
-    for line in ignored(stack_):
+    for line in ignored_key_warnings(stack_):
         echo(f"{line}\n", err=True)
     folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
     file = config_file()

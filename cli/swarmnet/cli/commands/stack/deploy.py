@@ -37,16 +37,16 @@ class Deployment:
 
     def run(self, *, prune: bool) -> None:
         """Validate the whole stack, then create or update its networks, secrets, configs and services."""
-        wanted = self._plan.wanted()
-        networks = [network_request(each) for each in wanted.networks]
+        required_objects = self._plan.required_objects()
+        networks = [network_request(each) for each in required_objects.networks]
         for network in networks:
             check_request(network)
-        secrets, configs = map(self._read, (wanted.secrets, wanted.configs))
+        secrets, configs = map(self._read, (required_objects.secrets, required_objects.configs))
         specs = [service_request(each).spec for each in self._plan.services({})]
         for mount in (mount for spec in specs for mount in spec.mounts):
             check_options(mount)
         names = [spec.name for spec in specs]
-        self._check_external(wanted.external)
+        self._check_external(required_objects.external)
         if prune:
             remove_services(self._manager, (each for each in self._services() if each.spec.name not in names))
         self._make_networks(networks)
@@ -60,10 +60,10 @@ class Deployment:
         for spec in self._plan.services(self._ids()):
             self._put_service(service_request(spec), known)
 
-    def _read(self, wanted: Iterable[BlobFile]) -> list[BlobRequest]:
+    def _read(self, required_objects: Iterable[BlobFile]) -> list[BlobRequest]:
         return [
             BlobRequest(blob.name, blob.labels, read(self._folder, blob.file), blob.template_driver)
-            for blob in wanted
+            for blob in required_objects
         ]
 
     def _check_external(self, external: dict[str, list[str]]) -> None:
@@ -80,9 +80,9 @@ class Deployment:
                     hint=f"Create it first with `swarmnet {noun} create`.",
                 )
 
-    def _make_networks(self, wanted: Iterable[control.CreateNetworkRequest]) -> None:
+    def _make_networks(self, required_objects: Iterable[control.CreateNetworkRequest]) -> None:
         known = {each.name for each in self._manager.ListNetworks(_LIST_ALL).networks}
-        for network in wanted:
+        for network in required_objects:
             if network.name not in known:
                 echo(f"Creating network {network.name}")
                 self._manager.CreateNetwork(network)

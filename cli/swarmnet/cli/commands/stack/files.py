@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from swarmnet.cli.output.printing import echo
 from swarmnet.cli.parsing.arguments import SAVE_AS_TEXT
-from swarmnet.core.docker.env_files import doubts
+from swarmnet.core.docker.env_files import env_file_warnings
 from swarmnet.core.errors import InvalidArgument, NotSupportedHere
 from swarmnet.core.text.saved_text import saved_text
 
@@ -25,11 +25,11 @@ _NO_BREAK: Final = re.compile(r"^ *(?:- *)?(?:[\w.-]+: *)?\u00a0", re.MULTILINE)
 
 def load_stack(files: Sequence[str], environment: Mapping[str, str]) -> Stack:
     """Load and merge Compose files, resolving paths against the first. Raise InvalidArgument if invalid."""
-    from swarmnet.core.docker.compose.services import Place
+    from swarmnet.core.docker.compose.services import StackContext
     from swarmnet.core.docker.compose.stack import read_stack
 
     folder = os.getcwd() if files[0] == STDIN else os.path.dirname(os.path.abspath(files[0]))
-    place = Place(
+    place = StackContext(
         folder, os.path.expanduser("~"), environment, lambda name: _read_env_file(folder, name, environment)
     )
     return read_stack([_parse_file(each) for each in files], place)
@@ -53,7 +53,7 @@ def read(folder: str, name: str) -> bytes:
 def _read_env_file(folder: str, name: str, environment: Mapping[str, str]) -> str:
     """Return the text of an `env_file`, and print warnings about suspicious lines."""
     text = _text(read(folder, name), name)
-    for warning in doubts(text, name, environment):
+    for warning in env_file_warnings(text, name, environment):
         echo(f"Warning: {warning}", err=True)
     return text
 

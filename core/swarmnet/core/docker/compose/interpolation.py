@@ -15,18 +15,18 @@ _VARIABLE: Final = re.compile(
 )
 
 
-def interpolated(value: Any, environment: Mapping[str, str], path: str = "") -> Any:
+def interpolate(value: Any, environment: Mapping[str, str], path: str = "") -> Any:
     """Return `value` with variables substituted recursively. An unset variable becomes an empty string.
 
     Raise InvalidArgument for bad syntax or an unset required variable.
     """
     if isinstance(value, dict):
         return {
-            name: interpolated(field, environment, f"{path}.{name}" if path else str(name))
+            name: interpolate(field, environment, f"{path}.{name}" if path else str(name))
             for name, field in value.items()
         }
     if isinstance(value, list):
-        return [interpolated(each, environment, path) for each in value]
+        return [interpolate(each, environment, path) for each in value]
     if not isinstance(value, str) or "$" not in value:
         return value
 
@@ -41,12 +41,12 @@ def interpolated(value: Any, environment: Mapping[str, str], path: str = "") -> 
     return _VARIABLE.sub(substitute, value)
 
 
-def escaped(value: Any) -> Any:
+def escape_dollars(value: Any) -> Any:
     """Return `value` with every `$` doubled, so that interpolation restores the original."""
     if isinstance(value, dict):
-        return {name: escaped(each) for name, each in value.items()}
+        return {name: escape_dollars(each) for name, each in value.items()}
     if isinstance(value, list):
-        return [escaped(each) for each in value]
+        return [escape_dollars(each) for each in value]
     return value.replace("$", "$$") if isinstance(value, str) else value
 
 

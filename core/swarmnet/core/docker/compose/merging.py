@@ -17,7 +17,7 @@ _MERGE_KEYS: Final[Mapping[str, Callable[[dict[str, Any]], object]]] = {
 _REPLACED: Final = ("command", "entrypoint")
 
 
-def merged_service(before: Service, after: Service) -> Service:
+def merge_service(before: Service, after: Service) -> Service:
     service = dict(before)
     for name, value in after.items():
         if name in _MERGE_KEYS and name in before:
@@ -26,14 +26,14 @@ def merged_service(before: Service, after: Service) -> Service:
         elif name in _REPLACED:
             service[name] = value or before.get(name, value)
         else:
-            service[name] = merged(before.get(name), value)
+            service[name] = merge_values(before.get(name), value)
     return service
 
 
-def merged(before: Any, after: Any) -> Any:
+def merge_values(before: Any, after: Any) -> Any:
     """Merge two YAML values: maps key by key, lists by appending new items. Otherwise `after` wins if set."""
     if isinstance(before, dict) and isinstance(after, dict):
-        return before | {name: merged(before.get(name), value) for name, value in after.items()}
+        return before | {name: merge_values(before.get(name), value) for name, value in after.items()}
     if isinstance(before, list) and isinstance(after, list):
         return before + [each for each in after if each not in before]
     return before if after is None else after

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from swarmnet.core.docker.compose.values import Section, flag, labels, number, pairs, text, texts, wrong
-from swarmnet.core.docker.env_files import settings_in
+from swarmnet.core.docker.compose.values import Section, flag, labels, number, pairs, text, texts, type_error
+from swarmnet.core.docker.env_files import parse_env_file
 from swarmnet.core.errors import InvalidArgument
 from swarmnet.core.orchestrator.mounts import PROPAGATIONS
 
@@ -49,7 +49,7 @@ DEPRECATED: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class StackContext:
     """The context in which a stack file is read: its folder, the user's home and the environment variables.
 
     `read` returns the text of a file that the stack file references, decoded by `saved_text`.
@@ -61,7 +61,7 @@ class Place:
     read: Callable[[str], str]
 
 
-def read_service(value: Any, path: str, context: Place) -> Service:
+def read_service(value: Any, path: str, context: StackContext) -> Service:
     """Return a service definition in the long syntax. Raise InvalidArgument for unknown keys."""
     section, service = Section(value, path), Service()
     files = texts(section.take("env_file"), section.where("env_file"))
@@ -75,14 +75,16 @@ def read_service(value: Any, path: str, context: Place) -> Service:
     return service
 
 
-def _environment(files: list[str], given: dict[str, str | None], context: Place) -> dict[str, str | None]:
+def _environment(
+    files: list[str], given: dict[str, str | None], context: StackContext
+) -> dict[str, str | None]:
     """Merge a service's env files with its `environment` key, which takes precedence.
 
     A variable without a value takes it from the deploying user's environment.
     """
     variables: dict[str, str | None] = {}
     for file in files:
-        for setting in settings_in(context.read(file), file):
+        for setting in parse_env_file(context.read(file), file):
             name, equals, value = setting.partition("=")
             variables[name] = value if equals else None
     known = context.environment
@@ -91,7 +93,7 @@ def _environment(files: list[str], given: dict[str, str | None], context: Place)
     }
 
 
-def _normalizers(context: Place) -> Mapping[str, Normalizer]:
+def _normalizers(context: StackContext) -> Mapping[str, Normalizer]:
     raw: Normalizer = lambda value, path: value  # noqa: E731
     return {
         "image": text,
@@ -121,13 +123,13 @@ def _normalizers(context: Place) -> Mapping[str, Normalizer]:
 
 def _list(value: Any, path: str) -> list[Any]:
     if value is not None and not isinstance(value, list):
-        raise wrong(path, "a list")
+        raise type_error(path, "a list")
     return value or []
 
 
 def _map(value: Any, path: str) -> dict[str, Any]:
     if value is not None and not isinstance(value, dict):
-        raise wrong(path, "a map")
+        raise type_error(path, "a map")
     return value or {}
 
 
@@ -172,7 +174,7 @@ def _ports(value: Any, path: str) -> Iterator[dict[str, Any]]:
         return
     mapping = text(value, path)
     if (match := _PORT.fullmatch(mapping)) is None:
-        raise wrong(path, f"a port mapping such as 8080:80, not {mapping!r}")
+        raise type_error(path, f"a port mapping such as 8080:80, not {mapping!r}")
     if match["ip"] not in (None, "0.0.0.0", "[::]"):  # noqa: S104
         raise InvalidArgument(
             f"{path}: cannot publish {mapping} on {match['ip']} only: ports listen on all node addresses",
@@ -181,7 +183,7 @@ def _ports(value: Any, path: str) -> Iterator[dict[str, Any]]:
     first, last = int(match["target"]), int(match["end"] or match["target"])
     begin = int(match["published"] or 0)
     if last < first or (match["last"] and int(match["last"]) - begin != last - first):
-        raise wrong(path, f"port ranges of equal length, not {mapping!r}")
+        raise type_error(path, f"port ranges of equal length, not {mapping!r}")
     for step in range(last - first + 1):
         published = begin + step if begin else 0
         yield {
@@ -192,7 +194,7 @@ def _ports(value: Any, path: str) -> Iterator[dict[str, Any]]:
         }
 
 
-def _volume(value: Any, path: str, context: Place) -> dict[str, Any]:
+def _volume(value: Any, path: str, context: StackContext) -> dict[str, Any]:
     if isinstance(value, dict):
         volume = dict(value)
     else:
@@ -226,7 +228,7 @@ def _set_mode(volume: dict[str, Any], word: str, path: str) -> None:
         )
 
 
-def _absolute(source: str, context: Place) -> str:
+def _absolute(source: str, context: StackContext) -> str:
     if source == "~" or source.startswith("~/"):
         source = context.home + source[1:]
     return posixpath.normpath(posixpath.join(context.folder, source))

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from swarmnet.core.docker.compose.interpolation import escaped, interpolated
-from swarmnet.core.docker.compose.merging import merged, merged_service
-from swarmnet.core.docker.compose.services import DEPRECATED, IGNORED, Place, Service, read_service
+from swarmnet.core.docker.compose.interpolation import escape_dollars, interpolate
+from swarmnet.core.docker.compose.merging import merge_service, merge_values
+from swarmnet.core.docker.compose.services import DEPRECATED, IGNORED, Service, StackContext, read_service
 from swarmnet.core.docker.compose.specs import Scope, service_spec
 from swarmnet.core.docker.compose.values import Section, flag, labels, text
 from swarmnet.core.docker.objects import Document
@@ -30,10 +30,10 @@ class Stack:
 
     def document(self) -> Document:
         """Return the stack as the contents of one equivalent stack file."""
-        return {name: escaped(value) for name, value in vars(self).items() if value}
+        return {name: escape_dollars(value) for name, value in vars(self).items() if value}
 
 
-def read_stack(files: Iterable[Any], place: Place) -> Stack:
+def read_stack(files: Iterable[Any], place: StackContext) -> Stack:
     """Build a stack from parsed YAML files, each overriding the earlier ones.
 
     Raise InvalidArgument if a file is invalid.
@@ -44,15 +44,15 @@ def read_stack(files: Iterable[Any], place: Place) -> Stack:
         body.take("version")
         body.take("name")
         for name, value in Section(
-            interpolated(body.take("services"), place.environment, "services"), "services"
+            interpolate(body.take("services"), place.environment, "services"), "services"
         ).items():
             service = read_service(value, f"services.{name}", place)
-            stack.services[name] = merged_service(stack.services.get(name, {}), service)
+            stack.services[name] = merge_service(stack.services.get(name, {}), service)
         for kind in _KINDS:
-            definitions = Section(interpolated(body.take(kind), place.environment, kind), kind)
+            definitions = Section(interpolate(body.take(kind), place.environment, kind), kind)
             for name, value in definitions.items():
                 known = getattr(stack, kind)
-                known[name] = merged(known.get(name), value)
+                known[name] = merge_values(known.get(name), value)
         if unknown := body.unread():
             raise InvalidArgument(
                 f"unknown keys in the file: {', '.join(each.rpartition('.')[2] for each in unknown)}",
@@ -63,7 +63,7 @@ def read_stack(files: Iterable[Any], place: Place) -> Stack:
     return stack
 
 
-def ignored(stack: Stack) -> list[str]:
+def ignored_key_warnings(stack: Stack) -> list[str]:
     """Return the docker CLI's warnings about the unsupported and deprecated keys that the stack uses."""
     used = {key for service in stack.services.values() for key in service}
     lines = list(_external_name_warnings(stack))
@@ -92,7 +92,7 @@ class BlobFile(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Wanted:
+class RequiredObjects:
     """The networks, secrets and configs that a stack creates.
 
     `external` lists, by kind, the names of the objects that must already exist.
@@ -135,11 +135,11 @@ class Plan:
             return name or key
         return name or f"{self.name}_{key}"
 
-    def wanted(self) -> Wanted:
+    def required_objects(self) -> RequiredObjects:
         own_names = {
             kind: set(names.values()) - set(self._external[kind]) for kind, names in self._names.items()
         }
-        return Wanted(
+        return RequiredObjects(
             [
                 self._network(key)
                 for key, name in self._names["networks"].items()

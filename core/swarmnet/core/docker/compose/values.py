@@ -19,7 +19,7 @@ class Section:
 
     def __init__(self, value: Any, path: str) -> None:
         if value is not None and not isinstance(value, dict):
-            raise wrong(path, "a map")
+            raise type_error(path, "a map")
         self.path = path
         self._values = {str(name): each for name, each in (value or {}).items()}
 
@@ -43,7 +43,7 @@ class Section:
         """Consume the key `name`, which must hold a list of maps, and return a Section for each map."""
         given = self.take(name)
         if not isinstance(given, list | None):
-            raise wrong(self.where(name), "a list")
+            raise type_error(self.where(name), "a list")
         return [Section(each, f"{self.where(name)}[{index}]") for index, each in enumerate(given or ())]
 
     def unread(self) -> list[str]:
@@ -59,13 +59,13 @@ class Section:
             )
 
 
-def wrong(path: str, what: str) -> InvalidArgument:
+def type_error(path: str, what: str) -> InvalidArgument:
     return InvalidArgument(f"{path} must be {what}")
 
 
 def text(value: Any, path: str) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float | None):
-        raise wrong(path, "a string or a number")
+        raise type_error(path, "a string or a number")
     if isinstance(value, float):
         return f"{value:.15g}"
     return "" if value is None else str(value)
@@ -74,7 +74,7 @@ def text(value: Any, path: str) -> str:
 def number(value: Any, path: str) -> int:
     raw = text(value, path)
     if not re.fullmatch(r"-?\d{1,18}", raw, re.ASCII):
-        raise wrong(path, "a whole number")
+        raise type_error(path, "a whole number")
     return int(raw)
 
 
@@ -82,14 +82,14 @@ def ratio(value: Any, path: str) -> float:
     try:
         return float(text(value, path))
     except ValueError:
-        raise wrong(path, "a number") from None
+        raise type_error(path, "a number") from None
 
 
 def flag(value: Any, path: str) -> bool:
     if isinstance(value, bool):
         return value
     if str(value).lower() not in _FLAGS:
-        raise wrong(path, "true or false")
+        raise type_error(path, "true or false")
     return _FLAGS[str(value).lower()]
 
 
@@ -120,7 +120,7 @@ def labels(value: Any, path: str) -> dict[str, str]:
 def size(value: Any, path: str) -> int:
     """Parse a size such as `128M` into bytes."""
     if (in_bytes := size_bytes(text(value, path).strip())) is None:
-        raise wrong(path, "a size such as 128M")
+        raise type_error(path, "a size such as 128M")
     return in_bytes
 
 
@@ -128,5 +128,5 @@ def duration(value: Any, path: str) -> int:
     """Parse a duration such as `1m30s` into nanoseconds."""
     raw = text(value, path).strip()
     if (in_ns := duration_ns(raw)) is None:
-        raise wrong(path, "a duration such as 1m30s")
+        raise type_error(path, "a duration such as 1m30s")
     return in_ns

@@ -19,7 +19,7 @@ import structlog
 from aiodocker import Docker, DockerError
 from aiohttp import ClientError, web
 
-from swarmnet.core.docker.networks import SHOWN as DRIVER
+from swarmnet.core.docker.networks import PLACEHOLDER_DRIVER as DRIVER
 
 log = structlog.get_logger()
 

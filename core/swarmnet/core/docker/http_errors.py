@@ -52,7 +52,7 @@ def status_of(error: errors.SwarmnetError) -> int:
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
-def in_dockers_words(text: str) -> str:
+def with_docker_commands(text: str) -> str:
     """Replace the `swarmnet` commands quoted in a message with their `docker` equivalents, if any."""
     return _COMMAND.sub(_docker_command, text)
 

@@ -32,10 +32,10 @@ def _reject_constant(word: str) -> float:
     raise ValueError(f"{word} is not a number")
 
 
-def is_said(value: object) -> bool:
+def is_set(value: object) -> bool:
     """Report whether a JSON value, or any field in it, is non-zero. Go clients send zero for unset values."""
     if isinstance(value, dict):
-        return any(map(is_said, value.values()))
+        return any(map(is_set, value.values()))
     if isinstance(value, list):
         return bool(value)
     return value not in (None, "", 0, False)
@@ -64,9 +64,9 @@ class Fields:
         return self._take(name, bool, "true or false") or False
 
     def number(self, name: str) -> int:
-        return self.set_number(name) or 0
+        return self.optional_number(name) or 0
 
-    def set_number(self, name: str) -> int | None:
+    def optional_number(self, name: str) -> int | None:
         """Return an integer field, or None if it is unset, which some clients distinguish from 0."""
         number = self._take(name, int, "an integer")
         if isinstance(number, bool) or (number is not None and abs(number) >= _INT64_LIMIT):
@@ -74,10 +74,10 @@ class Fields:
         return number
 
     def count(self, name: str) -> int:
-        return self.set_count(name) or 0
+        return self.optional_count(name) or 0
 
-    def set_count(self, name: str) -> int | None:
-        number = self.set_number(name)
+    def optional_count(self, name: str) -> int | None:
+        number = self.optional_number(name)
         if number is not None and not 0 <= number < _UINT32_LIMIT:
             raise self._type_error(name, f"an integer from 0 to {_UINT32_LIMIT - 1}")
         return number
@@ -129,7 +129,7 @@ class Fields:
 
     def unread(self) -> list[str]:
         """Return the paths of all fields, including nested ones, that are set but were never read."""
-        own = [self._path_of(key) for key, value in self._values.values() if is_said(value)]
+        own = [self._path_of(key) for key, value in self._values.values() if is_set(value)]
         return own + [path for each in self._inner for path in each.unread()]
 
     def _open(self, value: object, name: str) -> Fields:
@@ -158,7 +158,7 @@ def _plain(value: object) -> object:
     return [_plain(each) for each in value] if isinstance(value, list) else value
 
 
-def refuse_rest(fields: Fields, what: str) -> None:
+def reject_unread_fields(fields: Fields, what: str) -> None:
     """Raise InvalidArgument if the request sets fields that were never read, and so would be ignored."""
     if rest := fields.unread():
         raise InvalidArgument(
