@@ -75,7 +75,7 @@ def with_current_address(config: Config) -> Config:
 
     Raise InvalidArgument if there is no clear choice.
     """
-    if not config.found or config.advertise in read_addresses():
+    if not config.detected or config.advertise in read_addresses():
         return config
     return config.at(detect())
 
@@ -174,12 +174,12 @@ class AddressWatch:
 
         An advertise address that the operator set is not checked, because it may be on a NAT gateway.
         """
-        own = {self._config.data_path, *((self._config.advertise,) if self._config.found else ())}
+        own = {self._config.data_path, *((self._config.advertise,) if self._config.detected else ())}
         return next(iter(sorted(own - now.keys())), "")
 
     def _replacement(self, now: Addresses, *, any_interface: bool) -> str:
         """Return a replacement for the lost detected address, or an empty string if there is none."""
-        if not self._config.found or self._config.advertise in now:
+        if not self._config.detected or self._config.advertise in now:
             return ""
         link = self._before.get(self._config.advertise)
         for address, name in now.items():

@@ -210,7 +210,7 @@ class Membership:
         await self._resolvers.resume()  # first, because tasks have had no DNS since the last worker stopped
         await self._esp.begin()
         await self.executor.adopt()
-        await self._promotion.look()  # reports the node's capabilities, so it must follow the other probes
+        await self._promotion.refresh()  # reports the node's capabilities, so it must follow the other probes
         await self._gossip.start()
         self._jobs = [
             asyncio.create_task(self._supervised(work))
@@ -330,8 +330,8 @@ class Membership:
         self._query_sockets.keep_only(views.keys())
 
     def _on_applied(self, desired: Desired) -> None:
-        self._paths.look(desired)
-        self._reachability.look(desired)
+        self._paths.update(desired)
+        self._reachability.update(desired)
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
         self.attachments.hear(statuses)

@@ -48,7 +48,9 @@ class PortWatch:
         """Set the newest assignment."""
         self._assignment = assignment
 
-    def hinted(self, statuses: Mapping[str, dispatcher.TaskStatus]) -> Mapping[str, dispatcher.TaskStatus]:
+    def with_hints(
+        self, statuses: Mapping[str, dispatcher.TaskStatus]
+    ) -> Mapping[str, dispatcher.TaskStatus]:
         """Return the statuses with hints added to those of running tasks."""
         return {
             **statuses,

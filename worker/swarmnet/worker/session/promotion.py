@@ -71,7 +71,7 @@ class Promotion:
             self._wake.set()
         self._wanted = wanted
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Query the manager daemon and update `readiness`."""
         readiness = await self._read_readiness()
         if readiness != self.readiness:
@@ -85,7 +85,7 @@ class Promotion:
                 async with asyncio.timeout(_RETRY_S if self._wanted else POLL_S):
                     await self._wake.wait()
             self._wake.clear()
-            await self.look()
+            await self.refresh()
             if self._wanted and self.readiness.ready:
                 await self._attempt()
 

@@ -97,7 +97,7 @@ async def test_an_endpoints_name_is_taken_once_and_free_again_when_it_ends(hosts
     await a.run("red", "web")
     winner.endpoints.end(task_id)
     winner.endpoints.remove(task_id)
-    await b.until(lambda: not any(blue in key for key in b.registry.picture.rows if key.startswith(NAMES)))
+    await b.until(lambda: not any(blue in key for key in b.registry.cache.rows if key.startswith(NAMES)))
     await b.run("blue", "web")
 
 
@@ -126,7 +126,7 @@ async def test_a_full_network_says_so_and_a_released_address_is_given_again(host
         await host.run("small")
     host.held.clear()
     host.endpoints.wake()
-    await host.until(lambda: len(host.registry.picture.endpoints_of_host(host.registry.host_id)) == 4)
+    await host.until(lambda: len(host.registry.cache.endpoints_of_host(host.registry.host_id)) == 4)
     assert await host.run("small") == addresses[2]
 
 
@@ -157,10 +157,10 @@ async def test_while_the_store_is_away_all_stays_and_nothing_changes(
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     await b.run("blue", "web")
-    await a.until(lambda: a.registry.picture.others(network_id, a.registry.host_id))
+    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
     store.away = True
     await a.until(lambda: not a.registry.connected.is_set())
-    assert a.registry.picture.others(network_id, a.registry.host_id)
+    assert a.registry.cache.remote_endpoints(network_id, a.registry.host_id)
     with pytest.raises(Unavailable, match="cannot reach the cluster store"):
         await create(a, "red")
     with pytest.raises(Unavailable):
@@ -212,14 +212,14 @@ async def test_a_store_that_comes_back_empty_is_given_everything_again(
     await create(a, "blue")
     taken = {await a.run("blue"), await b.run("blue")}
     before = await networks(a)
-    await a.until(lambda: len(a.registry.picture.endpoints[before["blue"].meta.id]) == 2)
+    await a.until(lambda: len(a.registry.cache.endpoints[before["blue"].meta.id]) == 2)
     store.forget()
     await create(b, "red")
     assert (await networks(a))["blue"] == before["blue"]
     assert (await networks(a))["red"].subnets != before["blue"].subnets
     new = await (await hosts(3)).run("blue")
     assert new not in taken
-    await a.until(lambda: a.registry.picture.is_present(b.registry.host_id))
+    await a.until(lambda: a.registry.cache.is_present(b.registry.host_id))
 
 
 async def test_a_store_set_up_anew_by_others_is_left_alone(store: MemoryStore, hosts: Hosts) -> None:
@@ -234,7 +234,7 @@ async def test_a_store_set_up_anew_by_others_is_left_alone(store: MemoryStore, h
     with pytest.raises(FailedPrecondition, match="networks of another cluster"):
         await create(host, "red")
     assert store.rows["here/swarmnet/1/networks"].value == other
-    assert [each.name for each in host.registry.picture.networks.networks] == ["blue"]
+    assert [each.name for each in host.registry.cache.networks.networks] == ["blue"]
 
 
 async def test_a_lease_that_ran_out_hides_a_host_until_it_is_back_with_its_addresses(
@@ -244,17 +244,17 @@ async def test_a_lease_that_ran_out_hides_a_host_until_it_is_back_with_its_addre
     network_id = await create(a, "blue")
     address = await b.run("blue", "web")
     b_id = b.registry.host_id
-    await a.until(lambda: a.registry.picture.others(network_id, a.registry.host_id))
+    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
     await b.close()
     store.expire()
-    await a.until(lambda: not a.registry.picture.others(network_id, a.registry.host_id))
-    assert b_id in {each.id for each in a.registry.picture.hosts_on_network(network_id)}
+    await a.until(lambda: not a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
+    assert b_id in {each.id for each in a.registry.cache.hosts_on_network(network_id)}
     assert await a.run("blue") != address
     with pytest.raises(FailedPrecondition, match="silent and may still use its address"):
         await a.service.disconnect(local.DisconnectRequest(network="blue", name="web"))
     again = await hosts(2)
     assert again.registry.host_id == b_id
-    await a.until(lambda: a.registry.picture.others(network_id, a.registry.host_id))
+    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
 
 
 async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_again_if_it_returns(
@@ -266,7 +266,7 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
     lost, kept = await b.run("small", "web"), await b.run("small", "db")
     await b.close()
     store.expire()
-    await a.until(lambda: [each.id for each in a.registry.picture.hosts.values()] == [a.registry.host_id])
+    await a.until(lambda: [each.id for each in a.registry.cache.hosts.values()] == [a.registry.host_id])
     assert not any("/endpoints/" in key or "/names/" in key for key in store.rows)
     assert await a.run("small", "web") == lost
 
@@ -276,7 +276,7 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
         await again.until(lambda: again.endpoints.ending)
     assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= told[-1].items()
     await a.until(
-        lambda: "db" in {each.name for each in a.registry.picture.endpoints_of_host(again.registry.host_id)}
+        lambda: "db" in {each.name for each in a.registry.cache.endpoints_of_host(again.registry.host_id)}
     )
     assert mine["db"].task.attachments[0].address == kept
     assert again.endpoints.ending == {mine["web"].task.meta.id}
@@ -290,8 +290,8 @@ async def test_a_host_that_returns_while_it_is_taken_out_stays(
     await b.run("blue")
     await b.close()
     store.expire()
-    await a.until(lambda: not a.registry.picture.is_present(b.registry.host_id))
-    host, rows, delete = b.presence.host, a.registry.picture.rows, store.delete
+    await a.until(lambda: not a.registry.cache.is_present(b.registry.host_id))
+    host, rows, delete = b.presence.host, a.registry.cache.rows, store.delete
 
     async def returning(key: str, *, expect: int) -> bool:
         if ENDPOINTS in key:
@@ -308,7 +308,7 @@ async def test_a_claim_that_is_anothers_by_now_is_not_released(store: MemoryStor
     host = await hosts(1)
     await create(host, "blue")
     await host.run("blue")
-    (key,) = (key for key in host.registry.picture.rows if key.startswith(ENDPOINTS))
+    (key,) = (key for key in host.registry.cache.rows if key.startswith(ENDPOINTS))
     others = store.rows[f"here/{ROOT}{key}"] = Entry(b"another's", 1000)  # and no watch has told
     await host.registry.release(key)
     assert store.rows[f"here/{ROOT}{key}"] == others
@@ -326,7 +326,7 @@ async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
     await b.close()
     store.away = False
     store.expire()
-    await a.until(lambda: not a.registry.picture.is_present(b.registry.host_id))
+    await a.until(lambda: not a.registry.cache.is_present(b.registry.host_id))
     await a.service.disconnect(local.DisconnectRequest(network="small", name="web", force=True))
     assert await a.run("small") == address
     again = await hosts(2)
@@ -344,16 +344,16 @@ async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
     backup = dict(store.rows)
     a.endpoints.end(over)
     a.endpoints.remove(over)
-    await b.until(lambda: not b.registry.picture.endpoints[network_id])
+    await b.until(lambda: not b.registry.cache.endpoints[network_id])
     assert await b.run("blue", "web") == address
     (task_id,) = b.endpoints.by_id
     a.held.add(over)  # so that b comes first
     store.restore(backup)
-    await b.until(lambda: b.registry.picture.claims_of(a.registry.host_id))
+    await b.until(lambda: b.registry.cache.claims_of(a.registry.host_id))
     await b.endpoints._follow()
     a.held.clear()
     a.endpoints.wake()
-    await b.until(lambda: list(b.registry.picture.claims_of(b.registry.host_id).values()) == [task_id] * 2)
+    await b.until(lambda: list(b.registry.cache.claims_of(b.registry.host_id).values()) == [task_id] * 2)
     assert not b.endpoints.ending
 
 
@@ -361,7 +361,7 @@ async def test_watching_goes_on_when_changes_are_no_longer_kept(store: MemorySto
     a, b = await hosts(1), await hosts(2)
     store.compact()
     await create(a, "blue")
-    await b.until(lambda: b.registry.picture.networks.networks)
+    await b.until(lambda: b.registry.cache.networks.networks)
 
 
 def acknowledge(host: Host, network_id: str) -> None:
@@ -461,7 +461,7 @@ async def test_a_host_whose_clock_is_ahead_drops_no_keys_of_a_network_that_is_be
     later = time.time() + 7200
     monkeypatch.setattr(time, "time", lambda: later)
     await host.keyring._drop_orphans()
-    assert "about to be" in host.registry.picture.keys
+    assert "about to be" in host.registry.cache.keys
 
 
 async def test_keys_that_nobody_can_open_keep_no_others_from_rotating(
@@ -488,7 +488,7 @@ async def test_what_makes_no_sense_in_the_store_harms_no_host(store: MemoryStore
     address = (await host.run("blue", "web")).partition("/")[0]
     store.rows[f"here/{ROOT}{ENDPOINTS}{network_id}/{address}"] = Entry(nonsense, 1000)
     store.compact()
-    await host.until(lambda: host.registry.picture.invalid >= {f"{ENDPOINTS}{network_id}/{address}"})
+    await host.until(lambda: host.registry.cache.invalid >= {f"{ENDPOINTS}{network_id}/{address}"})
     await host.endpoints._follow()
     assert not (await host.service.list_endpoints(local.ListEndpointsRequest(network="blue"))).endpoints
     assert (len(host.endpoints.by_id), host.endpoints.ending) == (1, set())
@@ -504,7 +504,7 @@ async def test_a_host_with_a_full_disk_goes_on_and_takes_no_new_endpoint(
         now.setattr(registry, "replace_file", full)
         a, b = await hosts(1), await hosts(2)
         await create(b, "blue")
-        await a.until(lambda: a.registry.picture.networks.networks)
+        await a.until(lambda: a.registry.cache.networks.networks)
         with pytest.raises(ResourceExhausted, match="No space left"):
             await a.run("blue")
     await a.run("blue")
