@@ -22,7 +22,6 @@ from swarmnet.core.network.gossip.broadcast import Broadcast, Fanout, Pace
 from swarmnet.core.network.gossip.contacts import Contacts
 from swarmnet.core.network.gossip.differences import Differences
 from swarmnet.core.network.gossip.early import Early
-from swarmnet.core.network.gossip.exchange import Exchange
 from swarmnet.core.network.gossip.incoming_rumors import IncomingRumors
 from swarmnet.core.network.gossip.limits import MAX_META_BYTES
 from swarmnet.core.network.gossip.members import Member, Rumor, State
@@ -34,6 +33,7 @@ from swarmnet.core.network.gossip.randomness import Randomness, some
 from swarmnet.core.network.gossip.seal import Opened, Refusal, Refused, Sealer
 from swarmnet.core.network.gossip.signatures import Statements, Verifier
 from swarmnet.core.network.gossip.swim import Swim, SwimCallbacks
+from swarmnet.core.network.gossip.sync import Exchange
 from swarmnet.core.network.gossip.table import LamportClock
 from swarmnet.core.network.gossip.timers import Timers
 from swarmnet.core.network.gossip.timing import Timing

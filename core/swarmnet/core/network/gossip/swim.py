@@ -20,32 +20,78 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from swarmnet.core.network.gossip.awareness import Awareness
 from swarmnet.core.network.gossip.broadcast import Broadcast
 from swarmnet.core.network.gossip.digests import mark
-from swarmnet.core.network.gossip.limits import MAX_JUMP, MAX_MEMBERS, MAX_PROBES
+from swarmnet.core.network.gossip.limits import MAX_JUMP, MAX_MEMBERS, MAX_PROBES, MAX_RELAYS
 from swarmnet.core.network.gossip.members import Member, Members, Rumor, State
 from swarmnet.core.network.gossip.messages import Ack, Nack, Ping, PingRequest, ack_frame, rumor_frame
 from swarmnet.core.network.gossip.outbox import Event, MemberChanged, MemberDown, MemberUp
 from swarmnet.core.network.gossip.probe_order import ProbeOrder
 from swarmnet.core.network.gossip.randomness import Randomness, some
-from swarmnet.core.network.gossip.relays import Relays
 from swarmnet.core.network.gossip.suspicion import Suspicion
-from swarmnet.core.network.gossip.swim_timers import (
-    AckLate,
-    PingAgain,
-    PingLost,
-    PingSuspect,
-    ProbeDue,
-    ProbeOver,
-    RelayLate,
-    SuspicionOver,
-    Timer,
-)
 from swarmnet.core.network.gossip.timers import Handle, Timers
 from swarmnet.core.network.gossip.timing import Timing
 from swarmnet.core.network.gossip.wire_ids import handle_number
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeDue:
+    """The next member's turn."""
+
+
+@dataclass(frozen=True, slots=True)
+class PingAgain:
+    """Half of the time is over: perhaps only a datagram was lost."""
+
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
+class AckLate:
+    """Time to ask others."""
+
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeOver:
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
+class PingLost:
+    """A ping to a suspected member got no answer. That alone accuses nobody."""
+
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
+class RelayLate:
+    """Time to tell the asker that the target does not answer."""
+
+    sequence: int
+
+
+@dataclass(frozen=True, slots=True)
+class PingSuspect:
+    """Once more, and see whether it answered the one before."""
+
+    node_id: str
+    incarnation: int
+
+
+@dataclass(frozen=True, slots=True)
+class SuspicionOver:
+    node_id: str
+    incarnation: int
+
+
+Timer: TypeAlias = (
+    ProbeDue | PingAgain | AckLate | ProbeOver | PingLost | RelayLate | PingSuspect | SuspicionOver
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +118,15 @@ class _Probe:
     nacks: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class _Relay:
+    """A ping sent on behalf of `requester` (an indirect probe) that awaits its ack."""
+
+    target: str
+    requester: str
+    requester_sequence: int
+
+
 class Swim:
     """The membership as one node sees it. `me` is what it says of itself."""
 
@@ -88,7 +143,7 @@ class Swim:
         self._callbacks = callbacks
         self._sequence = 0
         self._probes: dict[int, _Probe] = {}
-        self._relays = Relays()
+        self._relays: dict[int, _Relay] = {}
         self._probe_order = ProbeOrder(me.node_id, timing.probe_period_s, me.incarnation)
         self._accused = False
         self._marked: Rumor | None = None
@@ -152,9 +207,10 @@ class Swim:
 
     def on_ack(self, member: Member, ack: Ack, now: float) -> None:
         """Handles the answer of the target itself, or of a member that pinged it for this node."""
-        if (relay := self._relays.answered(ack.sequence, member.node_id)) is not None:
-            if (asker := self.members.get(relay.asker)) is not None:
-                self._callbacks.send(asker, Ack(relay.asker_sequence).frame())
+        if (relay := self._relays.get(ack.sequence)) is not None and relay.target == member.node_id:
+            del self._relays[ack.sequence]
+            if (requester := self.members.get(relay.requester)) is not None:
+                self._callbacks.send(requester, Ack(relay.requester_sequence).frame())
         elif (probe := self._probes.pop(ack.sequence, None)) is not None:
             self.timers.drop(probe.timer)
             self.awareness.add(-1)
@@ -169,9 +225,8 @@ class Swim:
     def on_ping_request(self, member: Member, request: PingRequest, now: float) -> None:
         target = self.members.get(request.target)
         sequence = self._next_sequence()
-        if target is not None and self._relays.add(
-            sequence, target.node_id, member.node_id, request.sequence
-        ):
+        if target is not None and len(self._relays) < MAX_RELAYS:
+            self._relays[sequence] = _Relay(target.node_id, member.node_id, request.sequence)
             self._send_ping(target, sequence)
             self.timers.set(now + 0.8 * self._timing.probe_timeout_s, RelayLate(sequence))
 
@@ -395,9 +450,9 @@ class Swim:
         probe.timer = self.timers.set(over, ProbeOver(sequence))
 
     def _relay_late(self, sequence: int) -> None:
-        relay = self._relays.late(sequence)
-        if relay is not None and (asker := self.members.get(relay.asker)) is not None:
-            self._callbacks.send(asker, Nack(relay.asker_sequence).frame())
+        relay = self._relays.pop(sequence, None)
+        if relay is not None and (requester := self.members.get(relay.requester)) is not None:
+            self._callbacks.send(requester, Nack(relay.requester_sequence).frame())
 
     def _probe_over(self, sequence: int, now: float) -> None:
         probe = self._probes.pop(sequence, None)

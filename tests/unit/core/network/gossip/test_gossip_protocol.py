@@ -331,15 +331,20 @@ def test_no_datagram_is_longer_than_allowed() -> None:
 
 
 def test_one_node_is_asked_once_at_a_time_and_few_at_once() -> None:
-    tickets = syncs.Tickets()
-    first = tickets.issue("net", "a")
-    assert first is not None
-    assert tickets.issue("net", "a") is None
-    assert [tickets.issue("net", other) is None for other in "bcde"] == [False, False, False, True]
-    assert tickets.issue(GOSSIP_SCOPE, "a") is not None
-    assert tickets.redeem(first.number) == first
-    assert tickets.redeem(first.number) is None
-    assert tickets.issue("net", "a") is not None
+    core = node("a")
+    core.set_epochs(scope_epochs(NETWORK, 1))
+
+    def start(scope: str, peer: str) -> list[SyncRequest]:
+        core._exchange.ask(scope, peer, address(peer))
+        return core.take().syncs
+
+    (first,) = start(NETWORK, "b")
+    assert not start(NETWORK, "b")
+    assert [len(start(NETWORK, other)) for other in "cdef"] == [1, 1, 1, 0]
+    assert start(GOSSIP_SCOPE, "b")
+    core.sync_answered(first.ticket, None, 0.0)
+    assert core.sync_begun(first.ticket, CHALLENGE) is None
+    assert start(NETWORK, "b")
 
 
 def test_a_sync_carries_what_fits() -> None:
