@@ -34,33 +34,33 @@ class _RaftAbsence:
 class _RaftAbsenceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RaftAbsence.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     RAFT_ABSENCE_UNSPECIFIED: _RaftAbsence.ValueType  # 0
-    """not known (yet)"""
+    """not known yet"""
     RAFT_ABSENCE_SILENT: _RaftAbsence.ValueType  # 1
-    """nothing: no power, no network between, or another address"""
+    """no response: the host is down, partitioned or has a new address"""
     RAFT_ABSENCE_STOPPED: _RaftAbsence.ValueType  # 2
-    """its host answers, and no manager runs there"""
+    """the host responds, but no manager is running"""
     RAFT_ABSENCE_LOCKED: _RaftAbsence.ValueType  # 3
-    """it waits for the unlock key"""
+    """the manager is waiting for the unlock key"""
     RAFT_ABSENCE_REFUSES: _RaftAbsence.ValueType  # 4
-    """it says that the manager asked is no member"""
+    """the manager does not recognize the responding manager as a member"""
     RAFT_ABSENCE_STRANGER: _RaftAbsence.ValueType  # 5
-    """another one than it answers there"""
+    """a different node responds at the member's address"""
 
 class RaftAbsence(_RaftAbsence, metaclass=_RaftAbsenceEnumTypeWrapper):
-    """What its host or its port answers to the manager that is asked."""
+    """The reason why a Raft member is unreachable, as observed by the responding manager."""
 
 RAFT_ABSENCE_UNSPECIFIED: RaftAbsence.ValueType  # 0
-"""not known (yet)"""
+"""not known yet"""
 RAFT_ABSENCE_SILENT: RaftAbsence.ValueType  # 1
-"""nothing: no power, no network between, or another address"""
+"""no response: the host is down, partitioned or has a new address"""
 RAFT_ABSENCE_STOPPED: RaftAbsence.ValueType  # 2
-"""its host answers, and no manager runs there"""
+"""the host responds, but no manager is running"""
 RAFT_ABSENCE_LOCKED: RaftAbsence.ValueType  # 3
-"""it waits for the unlock key"""
+"""the manager is waiting for the unlock key"""
 RAFT_ABSENCE_REFUSES: RaftAbsence.ValueType  # 4
-"""it says that the manager asked is no member"""
+"""the manager does not recognize the responding manager as a member"""
 RAFT_ABSENCE_STRANGER: RaftAbsence.ValueType  # 5
-"""another one than it answers there"""
+"""a different node responds at the member's address"""
 Global___RaftAbsence: _TypeAlias = RaftAbsence  # noqa: Y015
 
 class _ObjectKind:
@@ -124,16 +124,16 @@ class PipelineCall(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """chosen by the caller, and no call in progress has it"""
+    """chosen by the caller; unique among the calls in progress"""
     method: _builtins.str
-    """"GetConfig": the rpc's name"""
+    """the rpc's name, such as "GetConfig" """
     request: _builtins.bytes
-    """its request, encoded; with the rest at most 4 MiB less 4 KiB"""
+    """the serialized request; the whole call is at most 4 MiB minus 4 KiB"""
     timeout_ms: _builtins.int
-    """then it ends as DEADLINE_EXCEEDED; 0 = never"""
+    """the call fails with DEADLINE_EXCEEDED after this time; 0 = no limit"""
     @_builtins.property
     def forwarded(self) -> Global___PipelineCaller:
-        """whom a manager calls for"""
+        """the original caller, set by a manager that forwards the call"""
 
     def __init__(
         self,
@@ -163,9 +163,9 @@ class PipelineCaller(_message.Message):
     node_id: _builtins.str
     role: _builtins.str
     traceparent: _builtins.str
-    """the span in which it calls, as W3C's Trace Context writes it"""
+    """the caller's span, in W3C Trace Context format"""
     credential: _builtins.str
-    """of its certificate (core/identity/listed_keys.py)"""
+    """identifies the caller's certificate (core/identity/listed_keys.py)"""
     def __init__(
         self,
         *,
@@ -211,9 +211,9 @@ class PipelineAnswer(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     response: _builtins.bytes
-    """the rpc's answer, encoded"""
+    """the serialized response"""
     error: _builtins.bytes
-    """a google.rpc.Status, encoded, as described at Control"""
+    """a serialized google.rpc.Status, as described for Control"""
     def __init__(
         self,
         *,
@@ -239,9 +239,11 @@ class GetRequest(_message.Message):
     FORCE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
+    """ID, name or unique ID prefix"""
     force: _builtins.bool
+    """unused"""
     version: _builtins.int
-    """RollbackService: as in UpdateServiceRequest"""
+    """only for RollbackService: the expected Meta.version; 0 = any"""
     def __init__(
         self,
         *,
@@ -259,10 +261,15 @@ Global___GetRequest: _TypeAlias = GetRequest  # noqa: Y015
 
 @_typing.final
 class ListRequest(_message.Message):
-    """Answers that grow with the swarm come in pages, if page_size is set: at most so many objects, and no more of them than
-    about 1 MiB. As long as there are more, the answer has a next_page_token, to be the page_token of the next request, which is
-    otherwise the same. What is there all the while is in one of the pages. ABORTED, reason CONFLICT, if too much was
-    removed meanwhile: begin again. Without page_size everything is in one answer; RESOURCE_EXHAUSTED if that is above 32 MiB.
+    """A request for a list of objects, optionally in pages.
+
+    If `page_size` is set, a page holds at most that many objects and about 1 MiB. While the response has a
+    `next_page_token`, repeat the request with it as `page_token`. Every object that exists throughout the
+    listing appears in a page. The call fails with ABORTED (reason CONFLICT) if too many objects were removed
+    between pages; start again from the first page.
+
+    Without `page_size`, one response holds everything. The call fails with RESOURCE_EXHAUSTED if it would
+    exceed 32 MiB.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -274,7 +281,7 @@ class ListRequest(_message.Message):
     page_token: _builtins.str
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """empty = all"""
+        """IDs or names; empty = all"""
 
     def __init__(
         self,
@@ -356,7 +363,7 @@ Global___GetClusterResponse: _TypeAlias = GetClusterResponse  # noqa: Y015
 
 @_typing.final
 class UpdateClusterRequest(_message.Message):
-    """what is not given stays as it is"""
+    """Unset fields keep their current values."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -372,32 +379,33 @@ class UpdateClusterRequest(_message.Message):
     TASK_HISTORY_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     encrypt_by_default: _builtins.bool
-    """networks are encrypted unless they say encrypted=false"""
+    """encrypt new networks unless they set encrypted=false"""
     autolock: _builtins.bool
+    """require the unlock key when a manager restarts"""
     rotate_unlock_key: _builtins.bool
     task_history: _builtins.int
-    """0 to 100"""
+    """finished tasks to keep per slot or node; 0 to 100"""
     version: _builtins.int
-    """Meta.version it must have; 0 = whatever it has"""
+    """the expected Meta.version; 0 = any"""
     @_builtins.property
     def key_rotation_period(self) -> _duration_pb2.Duration:
         """1 min to 30 days"""
 
     @_builtins.property
     def retire_grace(self) -> _duration_pb2.Duration:
-        """1 s to 1 h"""
+        """how long a replaced key is still accepted; 1 s to 1 h"""
 
     @_builtins.property
     def heartbeat_period(self) -> _duration_pb2.Duration:
-        """of workers, 1 s to 1 min"""
+        """the interval between worker heartbeats; 1 s to 1 min"""
 
     @_builtins.property
     def reconnect_limit(self) -> _duration_pb2.Duration:
-        """1 min to 30 days"""
+        """how long to wait for workers that do not know the managers' new addresses; 1 min to 30 days"""
 
     @_builtins.property
     def key_rotation_deadline(self) -> _duration_pb2.Duration:
-        """10 s to 1 h"""
+        """how long a rotation waits for a node; 10 s to 1 h"""
 
     @_builtins.property
     def certificate_lifetime(self) -> _duration_pb2.Duration:
@@ -462,7 +470,7 @@ class GetUnlockKeyResponse(_message.Message):
     """SWMKEY-1-..."""
     @_builtins.property
     def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """hostnames of managers that still open with what was before it"""
+        """hostnames of managers that have not yet switched to this key"""
 
     def __init__(
         self,
@@ -518,7 +526,7 @@ class ReportHostWorkerRequest(_message.Message):
 
     WORKER_ID_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
-    """empty: none; so is one that the swarm does not have as a worker"""
+    """empty, or an ID that is not a worker's, means that the host has no worker"""
     def __init__(
         self,
         *,
@@ -556,9 +564,9 @@ class RotateRootCertificateRequest(_message.Message):
     CERTIFICATE_LIFETIME_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     root_certificate_pem: _builtins.str
-    """ECDSA P-256, signed by itself; empty: the managers make one"""
+    """self-signed ECDSA P-256; empty = generate one"""
     root_key_pem: _builtins.str
-    """PKCS #8 or SEC 1, not encrypted"""
+    """PKCS #8 or SEC 1, unencrypted"""
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     @_builtins.property
@@ -604,10 +612,11 @@ class GetJoinTokensResponse(_message.Message):
     MANAGER_FIELD_NUMBER: _builtins.int
     MANAGER_ADDRESS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
-    """secrets: printed by the CLI only when asked for"""
+    """the worker join token"""
     manager: _builtins.str
+    """the manager join token"""
     manager_address: _builtins.str
-    """host:port to join at (the bootstrap port)"""
+    """the host:port to join (the bootstrap port)"""
     def __init__(
         self,
         *,
@@ -686,7 +695,7 @@ class RemoveClientResponse(_message.Message):
     id: _builtins.str
     @_builtins.property
     def made(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """names of clients that it has made, and that still count"""
+        """names of the still valid clients that the removed client created"""
 
     def __init__(
         self,
@@ -710,10 +719,12 @@ class ListNodesRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
-    """this and the next as in ListRequest"""
+    """paging works as in ListRequest"""
     page_token: _builtins.str
     @_builtins.property
-    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs or hostnames; empty = all"""
+
     def __init__(
         self,
         *,
@@ -740,9 +751,11 @@ class NodeView(_message.Message):
     manager_status: _builtins.str
     """"Leader", "Reachable", "Unreachable", or empty for a worker"""
     self: _builtins.bool
-    """the manager that took the call"""
+    """true for the manager that handled the call"""
     lock: _builtins.str
-    """of a manager once autolock was ever set: "current", or "behind" """
+    """for a manager, if autolock was ever enabled: "current" if its disk uses the latest lock setting, else
+    "behind"
+    """
     @_builtins.property
     def node(self) -> _types_pb2.Node: ...
     def __init__(
@@ -821,20 +834,23 @@ class UpdateNodeRequest(_message.Message):
     ref: _builtins.str
     availability: _types_pb2.Availability.ValueType
     role: _types_pb2.Role.ValueType
+    """the desired role"""
     version: _builtins.int
-    """Meta.version it must have; 0 = whatever it has"""
+    """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
     """as in UpdateConfigRequest"""
     force: _builtins.bool
-    """With availability drain: the node is not trusted or not waited for. Its tasks are given up at once, whatever it
-    says, the keys of their networks are withdrawn from it, and these networks are rekeyed.
+    """Only with availability DRAIN. Drains without trusting or waiting for the node: its tasks are orphaned
+    immediately, it loses the keys of their networks, and those keys are rotated.
     """
     accept_name: _builtins.bool
-    """its hostname is another worker's, too, and that is right (Node.name_taken)"""
+    """accept that the node shares its hostname with another worker (clears Node.name_taken)"""
     accept_certificate: _builtins.bool
-    """forget Node.listed_keys: the next certificate that it reports is listed"""
+    """clear Node.listed_keys, so that the next certificate that the node reports is trusted"""
     @_builtins.property
-    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """labels to add or overwrite"""
+
     @_builtins.property
     def remove_labels(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -963,26 +979,30 @@ class CreateNetworkRequest(_message.Message):
     DETAILS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
-    """"overlay" """
+    """"overlay" or empty"""
     internal: _builtins.bool
+    """no egress to external networks"""
     attachable: _builtins.bool
+    """allow standalone containers and commands to join"""
     request_id: _builtins.str
-    """chosen by the client: a retry with the same id applies once"""
+    """An optional, unique ID chosen by the client. A retry of the same call with the same ID takes effect only
+    once. Reusing the ID for a different call fails with INVALID_ARGUMENT.
+    """
     ingress: _builtins.bool
-    """the routing mesh's, of which there is one"""
+    """make this the routing mesh's network; a swarm has at most one"""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """"encrypted": "", "true" or "false" """
+        """driver options, such as "encrypted" with the value "", "true" or "false" """
 
     @_builtins.property
     def subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """CIDR; empty = from the cluster's pools"""
+        """in CIDR notation; empty = allocate one from the cluster's address pools"""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def details(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Subnet]:
-        """what else is said of some of `subnets`; cidr tells of which"""
+        """the gateway, IP range and aux addresses of entries in `subnets`, matched by `cidr`"""
 
     def __init__(
         self,
@@ -1177,9 +1197,9 @@ class UpdateConfigRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
-    """Meta.version it must have; 0 = whatever it has"""
+    """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
-    """a retry of what took effect succeeds, whatever the version is by then"""
+    """as in CreateNetworkRequest; a retry of an applied update succeeds even if `version` is now stale"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -1200,6 +1220,8 @@ Global___UpdateConfigRequest: _TypeAlias = UpdateConfigRequest  # noqa: Y015
 
 @_typing.final
 class UpdateConfigResponse(_message.Message):
+    """`version` is the config's Meta.version after the update"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -1347,10 +1369,11 @@ class UpdateSecretRequest(_message.Message):
     DATA_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
-    """this and the next as in UpdateConfigRequest"""
+    """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
+    """as in UpdateConfigRequest"""
     data: _builtins.bytes
-    """if given, what it has to be"""
+    """if set, must equal the secret's current data"""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     def __init__(
@@ -1426,13 +1449,14 @@ class CreateServiceRequest(_message.Message):
     REGISTRY_AUTH_FIELD_NUMBER: _builtins.int
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
+    """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
-    """to be kept as spec.as_given"""
+    """stored as spec.as_given"""
     @_builtins.property
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
     def registry_auth(self) -> _types_pb2.RegistryAuth:
-        """for the image's registry. No answer has it"""
+        """credentials for the image's registry; never returned"""
 
     def __init__(
         self,
@@ -1452,6 +1476,8 @@ Global___CreateServiceRequest: _TypeAlias = CreateServiceRequest  # noqa: Y015
 
 @_typing.final
 class CreateServiceResponse(_message.Message):
+    """`warnings` lists conditions that may keep the tasks from running."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -1483,15 +1509,15 @@ class ServiceView(_message.Message):
     COMPLETED_FIELD_NUMBER: _builtins.int
     HINTS_FIELD_NUMBER: _builtins.int
     desired: _builtins.int
-    """tasks that are to run now"""
+    """the number of tasks that should be running now"""
     running: _builtins.int
     completed: _builtins.int
-    """of a job: tasks of its last run"""
+    """for a job: the completed tasks of its latest run"""
     @_builtins.property
     def service(self) -> _types_pb2.Service: ...
     @_builtins.property
     def hints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """of its tasks as in ListTasksResponse, each text once"""
+        """the distinct hints of its tasks, as in ListTasksResponse"""
 
     def __init__(
         self,
@@ -1545,7 +1571,7 @@ class UpdateServiceRequest(_message.Message):
     AS_GIVEN_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
     version: _builtins.int
-    """Meta.version it must have; 0 = whatever it has"""
+    """the expected Meta.version; 0 = any"""
     request_id: _builtins.str
     """as in CreateNetworkRequest"""
     as_given: _builtins.bytes
@@ -1554,7 +1580,7 @@ class UpdateServiceRequest(_message.Message):
     def spec(self) -> _types_pb2.ServiceSpec: ...
     @_builtins.property
     def registry_auth(self) -> _types_pb2.RegistryAuth:
-        """unset: what there is, as long as the image's registry is the same"""
+        """unset = keep the stored credentials, unless the image's registry changes"""
 
     def __init__(
         self,
@@ -1612,14 +1638,14 @@ class ServiceLogsRequest(_message.Message):
     """a service or a task"""
     follow: _builtins.bool
     tail: _builtins.int
-    """of each task only as many last lines; unset = all"""
+    """return only this many last lines of each task; unset = all"""
     all: _builtins.bool
-    """likewise: every service"""
+    """all services; overrides `ref` and `refs`"""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def refs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """instead of ref: several of them"""
+        """several services or tasks; overrides `ref`"""
 
     def __init__(
         self,
@@ -1651,7 +1677,7 @@ class ServiceLogsPiece(_message.Message):
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.LogLine]: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """nodes that cannot be asked, and why"""
+        """the nodes that did not respond, with the cause"""
 
     def __init__(
         self,
@@ -1698,14 +1724,16 @@ class ListTasksRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
-    """this and the next as in ListRequest"""
+    """paging works as in ListRequest"""
     page_token: _builtins.str
     @_builtins.property
     def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """this and the next: ids or names; empty = all"""
+        """IDs or names; empty = all"""
 
     @_builtins.property
-    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IDs or hostnames; empty = all"""
+
     def __init__(
         self,
         *,
@@ -1754,7 +1782,7 @@ class ListTasksResponse(_message.Message):
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Task]: ...
     @_builtins.property
     def hints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """by task id: why one that runs may not answer, as its node says now"""
+        """by task ID: the node's current diagnosis of why a running task may not respond"""
 
     def __init__(
         self,
@@ -1778,7 +1806,7 @@ class ExecTaskRequest(_message.Message):
     REF_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
-    """a running task: its id, the beginning of that, or its name, e.g. web.1"""
+    """a running task's ID, ID prefix or name, such as web.1"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -1807,7 +1835,7 @@ class ExecTaskResponse(_message.Message):
     err: _builtins.bytes
     exit_code: _builtins.int
     truncated: _builtins.bool
-    """it wrote more than 1 MiB to one of them"""
+    """stdout or stderr exceeded 1 MiB"""
     def __init__(
         self,
         *,
@@ -1826,6 +1854,8 @@ Global___ExecTaskResponse: _TypeAlias = ExecTaskResponse  # noqa: Y015
 
 @_typing.final
 class GetTaskUsageRequest(_message.Message):
+    """`refs` names services, or tasks as in ExecTaskRequest; empty = all running tasks"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REFS_FIELD_NUMBER: _builtins.int
@@ -1866,6 +1896,8 @@ Global___GetTaskUsageResponse: _TypeAlias = GetTaskUsageResponse  # noqa: Y015
 
 @_typing.final
 class ListVolumesRequest(_message.Message):
+    """`nodes` holds IDs or hostnames; empty = all workers"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_FIELD_NUMBER: _builtins.int
@@ -1910,6 +1942,8 @@ Global___ListVolumesResponse: _TypeAlias = ListVolumesResponse  # noqa: Y015
 
 @_typing.final
 class VolumeRequest(_message.Message):
+    """`ref` is the volume's name; `node` is required if several nodes have it"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REF_FIELD_NUMBER: _builtins.int
@@ -1932,6 +1966,8 @@ Global___VolumeRequest: _TypeAlias = VolumeRequest  # noqa: Y015
 
 @_typing.final
 class ListImagesRequest(_message.Message):
+    """`nodes` holds IDs or hostnames; empty = all workers"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_FIELD_NUMBER: _builtins.int
@@ -1976,6 +2012,8 @@ Global___ListImagesResponse: _TypeAlias = ListImagesResponse  # noqa: Y015
 
 @_typing.final
 class ImageRequest(_message.Message):
+    """`ref` is the image's name; an empty `node` means all workers"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REF_FIELD_NUMBER: _builtins.int
@@ -2006,7 +2044,7 @@ class LoadImageRequest(_message.Message):
     def portion(self) -> _images_pb2.ImagePortion: ...
     @_builtins.property
     def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """ids or names"""
+        """IDs or hostnames; at least one"""
 
     def __init__(
         self,
@@ -2053,7 +2091,7 @@ class NodeImageLoad(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     unheard: _builtins.str
-    """why it gave no answer: the same portion may be sent again"""
+    """why the node did not respond; the same chunk can be sent again"""
     @_builtins.property
     def load(self) -> _images_pb2.ImageLoad: ...
     def __init__(
@@ -2108,11 +2146,11 @@ class KeyView(_message.Message):
     def scope(self) -> _types_pb2.KeyScope: ...
     @_builtins.property
     def entitled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """node ids that hold the scope's epochs"""
+        """IDs of the nodes that are entitled to the scope's keys"""
 
     @_builtins.property
     def waiting_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """node ids that have not acknowledged the step in progress"""
+        """IDs of the nodes that have not acknowledged the current rotation step"""
 
     def __init__(
         self,
@@ -2155,6 +2193,8 @@ Global___ListKeysResponse: _TypeAlias = ListKeysResponse  # noqa: Y015
 
 @_typing.final
 class RotateKeysRequest(_message.Message):
+    """`ref` is a network, "gossip" for the gossip keys, or empty for all scopes."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REF_FIELD_NUMBER: _builtins.int
@@ -2201,13 +2241,13 @@ class GetEncryptionRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     summed: _builtins.bool
-    """sums instead of tunnels: n nodes have n * (n - 1) on each network"""
+    """return totals instead of tunnels, of which n nodes have n * (n - 1) per network"""
     page_size: _builtins.int
-    """nodes, and no more than about 4 MiB; else as in ListRequest"""
+    """nodes per page, limited to about 4 MiB; otherwise as in ListRequest"""
     page_token: _builtins.str
     @_builtins.property
     def networks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """ids or names; empty = every encrypted one"""
+        """IDs or names; empty = all encrypted networks"""
 
     def __init__(
         self,
@@ -2289,6 +2329,8 @@ Global___VerifyEncryptionResponse: _TypeAlias = VerifyEncryptionResponse  # noqa
 
 @_typing.final
 class GetHealthRequest(_message.Message):
+    """Paging works as in GetEncryptionRequest."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
@@ -2334,6 +2376,8 @@ Global___GetHealthResponse: _TypeAlias = GetHealthResponse  # noqa: Y015
 
 @_typing.final
 class TestConnectivityRequest(_message.Message):
+    """`networks` holds IDs or names; empty = all"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORKS_FIELD_NUMBER: _builtins.int
@@ -2381,7 +2425,7 @@ class TestServiceRequest(_message.Message):
     ref: _builtins.str
     @_builtins.property
     def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """TCP, of the tasks; empty = those that are published"""
+        """up to 5 TCP target ports; empty = the targets of the published ports"""
 
     def __init__(
         self,
@@ -2405,9 +2449,9 @@ class TestServiceResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     TRIED_FIELD_NUMBER: _builtins.int
     tasks: _builtins.int
-    """that run"""
+    """the number of running tasks"""
     tried: _builtins.int
-    """of these, at most 20"""
+    """the number of those that were tested, at most 20"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[_health_pb2.NodeHops]: ...
     def __init__(
@@ -2431,7 +2475,7 @@ class GetRaftStatusRequest(_message.Message):
 
     DISKS_FIELD_NUMBER: _builtins.int
     disks: _builtins.bool
-    """ask the other managers how full their disks are; takes up to a second"""
+    """also ask the other managers for their disk space; takes up to a second"""
     def __init__(
         self,
         *,
@@ -2496,19 +2540,20 @@ class RaftStatus(_message.Message):
     JOURNAL_ENTRIES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
-    """of the manager that answers"""
+    """the responding manager"""
     term: _builtins.int
     leader_id: _builtins.str
-    """empty: nobody leads, as far as this manager knows"""
+    """empty if this manager knows of no leader"""
     commit_index: _builtins.int
-    """the last entry that is known to be agreed on"""
+    """the last entry known to be committed"""
     applied_index: _builtins.int
-    """the last entry that is in this manager's state"""
+    """the last entry applied to this manager's state"""
     last_index: _builtins.int
-    """the last entry in its journal, agreed on or not, and its term"""
+    """the last entry in this manager's log, committed or not"""
     last_term: _builtins.int
+    """the term of that entry"""
     snapshot_index: _builtins.int
-    """the last entry that is in its snapshot; 0 = there is none"""
+    """the last entry included in the snapshot; 0 = no snapshot"""
     snapshot_bytes: _builtins.int
     """on disk"""
     journal_bytes: _builtins.int
@@ -2516,7 +2561,7 @@ class RaftStatus(_message.Message):
     journal_entries: _builtins.int
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMemberStatus]:
-        """this manager among them"""
+        """includes the responding manager"""
 
     def __init__(
         self,
@@ -2560,22 +2605,22 @@ class RaftMemberStatus(_message.Message):
     hostname: _builtins.str
     address: _builtins.str
     reachable: _builtins.bool
-    """this manager has a connection to it, or is it"""
+    """the member is the responding manager, or is connected to it"""
     match_index: _builtins.int
-    """the leader knows that it has the log up to here"""
+    """the last log entry that the leader knows the member has"""
     absence: Global___RaftAbsence.ValueType
-    """why it is not reachable"""
+    """why the member is unreachable"""
     double: _builtins.str
-    """another host, with its Raft at this address, is it, too, and is refused"""
+    """the Raft address of a second host that claims this member's identity and is rejected"""
     key_exchange: _builtins.str
-    """the TLS group that its Raft prefers; told together with `disk`"""
+    """the TLS key exchange group that its Raft transport prefers; reported together with `disk`"""
     @_builtins.property
     def last_heard(self) -> _duration_pb2.Duration:
-        """how long ago this manager got a message from it; unset = never"""
+        """time since the responding manager last received a message from it; unset = never"""
 
     @_builtins.property
     def disk(self) -> _health_pb2.DiskRoom:
-        """of its state directory; unset: not asked for, or not told"""
+        """space on its state directory's disk; unset if not requested or not reported"""
 
     def __init__(
         self,
@@ -2603,6 +2648,8 @@ Global___RaftMemberStatus: _TypeAlias = RaftMemberStatus  # noqa: Y015
 
 @_typing.final
 class TransferLeadershipRequest(_message.Message):
+    """`ref` is the target manager; empty = the one with the most complete log"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REF_FIELD_NUMBER: _builtins.int
@@ -2646,9 +2693,9 @@ class BackupRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     SALT_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """32 bytes, for this file only"""
+    """the 32-byte encryption key, to be used for this file only"""
     salt: _builtins.bytes
-    """32 bytes, from which and a passphrase the caller made it"""
+    """the 32-byte salt with which the caller derived `key` from a passphrase"""
     def __init__(
         self,
         *,
@@ -2695,15 +2742,15 @@ class EventsRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     FOLLOW_FIELD_NUMBER: _builtins.int
     after: _builtins.str
-    """id of the last event that was received"""
+    """the ID of the last event received"""
     follow: _builtins.bool
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """unset: from the oldest that is kept"""
+        """unset = from the oldest retained event"""
 
     @_builtins.property
     def until(self) -> _timestamp_pb2.Timestamp:
-        """the stream ends with the last one up to then"""
+        """the stream ends after the last event up to this time"""
 
     @_builtins.property
     def types(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.EventType.ValueType]:
@@ -2795,11 +2842,13 @@ class WatchRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     BOOKMARK_FIELD_NUMBER: _builtins.int
     after: _builtins.int
-    """index of the last event that had one; 0 = from now on"""
+    """resume after this index, the last non-zero WatchEvent.index received; 0 = start now"""
     bookmark: _builtins.bool
-    """first tell `index` in an event without an object"""
+    """first send the current index in an event without an object, unless missed changes are replayed"""
     @_builtins.property
-    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___ObjectKind.ValueType]: ...
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___ObjectKind.ValueType]:
+        """empty = all"""
+
     def __init__(
         self,
         *,
@@ -2850,7 +2899,7 @@ class WatchEvent(_message.Message):
     EVENT_FIELD_NUMBER: _builtins.int
     action: Global___WatchEvent.Action.ValueType
     index: _builtins.int
-    """all up to here was told: where to go on. 0 = more of this change follows"""
+    """the index to resume from; 0 = more events of the same commit follow"""
     @_builtins.property
     def at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property

@@ -29,14 +29,18 @@ if _version_not_supported:
 
 
 class ControlStub:
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     def __init__(self, channel):
@@ -373,514 +377,552 @@ class ControlStub:
 
 
 class ControlServicer:
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     def GetCluster(self, request, context):
-        """The swarm and its settings, who leads it, and how many nodes there are.
+        """Returns the swarm's settings, its leader and its node counts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateCluster(self, request, context):
-        """Changes what is set: key_rotation_period is 1 minute to 30 days, certificate_lifetime 1 hour to 10 years. Of autolock
-        and a new unlock key every manager that is up takes notice within moments, and one that is not when it comes back:
-        ListNodes tells (NodeView.lock). ABORTED, reason CONFLICT, when the cluster is not at the version asked for, be it that an
-        earlier try has changed it. FAILED_PRECONDITION for a new unlock key of a swarm that is not autolocked.
+        """Changes the settings that the request sets. If one is invalid, none changes. Running managers apply a
+        change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
+        shows their progress.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
+        it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetUnlockKey(self, request, context):
-        """The key that managers need after a restart. FAILED_PRECONDITION unless the swarm is autolocked.
+        """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportLock(self, request, context):
-        """A manager's disk follows this generation of the lock (Cluster.lock_generation) from now on.
+        """Reports that the calling manager's disk now uses this Cluster.lock_generation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportHostWorker(self, request, context):
-        """Which worker is on the calling manager's host (Node.host_manager_id). Of several managers on one host, the first that
-        names the worker has it, until it says otherwise or is no manager any more.
+        """Reports which worker runs on the calling manager's host, and sets its Node.host_manager_id. If several
+        managers share a host, the first to report the worker keeps it until it reports otherwise or stops being
+        a manager.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetJoinTokens(self, request, context):
-        """What a host needs to join, for each role. They are secrets.
+        """Returns the worker and manager join tokens, which are secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateJoinToken(self, request, context):
-        """The old token stops working at once; nodes that joined with it stay.
+        """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListClients(self, request, context):
-        """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-        One that release 0.1.0 made is among them from its first call on.
+        """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
+        client created by release 0.1.0 appears after its first call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetClient(self, request, context):
-        """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
-        that is in no list: then nothing else is known of it.
+        """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
+        its certificate. For an unlisted client, only `id` and `removed` are set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckClient(self, request, context):
-        """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
-        itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
+        """Checks whether the managers accept a client certificate, on behalf of a listener that terminates TLS
+        itself. Fails with UNAUTHENTICATED and the cause if they do not. The first check of a certificate issued
+        by a previous release adds it to the client list.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveClient(self, request, context):
-        """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
-        in no list yet.
+        """Revokes a client. Every manager immediately rejects its certificate, ends its streams and refuses
+        renewal. An unlisted client can be revoked by its full ID.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateRootCertificate(self, request, context):
-        """Starts to replace the root certificate: by a new one, or by the one given. Every node renews its certificate at
-        once; GetCluster, ListNodes and Watch tell how far they are (Cluster.root_rotation). Asked while a rotation is in
-        progress, the new one takes its place; the root that the cluster still has ends it.
-        INVALID_ARGUMENT for a certificate that cannot be a root here, or a key that is not its own.
+        """Starts a rotation of the root CA, to a generated certificate or to the given one. Every node renews its
+        certificate immediately. Follow the progress in Cluster.root_rotation with GetCluster, ListNodes or
+        Watch. A call during a rotation replaces that rotation; passing the cluster's current root cancels it.
+
+        Fails with INVALID_ARGUMENT if the certificate is not a usable root or the key does not match it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """By name or id; all if none is named. Of a manager also whether it can be reached, and leads.
+        """Lists the named nodes, or all nodes. Managers include their reachability and leadership.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetNode(self, request, context):
-        """NOT_FOUND if there is none, as of every Get and Remove; INVALID_ARGUMENT if several begin with that id.
+        """Returns one node, as in ListNodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateNode(self, request, context):
-        """A role is only wished for here: the node gives up its tasks, or leaves Raft, and changes daemons on its own
-        host; `role` in the answer and in lists is the one it has. ABORTED, reason CONFLICT, when the node is not at the
-        version asked for. FAILED_PRECONDITION for a node that is not ready,
-        or without an idle swarmnet-manager on its host; for the last manager; and where too few managers would be
-        left to agree. The wish for a manager can be taken back as long as it is not one.
+        """Changes a node's availability, labels or desired role. A role change is asynchronous: the node stops its
+        tasks or leaves Raft, then switches daemons on its host. Node.role always shows the current role. A
+        promotion can be cancelled until it completes.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale. A promotion fails with FAILED_PRECONDITION if
+        the node is not ready or its host has no idle swarmnet-manager. A demotion fails with FAILED_PRECONDITION
+        for the last manager, or if the remaining managers would have no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Refused for a node that is up, unless force; refused for a manager that is still a member of Raft, unless
-        force and it cannot be reached: it is taken out of Raft first.
-        The scopes it held are rekeyed at once.
+        """Removes a node and immediately rotates the keys that it held.
+
+        Fails with FAILED_PRECONDITION for a worker that is not down, unless `force` is set. Fails likewise for a
+        Raft member, unless `force` is set and the manager is unreachable; it is then removed from Raft first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateNetwork(self, request, context):
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for an unknown option, a bad or overlapping subnet.
+        """Creates a network. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT for an
+        unknown option or an invalid or overlapping subnet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNetworks(self, request, context):
-        """With their subnets and options, in the order in which they were made.
+        """Lists networks with their subnets and options, in order of creation.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetNetwork(self, request, context):
-        """As ListNetworks, of one.
+        """Returns one network, as in ListNetworks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNetwork(self, request, context):
-        """FAILED_PRECONDITION, reason IN_USE, while a service refers to it, or may still be rolled back to where it did. While its
-        last tasks are being stopped, the answer waits for their end, for some seconds at most.
+        """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
+        call's deadline, or 8 seconds without one.
+
+        Fails with FAILED_PRECONDITION (reason IN_USE) while a task or service uses the network, or an unfinished
+        service update could roll back to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AttachNetwork(self, request, context):
-        """What `swarmnet run --network` asks where there is no worker. Always refused, with what to do instead.
+        """Always fails, with a hint on what to do instead. `swarmnet run --network` calls it on a host without a
+        worker.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateConfig(self, request, context):
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it.
+        """Creates a config. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+        data is 1 to 512,000 bytes long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateConfig(self, request, context):
-        """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the config is not at the version asked for:
-        nothing has changed.
+        """Replaces all labels of a config. Fails with ABORTED (reason CONFLICT) if `version` is stale.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListConfigs(self, request, context):
-        """Without their data, so that they fit one answer.
+        """Lists configs without their data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetConfig(self, request, context):
-        """With its data.
+        """Returns one config with its data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveConfig(self, request, context):
-        """FAILED_PRECONDITION, reason IN_USE, while a service uses it.
+        """Removes a config. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateSecret(self, request, context):
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it.
+        """Creates a secret. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+        data is 1 to 512,000 bytes long.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSecrets(self, request, context):
-        """Names and labels. No call returns what is in a secret.
+        """Lists the names and labels of secrets. No call returns a secret's data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSecret(self, request, context):
-        """As ListSecrets, of one.
+        """Returns one secret, as in ListSecrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateSecret(self, request, context):
-        """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the secret is not at the version asked for;
-        INVALID_ARGUMENT for other data than it has: that stays the same for ever.
+        """Replaces all labels of a secret. Fails with ABORTED (reason CONFLICT) if `version` is stale, and with
+        INVALID_ARGUMENT if `data` differs from the secret's data, which is immutable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveSecret(self, request, context):
-        """FAILED_PRECONDITION, reason IN_USE, while a service uses it.
+        """Removes a secret. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateService(self, request, context):
-        """ALREADY_EXISTS for a name in use. Returns before tasks run: ListTasks and Watch tell how far they are. What may keep
-        them from it is in `warnings`.
+        """Creates a service and returns before its tasks run; follow them with ListTasks or Watch. `spec.replicas`
+        has no default: a replicated service that omits it gets no tasks. Fails with ALREADY_EXISTS if the name
+        is taken, ignoring case.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListServices(self, request, context):
-        """With how many tasks they should have, and how many run.
+        """Lists services with their desired and running task counts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetService(self, request, context):
-        """As ListServices, of one.
+        """Returns one service, as in ListServices.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateService(self, request, context):
-        """Replaces the spec as a whole; ABORTED, reason CONFLICT, when the service is not at the version asked for. Tasks
-        are replaced as spec.update says, if what makes them is another now, or no longer allows their node. It also
-        goes on with an update that was paused. FAILED_PRECONDITION for another name or mode.
+        """Replaces a service's whole spec, and resumes a paused update. Tasks are replaced according to
+        `spec.update` if the new spec changes them or excludes their node.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
+        mode differs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RollbackService(self, request, context):
-        """Goes back to the last spec whose update was completed, as spec.rollback says; once more goes forward again.
-        FAILED_PRECONDITION when there is none, or when something that it refers to is gone or taken; no task is touched then.
+        """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
+        rollback undoes the first.
+
+        Fails with FAILED_PRECONDITION, without touching any task, if the service is a job or has no previous
+        spec, or if an object or port in that spec has been removed or taken.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ServiceLogs(self, request, context):
-        """What the tasks of services wrote, as far as their nodes keep it; with `follow` also what they write from then on.
+        """Streams the task logs that the nodes still have. With `follow`, continues with new output.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ScaleService(self, request, context):
-        """Only the number of tasks changes. INVALID_ARGUMENT for a service that has one on each node.
+        """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveService(self, request, context):
-        """Its tasks are stopped after that, each with its grace period; its name is free at once.
+        """Removes a service and frees its name immediately. Its tasks then stop, each within its grace period.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExecTask(self, request, context):
-        """Runs a command inside of a task, as root there or whoever the task runs as, without input; it has 6 seconds.
+        """Runs a command in a task, as the task's user, with no input and a 6-second time limit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExecSession(self, request_iterator, context):
-        """The same with input, a terminal and all the time that it takes. Up: a spec, then what is for the program. Down: what it
-        writes, and how it ended. When the caller goes away, its terminal hangs up; without one its input ends, and it runs on.
+        """Runs a command in a task with optional input and terminal, and no time limit. The client sends a spec,
+        then input. The server sends output, then the exit status. If the client disconnects, the terminal hangs
+        up; without a terminal, stdin is closed and the command keeps running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTaskUsage(self, request, context):
-        """What running tasks use of their nodes, asked of these just now. A node that does not answer in time is in the answer
-        of each of its tasks, with the reason.
+        """Queries the nodes for the resource usage of running tasks. If a node does not respond in time, each of
+        its tasks is returned with an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListTasks(self, request, context):
-        """Of services and nodes, if some are named; those that ended are kept for a while (Cluster.task_history).
+        """Lists tasks, optionally filtered by service and node. Finished tasks are kept up to Cluster.task_history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetTask(self, request, context):
-        """By its id or the beginning of that, or a running one by its name, e.g. web.1.
+        """Returns a task by ID or ID prefix, or a running task by name, such as web.1.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListVolumes(self, request, context):
-        """Named volumes, asked of the nodes just now; those that cannot be asked are in the warnings.
+        """Queries the nodes for their named volumes. Each node that does not respond adds a warning.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetVolume(self, request, context):
-        """INVALID_ARGUMENT if several nodes have one of that name and the request names no node.
+        """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveVolume(self, request, context):
-        """With all that is in it. FAILED_PRECONDITION, reason IN_USE, while a task uses it.
+        """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListImages(self, request, context):
-        """Images of the nodes' own stores, asked of the nodes just now; those that cannot be asked are in the warnings.
+        """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveImage(self, request, context):
-        """From each node that has it, or from the one that is named. FAILED_PRECONDITION, reason IN_USE, while a task on one
-        of them uses it: then it stays on all.
+        """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
+        and removes nothing, if a task on any of those nodes uses it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LoadImage(self, request, context):
-        """One portion of an archive, to several nodes at once; the next one when all of them have it. A node that has it
-        may be used by services as soon as it says `done`.
+        """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
+        have received this one. Services can use the image on a node as soon as that node reports `done`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListKeys(self, request, context):
-        """How each scope's keys stand, and whom a rotation waits for. No key is in it.
+        """Lists the state of each key scope and the nodes that its rotation is waiting for. Returns no key
+        material.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RotateKeys(self, request, context):
-        """Starts a rotation of one network's keys, of gossip ("gossip"), or of every scope (empty); ListKeys and
-        Watch tell how it goes. Asked while one is in progress, another one follows it.
+        """Starts a key rotation; follow it with ListKeys or Watch. If a rotation is in progress, another one
+        follows it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetEncryption(self, request, context):
-        """What the kernels of the nodes really do, asked of each just now. A node that does not answer in time is in the
-        answer, with the reason. FAILED_PRECONDITION for a network that is not encrypted.
+        """Queries the nodes for the IPsec state in their kernels. A node that does not respond in time is returned
+        with an error. Fails with FAILED_PRECONDITION if a named network is not encrypted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def VerifyEncryption(self, request, context):
-        """Has all nodes of an encrypted network send probes to each other, and watch SAs and underlay meanwhile; takes
-        some seconds. FAILED_PRECONDITION for a network that is not encrypted, or is on no two nodes.
+        """Makes all nodes of an encrypted network probe each other while they monitor their SAs and the underlay.
+        Takes a few seconds. Fails with FAILED_PRECONDITION if the network is not encrypted or is on fewer than
+        two nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetHealth(self, request, context):
-        """How the workers are, asked of each just now; one that does not answer in time is in the answer, with the reason.
+        """Queries the workers for their health. A worker that does not respond in time is returned with an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TestConnectivity(self, request, context):
-        """Has a task of each network on each node send packets to one on every other node of it; takes some seconds.
+        """Tests connectivity on each network from a task on every node to a task on every other node. Takes a few
+        seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TestService(self, request, context):
-        """Tries the whole way to a service from each node: its name, its address and its tasks from a task there that is on the
-        same network, its published ports from the host. Takes some seconds. FAILED_PRECONDITION if there is no port to try.
+        """Tests the path to a service from every node: its DNS name, virtual IP and tasks from a task on the same
+        network, and its published ports from the host. Takes a few seconds.
+
+        Fails with INVALID_ARGUMENT if there is no port to test. Fails with FAILED_PRECONDITION if the service
+        has no running task or no node has a path to it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetRaftStatus(self, request, context):
-        """How Raft stands, as the manager that is asked sees it: it answers by itself, also while nobody leads. How far
-        each manager has the log only the leader knows: the manager asked asks it, and leaves it out if it gets no answer.
+        """Returns the Raft status as the called manager sees it. The call is not forwarded, so it works without a
+        leader. A follower asks the leader for each member's `match_index`, and omits it if the leader does not
+        respond.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hands leadership over: to the manager named, or else to the one that has most of the log. Returns when another
-        manager leads. FAILED_PRECONDITION for the only manager, and for one that cannot be reached; UNAVAILABLE when
-        none took over in time, with this one leading on.
+        """Transfers Raft leadership, and returns once another manager leads. Fails with FAILED_PRECONDITION if
+        there is only one manager or the target is unreachable. Fails with UNAVAILABLE if no manager took over in
+        time; the current leader then stays.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """The replicated state as of one moment after the call, as a file in the format of backup.proto, in pieces. It is
-        sealed with the key that the caller chose; the file is whole once `last` was received.
+        """Streams a backup file in the format of backup.proto, encrypted with the caller's key. It holds a
+        consistent snapshot of the replicated state, taken after the call began. The file is complete once `last`
+        is received.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """Many calls over one stream, at a fraction of what each costs by itself: any rpc of this service that has one
-        request and one answer may be called through it. Each call is admitted, forwarded, bounded and refused as it
-        would be by itself. Calls of a stream run at once, and are answered in the order they are done.
+        """Multiplexes unary calls of this service over one stream, which costs much less per call. Each call is
+        authorized, forwarded and limited as if it were made alone. Calls run concurrently, and responses are
+        sent in order of completion.
 
-        A manager works on 1,024 calls of a stream at once and reads no further meanwhile. What is wrong with one call is
-        its own answer. A message that cannot be read, or an id that is still in use, ends the stream as INVALID_ARGUMENT,
-        once all calls before it are answered. A manager that stops answers what it can, says OUTCOME_UNKNOWN of what
-        it had begun and may have changed something, and ends the stream as UNAVAILABLE. A client that goes away waits
-        for nothing any more; what was proposed for it by then takes effect.
+        A manager runs up to 1,024 calls per stream and stops reading while at that limit. An error in one call
+        is returned in that call's response. A malformed message, or an ID that is still in use, ends the stream
+        with INVALID_ARGUMENT after all earlier calls have been answered.
+
+        A manager that shuts down answers the calls that it can, returns OUTCOME_UNKNOWN for started calls that
+        may have changed state, and ends the stream with UNAVAILABLE. If the client disconnects, its calls are
+        abandoned, but changes already proposed to Raft still take effect.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """What has happened, oldest first, and with `follow` what happens from then on. After a break ask again with `after`:
-        nothing is missed or told twice, as long as it is among what the managers keep (core/limits.py).
+        """Streams past events, oldest first. With `follow`, continues with new events. To resume after a
+        disconnect, set `after`: no event is lost or repeated, as long as the managers still retain it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListEvents(self, request, context):
-        """The same of what has happened, about 1 MiB at a time, which costs far less than as many messages. As long as there are
-        more, ask again with `after`; then Events goes on. `follow` means nothing here.
+        """Returns past events in pages of about 1 MiB, which is much cheaper than streaming them. While `more` is
+        set, call again with `after`; then continue with Events. Ignores `follow`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def NoteRefusals(self, request, context):
-        """What another manager turned away, for the swarm's events.
+        """Records as events the requests that another manager rejected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Every change from now on, of the kinds asked for (all if none); with `after`, from where an earlier watch was. Any
-        manager can go on with it. FAILED_PRECONDITION, reason MISSED_CHANGES, if that is longer ago than managers remember
-        (some thousand changes): list everything again, and watch anew.
+        """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
+        arrive. A watch can be resumed on any manager.
+
+        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
+        that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
+        objects again and start a new watch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1223,14 +1265,18 @@ def add_ControlServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Control:
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     @staticmethod

@@ -30,14 +30,18 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ControlStub:
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     @_typing.overload
@@ -45,445 +49,531 @@ class ControlStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ControlAsyncStub: ...
     GetCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]
-    """The swarm and its settings, who leads it, and how many nodes there are."""
+    """Returns the swarm's settings, its leader and its node counts."""
     UpdateCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.GetClusterResponse]
-    """Changes what is set: key_rotation_period is 1 minute to 30 days, certificate_lifetime 1 hour to 10 years. Of autolock
-    and a new unlock key every manager that is up takes notice within moments, and one that is not when it comes back:
-    ListNodes tells (NodeView.lock). ABORTED, reason CONFLICT, when the cluster is not at the version asked for, be it that an
-    earlier try has changed it. FAILED_PRECONDITION for a new unlock key of a swarm that is not autolocked.
+    """Changes the settings that the request sets. If one is invalid, none changes. Running managers apply a
+    change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
+    shows their progress.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
+    it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
     """
     GetUnlockKey: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.GetUnlockKeyResponse]
-    """The key that managers need after a restart. FAILED_PRECONDITION unless the swarm is autolocked."""
+    """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off."""
     ReportLock: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportLockRequest, _control_pb2.ReportLockResponse]
-    """A manager's disk follows this generation of the lock (Cluster.lock_generation) from now on."""
+    """Reports that the calling manager's disk now uses this Cluster.lock_generation."""
     ReportHostWorker: _grpc.UnaryUnaryMultiCallable[_control_pb2.ReportHostWorkerRequest, _control_pb2.ReportHostWorkerResponse]
-    """Which worker is on the calling manager's host (Node.host_manager_id). Of several managers on one host, the first that
-    names the worker has it, until it says otherwise or is no manager any more.
+    """Reports which worker runs on the calling manager's host, and sets its Node.host_manager_id. If several
+    managers share a host, the first to report the worker keeps it until it reports otherwise or stops being
+    a manager.
     """
     GetJoinTokens: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]
-    """What a host needs to join, for each role. They are secrets."""
+    """Returns the worker and manager join tokens, which are secrets."""
     RotateJoinToken: _grpc.UnaryUnaryMultiCallable[_control_pb2.RotateJoinTokenRequest, _control_pb2.GetJoinTokensResponse]
-    """The old token stops working at once; nodes that joined with it stay."""
+    """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay."""
     ListClients: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]
-    """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-    One that release 0.1.0 made is among them from its first call on.
+    """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
+    client created by release 0.1.0 appears after its first call.
     """
     GetClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]
-    """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
-    that is in no list: then nothing else is known of it.
+    """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
+    its certificate. For an unlisted client, only `id` and `removed` are set.
     """
     CheckClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckClientRequest, _control_pb2.CheckClientResponse]
-    """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
-    itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
+    """Checks whether the managers accept a client certificate, on behalf of a listener that terminates TLS
+    itself. Fails with UNAUTHENTICATED and the cause if they do not. The first check of a certificate issued
+    by a previous release adds it to the client list.
     """
     RemoveClient: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveClientResponse]
-    """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
-    in no list yet.
+    """Revokes a client. Every manager immediately rejects its certificate, ends its streams and refuses
+    renewal. An unlisted client can be revoked by its full ID.
     """
     RotateRootCertificate: _grpc.UnaryUnaryMultiCallable[_control_pb2.RotateRootCertificateRequest, _control_pb2.GetClusterResponse]
-    """Starts to replace the root certificate: by a new one, or by the one given. Every node renews its certificate at
-    once; GetCluster, ListNodes and Watch tell how far they are (Cluster.root_rotation). Asked while a rotation is in
-    progress, the new one takes its place; the root that the cluster still has ends it.
-    INVALID_ARGUMENT for a certificate that cannot be a root here, or a key that is not its own.
+    """Starts a rotation of the root CA, to a generated certificate or to the given one. Every node renews its
+    certificate immediately. Follow the progress in Cluster.root_rotation with GetCluster, ListNodes or
+    Watch. A call during a rotation replaces that rotation; passing the cluster's current root cancels it.
+
+    Fails with INVALID_ARGUMENT if the certificate is not a usable root or the key does not match it.
     """
     ListNodes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]
-    """By name or id; all if none is named. Of a manager also whether it can be reached, and leads."""
+    """Lists the named nodes, or all nodes. Managers include their reachability and leadership."""
     GetNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.NodeView]
-    """NOT_FOUND if there is none, as of every Get and Remove; INVALID_ARGUMENT if several begin with that id."""
+    """Returns one node, as in ListNodes."""
     UpdateNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.NodeView]
-    """A role is only wished for here: the node gives up its tasks, or leaves Raft, and changes daemons on its own
-    host; `role` in the answer and in lists is the one it has. ABORTED, reason CONFLICT, when the node is not at the
-    version asked for. FAILED_PRECONDITION for a node that is not ready,
-    or without an idle swarmnet-manager on its host; for the last manager; and where too few managers would be
-    left to agree. The wish for a manager can be taken back as long as it is not one.
+    """Changes a node's availability, labels or desired role. A role change is asynchronous: the node stops its
+    tasks or leaves Raft, then switches daemons on its host. Node.role always shows the current role. A
+    promotion can be cancelled until it completes.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale. A promotion fails with FAILED_PRECONDITION if
+    the node is not ready or its host has no idle swarmnet-manager. A demotion fails with FAILED_PRECONDITION
+    for the last manager, or if the remaining managers would have no quorum.
     """
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]
-    """Refused for a node that is up, unless force; refused for a manager that is still a member of Raft, unless
-    force and it cannot be reached: it is taken out of Raft first.
-    The scopes it held are rekeyed at once.
+    """Removes a node and immediately rotates the keys that it held.
+
+    Fails with FAILED_PRECONDITION for a worker that is not down, unless `force` is set. Fails likewise for a
+    Raft member, unless `force` is set and the manager is unreachable; it is then removed from Raft first.
     """
     CreateNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for an unknown option, a bad or overlapping subnet."""
+    """Creates a network. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT for an
+    unknown option or an invalid or overlapping subnet.
+    """
     ListNetworks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListNetworksResponse]
-    """With their subnets and options, in the order in which they were made."""
+    """Lists networks with their subnets and options, in order of creation."""
     GetNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]
-    """As ListNetworks, of one."""
+    """Returns one network, as in ListNetworks."""
     RemoveNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
-    """FAILED_PRECONDITION, reason IN_USE, while a service refers to it, or may still be rolled back to where it did. While its
-    last tasks are being stopped, the answer waits for their end, for some seconds at most.
+    """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
+    call's deadline, or 8 seconds without one.
+
+    Fails with FAILED_PRECONDITION (reason IN_USE) while a task or service uses the network, or an unfinished
+    service update could roll back to it.
     """
     AttachNetwork: _grpc.UnaryUnaryMultiCallable[_control_pb2.AttachNetworkRequest, _control_pb2.RemoveResponse]
-    """What `swarmnet run --network` asks where there is no worker. Always refused, with what to do instead."""
-    CreateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
-    UpdateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]
-    """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the config is not at the version asked for:
-    nothing has changed.
+    """Always fails, with a hint on what to do instead. `swarmnet run --network` calls it on a host without a
+    worker.
     """
+    CreateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]
+    """Creates a config. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+    data is 1 to 512,000 bytes long.
+    """
+    UpdateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]
+    """Replaces all labels of a config. Fails with ABORTED (reason CONFLICT) if `version` is stale."""
     ListConfigs: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListConfigsResponse]
-    """Without their data, so that they fit one answer."""
+    """Lists configs without their data."""
     GetConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Config]
-    """With its data."""
+    """Returns one config with its data."""
     RemoveConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
-    """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+    """Removes a config. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
     CreateSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateSecretRequest, _control_pb2.CreateSecretResponse]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
+    """Creates a secret. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+    data is 1 to 512,000 bytes long.
+    """
     ListSecrets: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListSecretsResponse]
-    """Names and labels. No call returns what is in a secret."""
+    """Lists the names and labels of secrets. No call returns a secret's data."""
     GetSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Secret]
-    """As ListSecrets, of one."""
+    """Returns one secret, as in ListSecrets."""
     UpdateSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateSecretRequest, _control_pb2.UpdateSecretResponse]
-    """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the secret is not at the version asked for;
-    INVALID_ARGUMENT for other data than it has: that stays the same for ever.
+    """Replaces all labels of a secret. Fails with ABORTED (reason CONFLICT) if `version` is stale, and with
+    INVALID_ARGUMENT if `data` differs from the secret's data, which is immutable.
     """
     RemoveSecret: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
-    """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+    """Removes a secret. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
-    """ALREADY_EXISTS for a name in use. Returns before tasks run: ListTasks and Watch tell how far they are. What may keep
-    them from it is in `warnings`.
+    """Creates a service and returns before its tasks run; follow them with ListTasks or Watch. `spec.replicas`
+    has no default: a replicated service that omits it gets no tasks. Fails with ALREADY_EXISTS if the name
+    is taken, ignoring case.
     """
     ListServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListServicesResponse]
-    """With how many tasks they should have, and how many run."""
+    """Lists services with their desired and running task counts."""
     GetService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]
-    """As ListServices, of one."""
+    """Returns one service, as in ListServices."""
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
-    """Replaces the spec as a whole; ABORTED, reason CONFLICT, when the service is not at the version asked for. Tasks
-    are replaced as spec.update says, if what makes them is another now, or no longer allows their node. It also
-    goes on with an update that was paused. FAILED_PRECONDITION for another name or mode.
+    """Replaces a service's whole spec, and resumes a paused update. Tasks are replaced according to
+    `spec.update` if the new spec changes them or excludes their node.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
+    mode differs.
     """
     RollbackService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]
-    """Goes back to the last spec whose update was completed, as spec.rollback says; once more goes forward again.
-    FAILED_PRECONDITION when there is none, or when something that it refers to is gone or taken; no task is touched then.
+    """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
+    rollback undoes the first.
+
+    Fails with FAILED_PRECONDITION, without touching any task, if the service is a job or has no previous
+    spec, or if an object or port in that spec has been removed or taken.
     """
     ServiceLogs: _grpc.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]
-    """What the tasks of services wrote, as far as their nodes keep it; with `follow` also what they write from then on."""
+    """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
     ScaleService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]
-    """Only the number of tasks changes. INVALID_ARGUMENT for a service that has one on each node."""
+    """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]
-    """Its tasks are stopped after that, each with its grace period; its name is free at once."""
+    """Removes a service and frees its name immediately. Its tasks then stop, each within its grace period."""
     ExecTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExecTaskRequest, _control_pb2.ExecTaskResponse]
-    """Runs a command inside of a task, as root there or whoever the task runs as, without input; it has 6 seconds."""
+    """Runs a command in a task, as the task's user, with no input and a 6-second time limit."""
     ExecSession: _grpc.StreamStreamMultiCallable[_execution_pb2.ExecInput, _execution_pb2.ExecOutput]
-    """The same with input, a terminal and all the time that it takes. Up: a spec, then what is for the program. Down: what it
-    writes, and how it ended. When the caller goes away, its terminal hangs up; without one its input ends, and it runs on.
+    """Runs a command in a task with optional input and terminal, and no time limit. The client sends a spec,
+    then input. The server sends output, then the exit status. If the client disconnects, the terminal hangs
+    up; without a terminal, stdin is closed and the command keeps running.
     """
     GetTaskUsage: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetTaskUsageRequest, _control_pb2.GetTaskUsageResponse]
-    """What running tasks use of their nodes, asked of these just now. A node that does not answer in time is in the answer
-    of each of its tasks, with the reason.
+    """Queries the nodes for the resource usage of running tasks. If a node does not respond in time, each of
+    its tasks is returned with an error.
     """
     ListTasks: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]
-    """Of services and nodes, if some are named; those that ended are kept for a while (Cluster.task_history)."""
+    """Lists tasks, optionally filtered by service and node. Finished tasks are kept up to Cluster.task_history."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Task]
-    """By its id or the beginning of that, or a running one by its name, e.g. web.1."""
+    """Returns a task by ID or ID prefix, or a running task by name, such as web.1."""
     ListVolumes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]
-    """Named volumes, asked of the nodes just now; those that cannot be asked are in the warnings."""
+    """Queries the nodes for their named volumes. Each node that does not respond adds a warning."""
     GetVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _volumes_pb2.Volume]
-    """INVALID_ARGUMENT if several nodes have one of that name and the request names no node."""
+    """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set."""
     RemoveVolume: _grpc.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]
-    """With all that is in it. FAILED_PRECONDITION, reason IN_USE, while a task uses it."""
+    """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
     ListImages: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]
-    """Images of the nodes' own stores, asked of the nodes just now; those that cannot be asked are in the warnings."""
+    """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
     RemoveImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.ImageRequest, _control_pb2.RemoveResponse]
-    """From each node that has it, or from the one that is named. FAILED_PRECONDITION, reason IN_USE, while a task on one
-    of them uses it: then it stays on all.
+    """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
+    and removes nothing, if a task on any of those nodes uses it.
     """
     LoadImage: _grpc.UnaryUnaryMultiCallable[_control_pb2.LoadImageRequest, _control_pb2.LoadImageResponse]
-    """One portion of an archive, to several nodes at once; the next one when all of them have it. A node that has it
-    may be used by services as soon as it says `done`.
+    """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
+    have received this one. Services can use the image on a node as soon as that node reports `done`.
     """
     ListKeys: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListKeysRequest, _control_pb2.ListKeysResponse]
-    """How each scope's keys stand, and whom a rotation waits for. No key is in it."""
+    """Lists the state of each key scope and the nodes that its rotation is waiting for. Returns no key
+    material.
+    """
     RotateKeys: _grpc.UnaryUnaryMultiCallable[_control_pb2.RotateKeysRequest, _control_pb2.RotateKeysResponse]
-    """Starts a rotation of one network's keys, of gossip ("gossip"), or of every scope (empty); ListKeys and
-    Watch tell how it goes. Asked while one is in progress, another one follows it.
+    """Starts a key rotation; follow it with ListKeys or Watch. If a rotation is in progress, another one
+    follows it.
     """
     GetEncryption: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetEncryptionRequest, _control_pb2.GetEncryptionResponse]
-    """What the kernels of the nodes really do, asked of each just now. A node that does not answer in time is in the
-    answer, with the reason. FAILED_PRECONDITION for a network that is not encrypted.
+    """Queries the nodes for the IPsec state in their kernels. A node that does not respond in time is returned
+    with an error. Fails with FAILED_PRECONDITION if a named network is not encrypted.
     """
     VerifyEncryption: _grpc.UnaryUnaryMultiCallable[_control_pb2.VerifyEncryptionRequest, _control_pb2.VerifyEncryptionResponse]
-    """Has all nodes of an encrypted network send probes to each other, and watch SAs and underlay meanwhile; takes
-    some seconds. FAILED_PRECONDITION for a network that is not encrypted, or is on no two nodes.
+    """Makes all nodes of an encrypted network probe each other while they monitor their SAs and the underlay.
+    Takes a few seconds. Fails with FAILED_PRECONDITION if the network is not encrypted or is on fewer than
+    two nodes.
     """
     GetHealth: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetHealthRequest, _control_pb2.GetHealthResponse]
-    """How the workers are, asked of each just now; one that does not answer in time is in the answer, with the reason."""
+    """Queries the workers for their health. A worker that does not respond in time is returned with an error."""
     TestConnectivity: _grpc.UnaryUnaryMultiCallable[_control_pb2.TestConnectivityRequest, _control_pb2.TestConnectivityResponse]
-    """Has a task of each network on each node send packets to one on every other node of it; takes some seconds."""
+    """Tests connectivity on each network from a task on every node to a task on every other node. Takes a few
+    seconds.
+    """
     TestService: _grpc.UnaryUnaryMultiCallable[_control_pb2.TestServiceRequest, _control_pb2.TestServiceResponse]
-    """Tries the whole way to a service from each node: its name, its address and its tasks from a task there that is on the
-    same network, its published ports from the host. Takes some seconds. FAILED_PRECONDITION if there is no port to try.
+    """Tests the path to a service from every node: its DNS name, virtual IP and tasks from a task on the same
+    network, and its published ports from the host. Takes a few seconds.
+
+    Fails with INVALID_ARGUMENT if there is no port to test. Fails with FAILED_PRECONDITION if the service
+    has no running task or no node has a path to it.
     """
     GetRaftStatus: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetRaftStatusRequest, _control_pb2.RaftStatus]
-    """How Raft stands, as the manager that is asked sees it: it answers by itself, also while nobody leads. How far
-    each manager has the log only the leader knows: the manager asked asks it, and leaves it out if it gets no answer.
+    """Returns the Raft status as the called manager sees it. The call is not forwarded, so it works without a
+    leader. A follower asks the leader for each member's `match_index`, and omits it if the leader does not
+    respond.
     """
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_control_pb2.TransferLeadershipRequest, _control_pb2.TransferLeadershipResponse]
-    """Hands leadership over: to the manager named, or else to the one that has most of the log. Returns when another
-    manager leads. FAILED_PRECONDITION for the only manager, and for one that cannot be reached; UNAVAILABLE when
-    none took over in time, with this one leading on.
+    """Transfers Raft leadership, and returns once another manager leads. Fails with FAILED_PRECONDITION if
+    there is only one manager or the target is unreachable. Fails with UNAVAILABLE if no manager took over in
+    time; the current leader then stays.
     """
     Backup: _grpc.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPiece]
-    """The replicated state as of one moment after the call, as a file in the format of backup.proto, in pieces. It is
-    sealed with the key that the caller chose; the file is whole once `last` was received.
+    """Streams a backup file in the format of backup.proto, encrypted with the caller's key. It holds a
+    consistent snapshot of the replicated state, taken after the call began. The file is complete once `last`
+    is received.
     """
     Pipeline: _grpc.StreamStreamMultiCallable[_control_pb2.PipelineRequest, _control_pb2.PipelineResponse]
-    """Many calls over one stream, at a fraction of what each costs by itself: any rpc of this service that has one
-    request and one answer may be called through it. Each call is admitted, forwarded, bounded and refused as it
-    would be by itself. Calls of a stream run at once, and are answered in the order they are done.
+    """Multiplexes unary calls of this service over one stream, which costs much less per call. Each call is
+    authorized, forwarded and limited as if it were made alone. Calls run concurrently, and responses are
+    sent in order of completion.
 
-    A manager works on 1,024 calls of a stream at once and reads no further meanwhile. What is wrong with one call is
-    its own answer. A message that cannot be read, or an id that is still in use, ends the stream as INVALID_ARGUMENT,
-    once all calls before it are answered. A manager that stops answers what it can, says OUTCOME_UNKNOWN of what
-    it had begun and may have changed something, and ends the stream as UNAVAILABLE. A client that goes away waits
-    for nothing any more; what was proposed for it by then takes effect.
+    A manager runs up to 1,024 calls per stream and stops reading while at that limit. An error in one call
+    is returned in that call's response. A malformed message, or an ID that is still in use, ends the stream
+    with INVALID_ARGUMENT after all earlier calls have been answered.
+
+    A manager that shuts down answers the calls that it can, returns OUTCOME_UNKNOWN for started calls that
+    may have changed state, and ends the stream with UNAVAILABLE. If the client disconnects, its calls are
+    abandoned, but changes already proposed to Raft still take effect.
     """
     Events: _grpc.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _types_pb2.Event]
-    """What has happened, oldest first, and with `follow` what happens from then on. After a break ask again with `after`:
-    nothing is missed or told twice, as long as it is among what the managers keep (core/limits.py).
+    """Streams past events, oldest first. With `follow`, continues with new events. To resume after a
+    disconnect, set `after`: no event is lost or repeated, as long as the managers still retain it.
     """
     ListEvents: _grpc.UnaryUnaryMultiCallable[_control_pb2.EventsRequest, _control_pb2.ListEventsResponse]
-    """The same of what has happened, about 1 MiB at a time, which costs far less than as many messages. As long as there are
-    more, ask again with `after`; then Events goes on. `follow` means nothing here.
+    """Returns past events in pages of about 1 MiB, which is much cheaper than streaming them. While `more` is
+    set, call again with `after`; then continue with Events. Ignores `follow`.
     """
     NoteRefusals: _grpc.UnaryUnaryMultiCallable[_control_pb2.NoteRefusalsRequest, _control_pb2.NoteRefusalsResponse]
-    """What another manager turned away, for the swarm's events."""
+    """Records as events the requests that another manager rejected."""
     Watch: _grpc.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]
-    """Every change from now on, of the kinds asked for (all if none); with `after`, from where an earlier watch was. Any
-    manager can go on with it. FAILED_PRECONDITION, reason MISSED_CHANGES, if that is longer ago than managers remember
-    (some thousand changes): list everything again, and watch anew.
+    """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
+    arrive. A watch can be resumed on any manager.
+
+    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
+    that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
+    objects again and start a new watch.
     """
 
 @_typing.type_check_only
 class ControlAsyncStub(ControlStub):
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]  # type: ignore[assignment]
-    """The swarm and its settings, who leads it, and how many nodes there are."""
+    """Returns the swarm's settings, its leader and its node counts."""
     UpdateCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.GetClusterResponse]  # type: ignore[assignment]
-    """Changes what is set: key_rotation_period is 1 minute to 30 days, certificate_lifetime 1 hour to 10 years. Of autolock
-    and a new unlock key every manager that is up takes notice within moments, and one that is not when it comes back:
-    ListNodes tells (NodeView.lock). ABORTED, reason CONFLICT, when the cluster is not at the version asked for, be it that an
-    earlier try has changed it. FAILED_PRECONDITION for a new unlock key of a swarm that is not autolocked.
+    """Changes the settings that the request sets. If one is invalid, none changes. Running managers apply a
+    change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
+    shows their progress.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
+    it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
     """
     GetUnlockKey: _aio.UnaryUnaryMultiCallable[_control_pb2.GetUnlockKeyRequest, _control_pb2.GetUnlockKeyResponse]  # type: ignore[assignment]
-    """The key that managers need after a restart. FAILED_PRECONDITION unless the swarm is autolocked."""
+    """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off."""
     ReportLock: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportLockRequest, _control_pb2.ReportLockResponse]  # type: ignore[assignment]
-    """A manager's disk follows this generation of the lock (Cluster.lock_generation) from now on."""
+    """Reports that the calling manager's disk now uses this Cluster.lock_generation."""
     ReportHostWorker: _aio.UnaryUnaryMultiCallable[_control_pb2.ReportHostWorkerRequest, _control_pb2.ReportHostWorkerResponse]  # type: ignore[assignment]
-    """Which worker is on the calling manager's host (Node.host_manager_id). Of several managers on one host, the first that
-    names the worker has it, until it says otherwise or is no manager any more.
+    """Reports which worker runs on the calling manager's host, and sets its Node.host_manager_id. If several
+    managers share a host, the first to report the worker keeps it until it reports otherwise or stops being
+    a manager.
     """
     GetJoinTokens: _aio.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]  # type: ignore[assignment]
-    """What a host needs to join, for each role. They are secrets."""
+    """Returns the worker and manager join tokens, which are secrets."""
     RotateJoinToken: _aio.UnaryUnaryMultiCallable[_control_pb2.RotateJoinTokenRequest, _control_pb2.GetJoinTokensResponse]  # type: ignore[assignment]
-    """The old token stops working at once; nodes that joined with it stay."""
+    """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay."""
     ListClients: _aio.UnaryUnaryMultiCallable[_control_pb2.ListClientsRequest, _control_pb2.ListClientsResponse]  # type: ignore[assignment]
-    """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-    One that release 0.1.0 made is among them from its first call on.
+    """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
+    client created by release 0.1.0 appears after its first call.
     """
     GetClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Client]  # type: ignore[assignment]
-    """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
-    that is in no list: then nothing else is known of it.
+    """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
+    its certificate. For an unlisted client, only `id` and `removed` are set.
     """
     CheckClient: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckClientRequest, _control_pb2.CheckClientResponse]  # type: ignore[assignment]
-    """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
-    itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
+    """Checks whether the managers accept a client certificate, on behalf of a listener that terminates TLS
+    itself. Fails with UNAUTHENTICATED and the cause if they do not. The first check of a certificate issued
+    by a previous release adds it to the client list.
     """
     RemoveClient: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveClientResponse]  # type: ignore[assignment]
-    """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
-    in no list yet.
+    """Revokes a client. Every manager immediately rejects its certificate, ends its streams and refuses
+    renewal. An unlisted client can be revoked by its full ID.
     """
     RotateRootCertificate: _aio.UnaryUnaryMultiCallable[_control_pb2.RotateRootCertificateRequest, _control_pb2.GetClusterResponse]  # type: ignore[assignment]
-    """Starts to replace the root certificate: by a new one, or by the one given. Every node renews its certificate at
-    once; GetCluster, ListNodes and Watch tell how far they are (Cluster.root_rotation). Asked while a rotation is in
-    progress, the new one takes its place; the root that the cluster still has ends it.
-    INVALID_ARGUMENT for a certificate that cannot be a root here, or a key that is not its own.
+    """Starts a rotation of the root CA, to a generated certificate or to the given one. Every node renews its
+    certificate immediately. Follow the progress in Cluster.root_rotation with GetCluster, ListNodes or
+    Watch. A call during a rotation replaces that rotation; passing the cluster's current root cancels it.
+
+    Fails with INVALID_ARGUMENT if the certificate is not a usable root or the key does not match it.
     """
     ListNodes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListNodesRequest, _control_pb2.ListNodesResponse]  # type: ignore[assignment]
-    """By name or id; all if none is named. Of a manager also whether it can be reached, and leads."""
+    """Lists the named nodes, or all nodes. Managers include their reachability and leadership."""
     GetNode: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.NodeView]  # type: ignore[assignment]
-    """NOT_FOUND if there is none, as of every Get and Remove; INVALID_ARGUMENT if several begin with that id."""
+    """Returns one node, as in ListNodes."""
     UpdateNode: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateNodeRequest, _control_pb2.NodeView]  # type: ignore[assignment]
-    """A role is only wished for here: the node gives up its tasks, or leaves Raft, and changes daemons on its own
-    host; `role` in the answer and in lists is the one it has. ABORTED, reason CONFLICT, when the node is not at the
-    version asked for. FAILED_PRECONDITION for a node that is not ready,
-    or without an idle swarmnet-manager on its host; for the last manager; and where too few managers would be
-    left to agree. The wish for a manager can be taken back as long as it is not one.
+    """Changes a node's availability, labels or desired role. A role change is asynchronous: the node stops its
+    tasks or leaves Raft, then switches daemons on its host. Node.role always shows the current role. A
+    promotion can be cancelled until it completes.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale. A promotion fails with FAILED_PRECONDITION if
+    the node is not ready or its host has no idle swarmnet-manager. A demotion fails with FAILED_PRECONDITION
+    for the last manager, or if the remaining managers would have no quorum.
     """
     RemoveNode: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveNodeRequest, _control_pb2.RemoveNodeResponse]  # type: ignore[assignment]
-    """Refused for a node that is up, unless force; refused for a manager that is still a member of Raft, unless
-    force and it cannot be reached: it is taken out of Raft first.
-    The scopes it held are rekeyed at once.
+    """Removes a node and immediately rotates the keys that it held.
+
+    Fails with FAILED_PRECONDITION for a worker that is not down, unless `force` is set. Fails likewise for a
+    Raft member, unless `force` is set and the manager is unreachable; it is then removed from Raft first.
     """
     CreateNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateNetworkRequest, _control_pb2.CreateNetworkResponse]  # type: ignore[assignment]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for an unknown option, a bad or overlapping subnet."""
+    """Creates a network. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT for an
+    unknown option or an invalid or overlapping subnet.
+    """
     ListNetworks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListNetworksResponse]  # type: ignore[assignment]
-    """With their subnets and options, in the order in which they were made."""
+    """Lists networks with their subnets and options, in order of creation."""
     GetNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Network]  # type: ignore[assignment]
-    """As ListNetworks, of one."""
+    """Returns one network, as in ListNetworks."""
     RemoveNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """FAILED_PRECONDITION, reason IN_USE, while a service refers to it, or may still be rolled back to where it did. While its
-    last tasks are being stopped, the answer waits for their end, for some seconds at most.
+    """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
+    call's deadline, or 8 seconds without one.
+
+    Fails with FAILED_PRECONDITION (reason IN_USE) while a task or service uses the network, or an unfinished
+    service update could roll back to it.
     """
     AttachNetwork: _aio.UnaryUnaryMultiCallable[_control_pb2.AttachNetworkRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """What `swarmnet run --network` asks where there is no worker. Always refused, with what to do instead."""
-    CreateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]  # type: ignore[assignment]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
-    UpdateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]  # type: ignore[assignment]
-    """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the config is not at the version asked for:
-    nothing has changed.
+    """Always fails, with a hint on what to do instead. `swarmnet run --network` calls it on a host without a
+    worker.
     """
+    CreateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]  # type: ignore[assignment]
+    """Creates a config. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+    data is 1 to 512,000 bytes long.
+    """
+    UpdateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]  # type: ignore[assignment]
+    """Replaces all labels of a config. Fails with ABORTED (reason CONFLICT) if `version` is stale."""
     ListConfigs: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListConfigsResponse]  # type: ignore[assignment]
-    """Without their data, so that they fit one answer."""
+    """Lists configs without their data."""
     GetConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Config]  # type: ignore[assignment]
-    """With its data."""
+    """Returns one config with its data."""
     RemoveConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+    """Removes a config. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
     CreateSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateSecretRequest, _control_pb2.CreateSecretResponse]  # type: ignore[assignment]
-    """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
+    """Creates a secret. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+    data is 1 to 512,000 bytes long.
+    """
     ListSecrets: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListSecretsResponse]  # type: ignore[assignment]
-    """Names and labels. No call returns what is in a secret."""
+    """Lists the names and labels of secrets. No call returns a secret's data."""
     GetSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Secret]  # type: ignore[assignment]
-    """As ListSecrets, of one."""
+    """Returns one secret, as in ListSecrets."""
     UpdateSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateSecretRequest, _control_pb2.UpdateSecretResponse]  # type: ignore[assignment]
-    """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the secret is not at the version asked for;
-    INVALID_ARGUMENT for other data than it has: that stays the same for ever.
+    """Replaces all labels of a secret. Fails with ABORTED (reason CONFLICT) if `version` is stale, and with
+    INVALID_ARGUMENT if `data` differs from the secret's data, which is immutable.
     """
     RemoveSecret: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+    """Removes a secret. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
-    """ALREADY_EXISTS for a name in use. Returns before tasks run: ListTasks and Watch tell how far they are. What may keep
-    them from it is in `warnings`.
+    """Creates a service and returns before its tasks run; follow them with ListTasks or Watch. `spec.replicas`
+    has no default: a replicated service that omits it gets no tasks. Fails with ALREADY_EXISTS if the name
+    is taken, ignoring case.
     """
     ListServices: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRequest, _control_pb2.ListServicesResponse]  # type: ignore[assignment]
-    """With how many tasks they should have, and how many run."""
+    """Lists services with their desired and running task counts."""
     GetService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
-    """As ListServices, of one."""
+    """Returns one service, as in ListServices."""
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
-    """Replaces the spec as a whole; ABORTED, reason CONFLICT, when the service is not at the version asked for. Tasks
-    are replaced as spec.update says, if what makes them is another now, or no longer allows their node. It also
-    goes on with an update that was paused. FAILED_PRECONDITION for another name or mode.
+    """Replaces a service's whole spec, and resumes a paused update. Tasks are replaced according to
+    `spec.update` if the new spec changes them or excludes their node.
+
+    Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
+    mode differs.
     """
     RollbackService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
-    """Goes back to the last spec whose update was completed, as spec.rollback says; once more goes forward again.
-    FAILED_PRECONDITION when there is none, or when something that it refers to is gone or taken; no task is touched then.
+    """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
+    rollback undoes the first.
+
+    Fails with FAILED_PRECONDITION, without touching any task, if the service is a job or has no previous
+    spec, or if an object or port in that spec has been removed or taken.
     """
     ServiceLogs: _aio.UnaryStreamMultiCallable[_control_pb2.ServiceLogsRequest, _control_pb2.ServiceLogsPiece]  # type: ignore[assignment]
-    """What the tasks of services wrote, as far as their nodes keep it; with `follow` also what they write from then on."""
+    """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
     ScaleService: _aio.UnaryUnaryMultiCallable[_control_pb2.ScaleServiceRequest, _control_pb2.ServiceView]  # type: ignore[assignment]
-    """Only the number of tasks changes. INVALID_ARGUMENT for a service that has one on each node."""
+    """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """Its tasks are stopped after that, each with its grace period; its name is free at once."""
+    """Removes a service and frees its name immediately. Its tasks then stop, each within its grace period."""
     ExecTask: _aio.UnaryUnaryMultiCallable[_control_pb2.ExecTaskRequest, _control_pb2.ExecTaskResponse]  # type: ignore[assignment]
-    """Runs a command inside of a task, as root there or whoever the task runs as, without input; it has 6 seconds."""
+    """Runs a command in a task, as the task's user, with no input and a 6-second time limit."""
     ExecSession: _aio.StreamStreamMultiCallable[_execution_pb2.ExecInput, _execution_pb2.ExecOutput]  # type: ignore[assignment]
-    """The same with input, a terminal and all the time that it takes. Up: a spec, then what is for the program. Down: what it
-    writes, and how it ended. When the caller goes away, its terminal hangs up; without one its input ends, and it runs on.
+    """Runs a command in a task with optional input and terminal, and no time limit. The client sends a spec,
+    then input. The server sends output, then the exit status. If the client disconnects, the terminal hangs
+    up; without a terminal, stdin is closed and the command keeps running.
     """
     GetTaskUsage: _aio.UnaryUnaryMultiCallable[_control_pb2.GetTaskUsageRequest, _control_pb2.GetTaskUsageResponse]  # type: ignore[assignment]
-    """What running tasks use of their nodes, asked of these just now. A node that does not answer in time is in the answer
-    of each of its tasks, with the reason.
+    """Queries the nodes for the resource usage of running tasks. If a node does not respond in time, each of
+    its tasks is returned with an error.
     """
     ListTasks: _aio.UnaryUnaryMultiCallable[_control_pb2.ListTasksRequest, _control_pb2.ListTasksResponse]  # type: ignore[assignment]
-    """Of services and nodes, if some are named; those that ended are kept for a while (Cluster.task_history)."""
+    """Lists tasks, optionally filtered by service and node. Finished tasks are kept up to Cluster.task_history."""
     GetTask: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRequest, _types_pb2.Task]  # type: ignore[assignment]
-    """By its id or the beginning of that, or a running one by its name, e.g. web.1."""
+    """Returns a task by ID or ID prefix, or a running task by name, such as web.1."""
     ListVolumes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListVolumesRequest, _control_pb2.ListVolumesResponse]  # type: ignore[assignment]
-    """Named volumes, asked of the nodes just now; those that cannot be asked are in the warnings."""
+    """Queries the nodes for their named volumes. Each node that does not respond adds a warning."""
     GetVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _volumes_pb2.Volume]  # type: ignore[assignment]
-    """INVALID_ARGUMENT if several nodes have one of that name and the request names no node."""
+    """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set."""
     RemoveVolume: _aio.UnaryUnaryMultiCallable[_control_pb2.VolumeRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """With all that is in it. FAILED_PRECONDITION, reason IN_USE, while a task uses it."""
+    """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
     ListImages: _aio.UnaryUnaryMultiCallable[_control_pb2.ListImagesRequest, _control_pb2.ListImagesResponse]  # type: ignore[assignment]
-    """Images of the nodes' own stores, asked of the nodes just now; those that cannot be asked are in the warnings."""
+    """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
     RemoveImage: _aio.UnaryUnaryMultiCallable[_control_pb2.ImageRequest, _control_pb2.RemoveResponse]  # type: ignore[assignment]
-    """From each node that has it, or from the one that is named. FAILED_PRECONDITION, reason IN_USE, while a task on one
-    of them uses it: then it stays on all.
+    """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
+    and removes nothing, if a task on any of those nodes uses it.
     """
     LoadImage: _aio.UnaryUnaryMultiCallable[_control_pb2.LoadImageRequest, _control_pb2.LoadImageResponse]  # type: ignore[assignment]
-    """One portion of an archive, to several nodes at once; the next one when all of them have it. A node that has it
-    may be used by services as soon as it says `done`.
+    """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
+    have received this one. Services can use the image on a node as soon as that node reports `done`.
     """
     ListKeys: _aio.UnaryUnaryMultiCallable[_control_pb2.ListKeysRequest, _control_pb2.ListKeysResponse]  # type: ignore[assignment]
-    """How each scope's keys stand, and whom a rotation waits for. No key is in it."""
+    """Lists the state of each key scope and the nodes that its rotation is waiting for. Returns no key
+    material.
+    """
     RotateKeys: _aio.UnaryUnaryMultiCallable[_control_pb2.RotateKeysRequest, _control_pb2.RotateKeysResponse]  # type: ignore[assignment]
-    """Starts a rotation of one network's keys, of gossip ("gossip"), or of every scope (empty); ListKeys and
-    Watch tell how it goes. Asked while one is in progress, another one follows it.
+    """Starts a key rotation; follow it with ListKeys or Watch. If a rotation is in progress, another one
+    follows it.
     """
     GetEncryption: _aio.UnaryUnaryMultiCallable[_control_pb2.GetEncryptionRequest, _control_pb2.GetEncryptionResponse]  # type: ignore[assignment]
-    """What the kernels of the nodes really do, asked of each just now. A node that does not answer in time is in the
-    answer, with the reason. FAILED_PRECONDITION for a network that is not encrypted.
+    """Queries the nodes for the IPsec state in their kernels. A node that does not respond in time is returned
+    with an error. Fails with FAILED_PRECONDITION if a named network is not encrypted.
     """
     VerifyEncryption: _aio.UnaryUnaryMultiCallable[_control_pb2.VerifyEncryptionRequest, _control_pb2.VerifyEncryptionResponse]  # type: ignore[assignment]
-    """Has all nodes of an encrypted network send probes to each other, and watch SAs and underlay meanwhile; takes
-    some seconds. FAILED_PRECONDITION for a network that is not encrypted, or is on no two nodes.
+    """Makes all nodes of an encrypted network probe each other while they monitor their SAs and the underlay.
+    Takes a few seconds. Fails with FAILED_PRECONDITION if the network is not encrypted or is on fewer than
+    two nodes.
     """
     GetHealth: _aio.UnaryUnaryMultiCallable[_control_pb2.GetHealthRequest, _control_pb2.GetHealthResponse]  # type: ignore[assignment]
-    """How the workers are, asked of each just now; one that does not answer in time is in the answer, with the reason."""
+    """Queries the workers for their health. A worker that does not respond in time is returned with an error."""
     TestConnectivity: _aio.UnaryUnaryMultiCallable[_control_pb2.TestConnectivityRequest, _control_pb2.TestConnectivityResponse]  # type: ignore[assignment]
-    """Has a task of each network on each node send packets to one on every other node of it; takes some seconds."""
+    """Tests connectivity on each network from a task on every node to a task on every other node. Takes a few
+    seconds.
+    """
     TestService: _aio.UnaryUnaryMultiCallable[_control_pb2.TestServiceRequest, _control_pb2.TestServiceResponse]  # type: ignore[assignment]
-    """Tries the whole way to a service from each node: its name, its address and its tasks from a task there that is on the
-    same network, its published ports from the host. Takes some seconds. FAILED_PRECONDITION if there is no port to try.
+    """Tests the path to a service from every node: its DNS name, virtual IP and tasks from a task on the same
+    network, and its published ports from the host. Takes a few seconds.
+
+    Fails with INVALID_ARGUMENT if there is no port to test. Fails with FAILED_PRECONDITION if the service
+    has no running task or no node has a path to it.
     """
     GetRaftStatus: _aio.UnaryUnaryMultiCallable[_control_pb2.GetRaftStatusRequest, _control_pb2.RaftStatus]  # type: ignore[assignment]
-    """How Raft stands, as the manager that is asked sees it: it answers by itself, also while nobody leads. How far
-    each manager has the log only the leader knows: the manager asked asks it, and leaves it out if it gets no answer.
+    """Returns the Raft status as the called manager sees it. The call is not forwarded, so it works without a
+    leader. A follower asks the leader for each member's `match_index`, and omits it if the leader does not
+    respond.
     """
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_control_pb2.TransferLeadershipRequest, _control_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
-    """Hands leadership over: to the manager named, or else to the one that has most of the log. Returns when another
-    manager leads. FAILED_PRECONDITION for the only manager, and for one that cannot be reached; UNAVAILABLE when
-    none took over in time, with this one leading on.
+    """Transfers Raft leadership, and returns once another manager leads. Fails with FAILED_PRECONDITION if
+    there is only one manager or the target is unreachable. Fails with UNAVAILABLE if no manager took over in
+    time; the current leader then stays.
     """
     Backup: _aio.UnaryStreamMultiCallable[_control_pb2.BackupRequest, _control_pb2.BackupPiece]  # type: ignore[assignment]
-    """The replicated state as of one moment after the call, as a file in the format of backup.proto, in pieces. It is
-    sealed with the key that the caller chose; the file is whole once `last` was received.
+    """Streams a backup file in the format of backup.proto, encrypted with the caller's key. It holds a
+    consistent snapshot of the replicated state, taken after the call began. The file is complete once `last`
+    is received.
     """
     Pipeline: _aio.StreamStreamMultiCallable[_control_pb2.PipelineRequest, _control_pb2.PipelineResponse]  # type: ignore[assignment]
-    """Many calls over one stream, at a fraction of what each costs by itself: any rpc of this service that has one
-    request and one answer may be called through it. Each call is admitted, forwarded, bounded and refused as it
-    would be by itself. Calls of a stream run at once, and are answered in the order they are done.
+    """Multiplexes unary calls of this service over one stream, which costs much less per call. Each call is
+    authorized, forwarded and limited as if it were made alone. Calls run concurrently, and responses are
+    sent in order of completion.
 
-    A manager works on 1,024 calls of a stream at once and reads no further meanwhile. What is wrong with one call is
-    its own answer. A message that cannot be read, or an id that is still in use, ends the stream as INVALID_ARGUMENT,
-    once all calls before it are answered. A manager that stops answers what it can, says OUTCOME_UNKNOWN of what
-    it had begun and may have changed something, and ends the stream as UNAVAILABLE. A client that goes away waits
-    for nothing any more; what was proposed for it by then takes effect.
+    A manager runs up to 1,024 calls per stream and stops reading while at that limit. An error in one call
+    is returned in that call's response. A malformed message, or an ID that is still in use, ends the stream
+    with INVALID_ARGUMENT after all earlier calls have been answered.
+
+    A manager that shuts down answers the calls that it can, returns OUTCOME_UNKNOWN for started calls that
+    may have changed state, and ends the stream with UNAVAILABLE. If the client disconnects, its calls are
+    abandoned, but changes already proposed to Raft still take effect.
     """
     Events: _aio.UnaryStreamMultiCallable[_control_pb2.EventsRequest, _types_pb2.Event]  # type: ignore[assignment]
-    """What has happened, oldest first, and with `follow` what happens from then on. After a break ask again with `after`:
-    nothing is missed or told twice, as long as it is among what the managers keep (core/limits.py).
+    """Streams past events, oldest first. With `follow`, continues with new events. To resume after a
+    disconnect, set `after`: no event is lost or repeated, as long as the managers still retain it.
     """
     ListEvents: _aio.UnaryUnaryMultiCallable[_control_pb2.EventsRequest, _control_pb2.ListEventsResponse]  # type: ignore[assignment]
-    """The same of what has happened, about 1 MiB at a time, which costs far less than as many messages. As long as there are
-    more, ask again with `after`; then Events goes on. `follow` means nothing here.
+    """Returns past events in pages of about 1 MiB, which is much cheaper than streaming them. While `more` is
+    set, call again with `after`; then continue with Events. Ignores `follow`.
     """
     NoteRefusals: _aio.UnaryUnaryMultiCallable[_control_pb2.NoteRefusalsRequest, _control_pb2.NoteRefusalsResponse]  # type: ignore[assignment]
-    """What another manager turned away, for the swarm's events."""
+    """Records as events the requests that another manager rejected."""
     Watch: _aio.UnaryStreamMultiCallable[_control_pb2.WatchRequest, _control_pb2.WatchEvent]  # type: ignore[assignment]
-    """Every change from now on, of the kinds asked for (all if none); with `after`, from where an earlier watch was. Any
-    manager can go on with it. FAILED_PRECONDITION, reason MISSED_CHANGES, if that is longer ago than managers remember
-    (some thousand changes): list everything again, and watch anew.
+    """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
+    arrive. A watch can be resumed on any manager.
+
+    Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
+    that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
+    objects again and start a new watch.
     """
 
 class ControlServicer(metaclass=_abc_1.ABCMeta):
-    """What operators and programs ask of a swarm. Any manager answers; a follower forwards to the leader. Reads are
-    linearizable. Wherever a request names an object it takes an id, a unique prefix of one, or a name.
+    """The swarm's API for operators and programs. Any manager accepts calls; a follower forwards them to the
+    leader. Reads are linearizable.
 
-    Errors carry a gRPC status code and, in google.rpc.Status details, an ErrorInfo with domain "swarmnet", a stable
-    `reason` (core/errors.py) and metadata "hint": what to do next.
+    A `ref` field identifies an object by ID, name or unique ID prefix, tried in that order. A call fails with
+    NOT_FOUND if nothing matches, and with INVALID_ARGUMENT if several objects do.
 
-    What only reads is marked as such (idempotency_level), and so is what changes nothing more when it is asked again: both
-    may be repeated after any failure, as may whatever has a request_id.
+    Errors carry a gRPC status code and a google.rpc.Status in the trailer `grpc-status-details-bin`. Its
+    ErrorInfo has the domain "swarmnet", a stable `reason`, and the metadata key "hint", which says what to do
+    next.
+
+    A call is safe to retry after any failure if its idempotency_level is NO_SIDE_EFFECTS or IDEMPOTENT, or if
+    its request sets `request_id`.
     """
 
     @_abc_1.abstractmethod
@@ -492,7 +582,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetClusterResponse, _abc.Awaitable[_control_pb2.GetClusterResponse]]:
-        """The swarm and its settings, who leads it, and how many nodes there are."""
+        """Returns the swarm's settings, its leader and its node counts."""
 
     @_abc_1.abstractmethod
     def UpdateCluster(
@@ -500,10 +590,12 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetClusterResponse, _abc.Awaitable[_control_pb2.GetClusterResponse]]:
-        """Changes what is set: key_rotation_period is 1 minute to 30 days, certificate_lifetime 1 hour to 10 years. Of autolock
-        and a new unlock key every manager that is up takes notice within moments, and one that is not when it comes back:
-        ListNodes tells (NodeView.lock). ABORTED, reason CONFLICT, when the cluster is not at the version asked for, be it that an
-        earlier try has changed it. FAILED_PRECONDITION for a new unlock key of a swarm that is not autolocked.
+        """Changes the settings that the request sets. If one is invalid, none changes. Running managers apply a
+        change of autolock or of the unlock key within moments, and the others when they return; NodeView.lock
+        shows their progress.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, even if an earlier try of this call changed
+        it. Fails with FAILED_PRECONDITION if it rotates the unlock key while autolock is off.
         """
 
     @_abc_1.abstractmethod
@@ -512,7 +604,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetUnlockKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetUnlockKeyResponse, _abc.Awaitable[_control_pb2.GetUnlockKeyResponse]]:
-        """The key that managers need after a restart. FAILED_PRECONDITION unless the swarm is autolocked."""
+        """Returns the key that unlocks a restarted manager. Fails with FAILED_PRECONDITION if autolock is off."""
 
     @_abc_1.abstractmethod
     def ReportLock(
@@ -520,7 +612,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ReportLockRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ReportLockResponse, _abc.Awaitable[_control_pb2.ReportLockResponse]]:
-        """A manager's disk follows this generation of the lock (Cluster.lock_generation) from now on."""
+        """Reports that the calling manager's disk now uses this Cluster.lock_generation."""
 
     @_abc_1.abstractmethod
     def ReportHostWorker(
@@ -528,8 +620,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ReportHostWorkerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ReportHostWorkerResponse, _abc.Awaitable[_control_pb2.ReportHostWorkerResponse]]:
-        """Which worker is on the calling manager's host (Node.host_manager_id). Of several managers on one host, the first that
-        names the worker has it, until it says otherwise or is no manager any more.
+        """Reports which worker runs on the calling manager's host, and sets its Node.host_manager_id. If several
+        managers share a host, the first to report the worker keeps it until it reports otherwise or stops being
+        a manager.
         """
 
     @_abc_1.abstractmethod
@@ -538,7 +631,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetJoinTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetJoinTokensResponse, _abc.Awaitable[_control_pb2.GetJoinTokensResponse]]:
-        """What a host needs to join, for each role. They are secrets."""
+        """Returns the worker and manager join tokens, which are secrets."""
 
     @_abc_1.abstractmethod
     def RotateJoinToken(
@@ -546,7 +639,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RotateJoinTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetJoinTokensResponse, _abc.Awaitable[_control_pb2.GetJoinTokensResponse]]:
-        """The old token stops working at once; nodes that joined with it stay."""
+        """Replaces one role's join token. The old token stops working immediately; nodes that joined with it stay."""
 
     @_abc_1.abstractmethod
     def ListClients(
@@ -554,8 +647,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListClientsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListClientsResponse, _abc.Awaitable[_control_pb2.ListClientsResponse]]:
-        """The clients whose certificates count, and those that were removed for as long as a certificate of theirs could.
-        One that release 0.1.0 made is among them from its first call on.
+        """Lists the clients that have valid certificates, and removed clients until their certificates expire. A
+        client created by release 0.1.0 appears after its first call.
         """
 
     @_abc_1.abstractmethod
@@ -564,8 +657,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Client, _abc.Awaitable[_types_pb2.Client]]:
-        """What the managers make of a certificate with this whole id (its CN): `removed` if they refuse it. Also of a client
-        that is in no list: then nothing else is known of it.
+        """Returns the client with this full ID (the CN of its certificate). `removed` is set if the managers reject
+        its certificate. For an unlisted client, only `id` and `removed` are set.
         """
 
     @_abc_1.abstractmethod
@@ -574,8 +667,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CheckClientRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CheckClientResponse, _abc.Awaitable[_control_pb2.CheckClientResponse]]:
-        """Whether the managers would accept a client with this certificate, for a listener that has made the TLS handshake
-        itself. UNAUTHENTICATED, with the reason, if not. The first check lists a certificate of an earlier release.
+        """Checks whether the managers accept a client certificate, on behalf of a listener that terminates TLS
+        itself. Fails with UNAUTHENTICATED and the cause if they do not. The first check of a certificate issued
+        by a previous release adds it to the client list.
         """
 
     @_abc_1.abstractmethod
@@ -584,8 +678,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveClientResponse, _abc.Awaitable[_control_pb2.RemoveClientResponse]]:
-        """By name or id: refused at once, on every manager, and never renewed. Its streams end. The whole id also of one that is
-        in no list yet.
+        """Revokes a client. Every manager immediately rejects its certificate, ends its streams and refuses
+        renewal. An unlisted client can be revoked by its full ID.
         """
 
     @_abc_1.abstractmethod
@@ -594,10 +688,11 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RotateRootCertificateRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetClusterResponse, _abc.Awaitable[_control_pb2.GetClusterResponse]]:
-        """Starts to replace the root certificate: by a new one, or by the one given. Every node renews its certificate at
-        once; GetCluster, ListNodes and Watch tell how far they are (Cluster.root_rotation). Asked while a rotation is in
-        progress, the new one takes its place; the root that the cluster still has ends it.
-        INVALID_ARGUMENT for a certificate that cannot be a root here, or a key that is not its own.
+        """Starts a rotation of the root CA, to a generated certificate or to the given one. Every node renews its
+        certificate immediately. Follow the progress in Cluster.root_rotation with GetCluster, ListNodes or
+        Watch. A call during a rotation replaces that rotation; passing the cluster's current root cancels it.
+
+        Fails with INVALID_ARGUMENT if the certificate is not a usable root or the key does not match it.
         """
 
     @_abc_1.abstractmethod
@@ -606,7 +701,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListNodesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListNodesResponse, _abc.Awaitable[_control_pb2.ListNodesResponse]]:
-        """By name or id; all if none is named. Of a manager also whether it can be reached, and leads."""
+        """Lists the named nodes, or all nodes. Managers include their reachability and leadership."""
 
     @_abc_1.abstractmethod
     def GetNode(
@@ -614,7 +709,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.NodeView, _abc.Awaitable[_control_pb2.NodeView]]:
-        """NOT_FOUND if there is none, as of every Get and Remove; INVALID_ARGUMENT if several begin with that id."""
+        """Returns one node, as in ListNodes."""
 
     @_abc_1.abstractmethod
     def UpdateNode(
@@ -622,11 +717,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.NodeView, _abc.Awaitable[_control_pb2.NodeView]]:
-        """A role is only wished for here: the node gives up its tasks, or leaves Raft, and changes daemons on its own
-        host; `role` in the answer and in lists is the one it has. ABORTED, reason CONFLICT, when the node is not at the
-        version asked for. FAILED_PRECONDITION for a node that is not ready,
-        or without an idle swarmnet-manager on its host; for the last manager; and where too few managers would be
-        left to agree. The wish for a manager can be taken back as long as it is not one.
+        """Changes a node's availability, labels or desired role. A role change is asynchronous: the node stops its
+        tasks or leaves Raft, then switches daemons on its host. Node.role always shows the current role. A
+        promotion can be cancelled until it completes.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale. A promotion fails with FAILED_PRECONDITION if
+        the node is not ready or its host has no idle swarmnet-manager. A demotion fails with FAILED_PRECONDITION
+        for the last manager, or if the remaining managers would have no quorum.
         """
 
     @_abc_1.abstractmethod
@@ -635,9 +732,10 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveNodeResponse, _abc.Awaitable[_control_pb2.RemoveNodeResponse]]:
-        """Refused for a node that is up, unless force; refused for a manager that is still a member of Raft, unless
-        force and it cannot be reached: it is taken out of Raft first.
-        The scopes it held are rekeyed at once.
+        """Removes a node and immediately rotates the keys that it held.
+
+        Fails with FAILED_PRECONDITION for a worker that is not down, unless `force` is set. Fails likewise for a
+        Raft member, unless `force` is set and the manager is unreachable; it is then removed from Raft first.
         """
 
     @_abc_1.abstractmethod
@@ -646,7 +744,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CreateNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CreateNetworkResponse, _abc.Awaitable[_control_pb2.CreateNetworkResponse]]:
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for an unknown option, a bad or overlapping subnet."""
+        """Creates a network. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT for an
+        unknown option or an invalid or overlapping subnet.
+        """
 
     @_abc_1.abstractmethod
     def ListNetworks(
@@ -654,7 +754,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListNetworksResponse, _abc.Awaitable[_control_pb2.ListNetworksResponse]]:
-        """With their subnets and options, in the order in which they were made."""
+        """Lists networks with their subnets and options, in order of creation."""
 
     @_abc_1.abstractmethod
     def GetNetwork(
@@ -662,7 +762,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Network, _abc.Awaitable[_types_pb2.Network]]:
-        """As ListNetworks, of one."""
+        """Returns one network, as in ListNetworks."""
 
     @_abc_1.abstractmethod
     def RemoveNetwork(
@@ -670,8 +770,11 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """FAILED_PRECONDITION, reason IN_USE, while a service refers to it, or may still be rolled back to where it did. While its
-        last tasks are being stopped, the answer waits for their end, for some seconds at most.
+        """Removes a network and its keys. If its last tasks are still stopping, waits for them for 80% of the
+        call's deadline, or 8 seconds without one.
+
+        Fails with FAILED_PRECONDITION (reason IN_USE) while a task or service uses the network, or an unfinished
+        service update could roll back to it.
         """
 
     @_abc_1.abstractmethod
@@ -680,7 +783,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.AttachNetworkRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """What `swarmnet run --network` asks where there is no worker. Always refused, with what to do instead."""
+        """Always fails, with a hint on what to do instead. `swarmnet run --network` calls it on a host without a
+        worker.
+        """
 
     @_abc_1.abstractmethod
     def CreateConfig(
@@ -688,7 +793,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CreateConfigRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CreateConfigResponse, _abc.Awaitable[_control_pb2.CreateConfigResponse]]:
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
+        """Creates a config. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+        data is 1 to 512,000 bytes long.
+        """
 
     @_abc_1.abstractmethod
     def UpdateConfig(
@@ -696,9 +803,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateConfigRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UpdateConfigResponse, _abc.Awaitable[_control_pb2.UpdateConfigResponse]]:
-        """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the config is not at the version asked for:
-        nothing has changed.
-        """
+        """Replaces all labels of a config. Fails with ABORTED (reason CONFLICT) if `version` is stale."""
 
     @_abc_1.abstractmethod
     def ListConfigs(
@@ -706,7 +811,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListConfigsResponse, _abc.Awaitable[_control_pb2.ListConfigsResponse]]:
-        """Without their data, so that they fit one answer."""
+        """Lists configs without their data."""
 
     @_abc_1.abstractmethod
     def GetConfig(
@@ -714,7 +819,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Config, _abc.Awaitable[_types_pb2.Config]]:
-        """With its data."""
+        """Returns one config with its data."""
 
     @_abc_1.abstractmethod
     def RemoveConfig(
@@ -722,7 +827,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+        """Removes a config. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
 
     @_abc_1.abstractmethod
     def CreateSecret(
@@ -730,7 +835,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CreateSecretRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CreateSecretResponse, _abc.Awaitable[_control_pb2.CreateSecretResponse]]:
-        """ALREADY_EXISTS for a name in use; INVALID_ARGUMENT for no data or more than 512,000 bytes of it."""
+        """Creates a secret. Fails with ALREADY_EXISTS if the name is taken, and with INVALID_ARGUMENT unless the
+        data is 1 to 512,000 bytes long.
+        """
 
     @_abc_1.abstractmethod
     def ListSecrets(
@@ -738,7 +845,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListSecretsResponse, _abc.Awaitable[_control_pb2.ListSecretsResponse]]:
-        """Names and labels. No call returns what is in a secret."""
+        """Lists the names and labels of secrets. No call returns a secret's data."""
 
     @_abc_1.abstractmethod
     def GetSecret(
@@ -746,7 +853,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Secret, _abc.Awaitable[_types_pb2.Secret]]:
-        """As ListSecrets, of one."""
+        """Returns one secret, as in ListSecrets."""
 
     @_abc_1.abstractmethod
     def UpdateSecret(
@@ -754,8 +861,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateSecretRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UpdateSecretResponse, _abc.Awaitable[_control_pb2.UpdateSecretResponse]]:
-        """Replaces the labels as a whole. ABORTED, reason CONFLICT, when the secret is not at the version asked for;
-        INVALID_ARGUMENT for other data than it has: that stays the same for ever.
+        """Replaces all labels of a secret. Fails with ABORTED (reason CONFLICT) if `version` is stale, and with
+        INVALID_ARGUMENT if `data` differs from the secret's data, which is immutable.
         """
 
     @_abc_1.abstractmethod
@@ -764,7 +871,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """FAILED_PRECONDITION, reason IN_USE, while a service uses it."""
+        """Removes a secret. Fails with FAILED_PRECONDITION (reason IN_USE) while a service uses it."""
 
     @_abc_1.abstractmethod
     def CreateService(
@@ -772,8 +879,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CreateServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CreateServiceResponse, _abc.Awaitable[_control_pb2.CreateServiceResponse]]:
-        """ALREADY_EXISTS for a name in use. Returns before tasks run: ListTasks and Watch tell how far they are. What may keep
-        them from it is in `warnings`.
+        """Creates a service and returns before its tasks run; follow them with ListTasks or Watch. `spec.replicas`
+        has no default: a replicated service that omits it gets no tasks. Fails with ALREADY_EXISTS if the name
+        is taken, ignoring case.
         """
 
     @_abc_1.abstractmethod
@@ -782,7 +890,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListServicesResponse, _abc.Awaitable[_control_pb2.ListServicesResponse]]:
-        """With how many tasks they should have, and how many run."""
+        """Lists services with their desired and running task counts."""
 
     @_abc_1.abstractmethod
     def GetService(
@@ -790,7 +898,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ServiceView, _abc.Awaitable[_control_pb2.ServiceView]]:
-        """As ListServices, of one."""
+        """Returns one service, as in ListServices."""
 
     @_abc_1.abstractmethod
     def UpdateService(
@@ -798,9 +906,11 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.UpdateServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.UpdateServiceResponse, _abc.Awaitable[_control_pb2.UpdateServiceResponse]]:
-        """Replaces the spec as a whole; ABORTED, reason CONFLICT, when the service is not at the version asked for. Tasks
-        are replaced as spec.update says, if what makes them is another now, or no longer allows their node. It also
-        goes on with an update that was paused. FAILED_PRECONDITION for another name or mode.
+        """Replaces a service's whole spec, and resumes a paused update. Tasks are replaced according to
+        `spec.update` if the new spec changes them or excludes their node.
+
+        Fails with ABORTED (reason CONFLICT) if `version` is stale, and with FAILED_PRECONDITION if the name or
+        mode differs.
         """
 
     @_abc_1.abstractmethod
@@ -809,8 +919,11 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ServiceView, _abc.Awaitable[_control_pb2.ServiceView]]:
-        """Goes back to the last spec whose update was completed, as spec.rollback says; once more goes forward again.
-        FAILED_PRECONDITION when there is none, or when something that it refers to is gone or taken; no task is touched then.
+        """Rolls a service back, according to `spec.rollback`, to the last spec whose update completed. A second
+        rollback undoes the first.
+
+        Fails with FAILED_PRECONDITION, without touching any task, if the service is a job or has no previous
+        spec, or if an object or port in that spec has been removed or taken.
         """
 
     @_abc_1.abstractmethod
@@ -819,7 +932,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ServiceLogsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.ServiceLogsPiece], _abc.AsyncIterator[_control_pb2.ServiceLogsPiece]]:
-        """What the tasks of services wrote, as far as their nodes keep it; with `follow` also what they write from then on."""
+        """Streams the task logs that the nodes still have. With `follow`, continues with new output."""
 
     @_abc_1.abstractmethod
     def ScaleService(
@@ -827,7 +940,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ScaleServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ServiceView, _abc.Awaitable[_control_pb2.ServiceView]]:
-        """Only the number of tasks changes. INVALID_ARGUMENT for a service that has one on each node."""
+        """Changes only a service's replica count. Fails with INVALID_ARGUMENT for a global service."""
 
     @_abc_1.abstractmethod
     def RemoveService(
@@ -835,7 +948,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """Its tasks are stopped after that, each with its grace period; its name is free at once."""
+        """Removes a service and frees its name immediately. Its tasks then stop, each within its grace period."""
 
     @_abc_1.abstractmethod
     def ExecTask(
@@ -843,7 +956,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ExecTaskRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ExecTaskResponse, _abc.Awaitable[_control_pb2.ExecTaskResponse]]:
-        """Runs a command inside of a task, as root there or whoever the task runs as, without input; it has 6 seconds."""
+        """Runs a command in a task, as the task's user, with no input and a 6-second time limit."""
 
     @_abc_1.abstractmethod
     def ExecSession(
@@ -851,8 +964,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_execution_pb2.ExecInput],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_execution_pb2.ExecOutput], _abc.AsyncIterator[_execution_pb2.ExecOutput]]:
-        """The same with input, a terminal and all the time that it takes. Up: a spec, then what is for the program. Down: what it
-        writes, and how it ended. When the caller goes away, its terminal hangs up; without one its input ends, and it runs on.
+        """Runs a command in a task with optional input and terminal, and no time limit. The client sends a spec,
+        then input. The server sends output, then the exit status. If the client disconnects, the terminal hangs
+        up; without a terminal, stdin is closed and the command keeps running.
         """
 
     @_abc_1.abstractmethod
@@ -861,8 +975,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetTaskUsageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetTaskUsageResponse, _abc.Awaitable[_control_pb2.GetTaskUsageResponse]]:
-        """What running tasks use of their nodes, asked of these just now. A node that does not answer in time is in the answer
-        of each of its tasks, with the reason.
+        """Queries the nodes for the resource usage of running tasks. If a node does not respond in time, each of
+        its tasks is returned with an error.
         """
 
     @_abc_1.abstractmethod
@@ -871,7 +985,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListTasksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListTasksResponse, _abc.Awaitable[_control_pb2.ListTasksResponse]]:
-        """Of services and nodes, if some are named; those that ended are kept for a while (Cluster.task_history)."""
+        """Lists tasks, optionally filtered by service and node. Finished tasks are kept up to Cluster.task_history."""
 
     @_abc_1.abstractmethod
     def GetTask(
@@ -879,7 +993,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_types_pb2.Task, _abc.Awaitable[_types_pb2.Task]]:
-        """By its id or the beginning of that, or a running one by its name, e.g. web.1."""
+        """Returns a task by ID or ID prefix, or a running task by name, such as web.1."""
 
     @_abc_1.abstractmethod
     def ListVolumes(
@@ -887,7 +1001,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListVolumesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListVolumesResponse, _abc.Awaitable[_control_pb2.ListVolumesResponse]]:
-        """Named volumes, asked of the nodes just now; those that cannot be asked are in the warnings."""
+        """Queries the nodes for their named volumes. Each node that does not respond adds a warning."""
 
     @_abc_1.abstractmethod
     def GetVolume(
@@ -895,7 +1009,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.VolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_volumes_pb2.Volume, _abc.Awaitable[_volumes_pb2.Volume]]:
-        """INVALID_ARGUMENT if several nodes have one of that name and the request names no node."""
+        """Returns one volume. Fails with INVALID_ARGUMENT if several nodes have that name and `node` is not set."""
 
     @_abc_1.abstractmethod
     def RemoveVolume(
@@ -903,7 +1017,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.VolumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """With all that is in it. FAILED_PRECONDITION, reason IN_USE, while a task uses it."""
+        """Removes a volume and its contents. Fails with FAILED_PRECONDITION (reason IN_USE) while a task uses it."""
 
     @_abc_1.abstractmethod
     def ListImages(
@@ -911,7 +1025,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListImagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListImagesResponse, _abc.Awaitable[_control_pb2.ListImagesResponse]]:
-        """Images of the nodes' own stores, asked of the nodes just now; those that cannot be asked are in the warnings."""
+        """Queries the nodes for the images in their local stores. Each node that does not respond adds a warning."""
 
     @_abc_1.abstractmethod
     def RemoveImage(
@@ -919,8 +1033,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveResponse, _abc.Awaitable[_control_pb2.RemoveResponse]]:
-        """From each node that has it, or from the one that is named. FAILED_PRECONDITION, reason IN_USE, while a task on one
-        of them uses it: then it stays on all.
+        """Removes an image from all nodes, or from the named node. Fails with FAILED_PRECONDITION (reason IN_USE),
+        and removes nothing, if a task on any of those nodes uses it.
         """
 
     @_abc_1.abstractmethod
@@ -929,8 +1043,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.LoadImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.LoadImageResponse, _abc.Awaitable[_control_pb2.LoadImageResponse]]:
-        """One portion of an archive, to several nodes at once; the next one when all of them have it. A node that has it
-        may be used by services as soon as it says `done`.
+        """Sends one chunk of an image archive to several nodes concurrently. Send the next chunk when all of them
+        have received this one. Services can use the image on a node as soon as that node reports `done`.
         """
 
     @_abc_1.abstractmethod
@@ -939,7 +1053,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListKeysResponse, _abc.Awaitable[_control_pb2.ListKeysResponse]]:
-        """How each scope's keys stand, and whom a rotation waits for. No key is in it."""
+        """Lists the state of each key scope and the nodes that its rotation is waiting for. Returns no key
+        material.
+        """
 
     @_abc_1.abstractmethod
     def RotateKeys(
@@ -947,8 +1063,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RotateKeysRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RotateKeysResponse, _abc.Awaitable[_control_pb2.RotateKeysResponse]]:
-        """Starts a rotation of one network's keys, of gossip ("gossip"), or of every scope (empty); ListKeys and
-        Watch tell how it goes. Asked while one is in progress, another one follows it.
+        """Starts a key rotation; follow it with ListKeys or Watch. If a rotation is in progress, another one
+        follows it.
         """
 
     @_abc_1.abstractmethod
@@ -957,8 +1073,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetEncryptionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetEncryptionResponse, _abc.Awaitable[_control_pb2.GetEncryptionResponse]]:
-        """What the kernels of the nodes really do, asked of each just now. A node that does not answer in time is in the
-        answer, with the reason. FAILED_PRECONDITION for a network that is not encrypted.
+        """Queries the nodes for the IPsec state in their kernels. A node that does not respond in time is returned
+        with an error. Fails with FAILED_PRECONDITION if a named network is not encrypted.
         """
 
     @_abc_1.abstractmethod
@@ -967,8 +1083,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.VerifyEncryptionRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.VerifyEncryptionResponse, _abc.Awaitable[_control_pb2.VerifyEncryptionResponse]]:
-        """Has all nodes of an encrypted network send probes to each other, and watch SAs and underlay meanwhile; takes
-        some seconds. FAILED_PRECONDITION for a network that is not encrypted, or is on no two nodes.
+        """Makes all nodes of an encrypted network probe each other while they monitor their SAs and the underlay.
+        Takes a few seconds. Fails with FAILED_PRECONDITION if the network is not encrypted or is on fewer than
+        two nodes.
         """
 
     @_abc_1.abstractmethod
@@ -977,7 +1094,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetHealthRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetHealthResponse, _abc.Awaitable[_control_pb2.GetHealthResponse]]:
-        """How the workers are, asked of each just now; one that does not answer in time is in the answer, with the reason."""
+        """Queries the workers for their health. A worker that does not respond in time is returned with an error."""
 
     @_abc_1.abstractmethod
     def TestConnectivity(
@@ -985,7 +1102,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.TestConnectivityRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.TestConnectivityResponse, _abc.Awaitable[_control_pb2.TestConnectivityResponse]]:
-        """Has a task of each network on each node send packets to one on every other node of it; takes some seconds."""
+        """Tests connectivity on each network from a task on every node to a task on every other node. Takes a few
+        seconds.
+        """
 
     @_abc_1.abstractmethod
     def TestService(
@@ -993,8 +1112,11 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.TestServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.TestServiceResponse, _abc.Awaitable[_control_pb2.TestServiceResponse]]:
-        """Tries the whole way to a service from each node: its name, its address and its tasks from a task there that is on the
-        same network, its published ports from the host. Takes some seconds. FAILED_PRECONDITION if there is no port to try.
+        """Tests the path to a service from every node: its DNS name, virtual IP and tasks from a task on the same
+        network, and its published ports from the host. Takes a few seconds.
+
+        Fails with INVALID_ARGUMENT if there is no port to test. Fails with FAILED_PRECONDITION if the service
+        has no running task or no node has a path to it.
         """
 
     @_abc_1.abstractmethod
@@ -1003,8 +1125,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.GetRaftStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RaftStatus, _abc.Awaitable[_control_pb2.RaftStatus]]:
-        """How Raft stands, as the manager that is asked sees it: it answers by itself, also while nobody leads. How far
-        each manager has the log only the leader knows: the manager asked asks it, and leaves it out if it gets no answer.
+        """Returns the Raft status as the called manager sees it. The call is not forwarded, so it works without a
+        leader. A follower asks the leader for each member's `match_index`, and omits it if the leader does not
+        respond.
         """
 
     @_abc_1.abstractmethod
@@ -1013,9 +1136,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.TransferLeadershipRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.TransferLeadershipResponse, _abc.Awaitable[_control_pb2.TransferLeadershipResponse]]:
-        """Hands leadership over: to the manager named, or else to the one that has most of the log. Returns when another
-        manager leads. FAILED_PRECONDITION for the only manager, and for one that cannot be reached; UNAVAILABLE when
-        none took over in time, with this one leading on.
+        """Transfers Raft leadership, and returns once another manager leads. Fails with FAILED_PRECONDITION if
+        there is only one manager or the target is unreachable. Fails with UNAVAILABLE if no manager took over in
+        time; the current leader then stays.
         """
 
     @_abc_1.abstractmethod
@@ -1024,8 +1147,9 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.BackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.BackupPiece], _abc.AsyncIterator[_control_pb2.BackupPiece]]:
-        """The replicated state as of one moment after the call, as a file in the format of backup.proto, in pieces. It is
-        sealed with the key that the caller chose; the file is whole once `last` was received.
+        """Streams a backup file in the format of backup.proto, encrypted with the caller's key. It holds a
+        consistent snapshot of the replicated state, taken after the call began. The file is complete once `last`
+        is received.
         """
 
     @_abc_1.abstractmethod
@@ -1034,15 +1158,17 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_control_pb2.PipelineRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.PipelineResponse], _abc.AsyncIterator[_control_pb2.PipelineResponse]]:
-        """Many calls over one stream, at a fraction of what each costs by itself: any rpc of this service that has one
-        request and one answer may be called through it. Each call is admitted, forwarded, bounded and refused as it
-        would be by itself. Calls of a stream run at once, and are answered in the order they are done.
+        """Multiplexes unary calls of this service over one stream, which costs much less per call. Each call is
+        authorized, forwarded and limited as if it were made alone. Calls run concurrently, and responses are
+        sent in order of completion.
 
-        A manager works on 1,024 calls of a stream at once and reads no further meanwhile. What is wrong with one call is
-        its own answer. A message that cannot be read, or an id that is still in use, ends the stream as INVALID_ARGUMENT,
-        once all calls before it are answered. A manager that stops answers what it can, says OUTCOME_UNKNOWN of what
-        it had begun and may have changed something, and ends the stream as UNAVAILABLE. A client that goes away waits
-        for nothing any more; what was proposed for it by then takes effect.
+        A manager runs up to 1,024 calls per stream and stops reading while at that limit. An error in one call
+        is returned in that call's response. A malformed message, or an ID that is still in use, ends the stream
+        with INVALID_ARGUMENT after all earlier calls have been answered.
+
+        A manager that shuts down answers the calls that it can, returns OUTCOME_UNKNOWN for started calls that
+        may have changed state, and ends the stream with UNAVAILABLE. If the client disconnects, its calls are
+        abandoned, but changes already proposed to Raft still take effect.
         """
 
     @_abc_1.abstractmethod
@@ -1051,8 +1177,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_types_pb2.Event], _abc.AsyncIterator[_types_pb2.Event]]:
-        """What has happened, oldest first, and with `follow` what happens from then on. After a break ask again with `after`:
-        nothing is missed or told twice, as long as it is among what the managers keep (core/limits.py).
+        """Streams past events, oldest first. With `follow`, continues with new events. To resume after a
+        disconnect, set `after`: no event is lost or repeated, as long as the managers still retain it.
         """
 
     @_abc_1.abstractmethod
@@ -1061,8 +1187,8 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.EventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListEventsResponse, _abc.Awaitable[_control_pb2.ListEventsResponse]]:
-        """The same of what has happened, about 1 MiB at a time, which costs far less than as many messages. As long as there are
-        more, ask again with `after`; then Events goes on. `follow` means nothing here.
+        """Returns past events in pages of about 1 MiB, which is much cheaper than streaming them. While `more` is
+        set, call again with `after`; then continue with Events. Ignores `follow`.
         """
 
     @_abc_1.abstractmethod
@@ -1071,7 +1197,7 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.NoteRefusalsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.NoteRefusalsResponse, _abc.Awaitable[_control_pb2.NoteRefusalsResponse]]:
-        """What another manager turned away, for the swarm's events."""
+        """Records as events the requests that another manager rejected."""
 
     @_abc_1.abstractmethod
     def Watch(
@@ -1079,9 +1205,12 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_control_pb2.WatchEvent], _abc.AsyncIterator[_control_pb2.WatchEvent]]:
-        """Every change from now on, of the kinds asked for (all if none); with `after`, from where an earlier watch was. Any
-        manager can go on with it. FAILED_PRECONDITION, reason MISSED_CHANGES, if that is longer ago than managers remember
-        (some thousand changes): list everything again, and watch anew.
+        """Streams changes to objects, starting now or at `after`. The watch is active once the response headers
+        arrive. A watch can be resumed on any manager.
+
+        Fails with FAILED_PRECONDITION (reason MISSED_CHANGES) if `after` is older than the few thousand changes
+        that managers retain, and with UNAVAILABLE if a running watch misses changes. In both cases, list the
+        objects again and start a new watch.
         """
 
 def add_ControlServicer_to_server(servicer: ControlServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -22,17 +22,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class EncryptionQuestion(_message.Message):
-    """What a node's kernel really does to an encrypted network's packets. No key, and nothing that one could be found from."""
+    """The IPsec state of encrypted networks in a node's kernel. These messages contain no key material."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORK_IDS_FIELD_NUMBER: _builtins.int
     SUMMED_FIELD_NUMBER: _builtins.int
     summed: _builtins.bool
-    """sums instead of tunnels"""
+    """return totals instead of tunnels"""
     @_builtins.property
     def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """empty: every encrypted network on the node"""
+        """empty = all encrypted networks on the node"""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ Global___EncryptionQuestion: _TypeAlias = EncryptionQuestion  # noqa: Y015
 
 @_typing.final
 class ProbeQuestion(_message.Message):
-    """Send probes to each peer on the network, and watch the underlay meanwhile."""
+    """Asks a node to probe each peer on the network while it monitors the underlay."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -102,14 +102,14 @@ class NodeEncryption(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
-    """why there is no answer of it"""
+    """why the node did not respond"""
     firewall: _builtins.str
-    """that has the second guard; empty: none has"""
+    """the firewall back end that holds the rule against plaintext; empty = none"""
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkEncryption]: ...
     @_builtins.property
     def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """the kernel's own (xfrm_stat), e.g. XfrmInTmplMismatch: plaintext dropped"""
+        """the kernel's xfrm_stat counters, such as XfrmInTmplMismatch (plaintext dropped)"""
 
     def __init__(
         self,
@@ -142,16 +142,16 @@ class NetworkEncryption(_message.Message):
     network_id: _builtins.str
     name: _builtins.str
     sending: _builtins.int
-    """the epoch that packets to every peer leave with; 0 = none"""
+    """the key epoch used for sending to every peer; 0 = none"""
     guarded: _builtins.bool
-    """both XFRM guards are in the kernel"""
+    """both XFRM policies that block plaintext are installed"""
     @_builtins.property
     def tunnels(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tunnel]:
-        """with each peer, in each epoch"""
+        """one for each peer and epoch"""
 
     @_builtins.property
     def sums(self) -> Global___TunnelSums:
-        """in the place of tunnels, if so asked"""
+        """replaces `tunnels` if the request sets `summed`"""
 
     def __init__(
         self,
@@ -182,13 +182,14 @@ class TunnelSums(_message.Message):
     NOT_AUTHENTIC_FIELD_NUMBER: _builtins.int
     tunnels: _builtins.int
     whole_peers: _builtins.int
-    """with both SAs in each of these epochs"""
+    """peers that have both SAs in every one of those epochs"""
     replayed: _builtins.int
-    """packets; too old ones among them"""
+    """packets dropped as replays, including those outside the replay window"""
     not_authentic: _builtins.int
+    """packets that failed the integrity check"""
     @_builtins.property
     def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """that the node has keys of"""
+        """the epochs for which the node has keys"""
 
     def __init__(
         self,
@@ -209,7 +210,7 @@ Global___TunnelSums: _TypeAlias = TunnelSums  # noqa: Y015
 
 @_typing.final
 class Tunnel(_message.Message):
-    """with one peer, in one epoch"""
+    """The pair of SAs with one peer in one key epoch."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -225,7 +226,7 @@ class Tunnel(_message.Message):
     role: _types_pb2.EpochRole.ValueType
     @_builtins.property
     def outbound(self) -> Global___TunnelEnd:
-        """unset: the kernel has no such SA"""
+        """unset if the kernel has no such SA"""
 
     @_builtins.property
     def inbound(self) -> Global___TunnelEnd: ...
@@ -249,7 +250,7 @@ Global___Tunnel: _TypeAlias = Tunnel  # noqa: Y015
 
 @_typing.final
 class TunnelEnd(_message.Message):
-    """an SA"""
+    """One IPsec security association (SA) and its counters."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -264,9 +265,11 @@ class TunnelEnd(_message.Message):
     packets: _builtins.int
     bytes: _builtins.int
     outside_window: _builtins.int
-    """packets too old to be told from replays"""
+    """packets dropped as older than the replay window"""
     replayed: _builtins.int
+    """packets dropped as replays"""
     not_authentic: _builtins.int
+    """packets that failed the integrity check"""
     @_builtins.property
     def added_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
@@ -299,7 +302,7 @@ class NodeProbes(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
-    """why there is no answer of it"""
+    """why the node did not respond"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerProbes]: ...
     def __init__(
@@ -334,17 +337,19 @@ class PeerProbes(_message.Message):
     peer_node_id: _builtins.str
     peer_hostname: _builtins.str
     sent: _builtins.int
-    """probes to the peer"""
+    """probes sent to the peer"""
     encrypted: _builtins.int
-    """packets that the outbound SAs encrypted meanwhile"""
+    """packets that the outbound SAs encrypted during the test"""
     decrypted: _builtins.int
-    """packets that the inbound SAs let in meanwhile"""
+    """packets that the inbound SAs decrypted during the test"""
     seen_out: _builtins.int
-    """ESP packets of those SAs seen on the underlay"""
+    """outbound ESP packets of those SAs seen on the underlay"""
     seen_in: _builtins.int
+    """inbound ESP packets of those SAs seen on the underlay"""
     plaintext_out: _builtins.int
-    """packets of the network seen on the underlay in clear"""
+    """outbound plaintext packets of the network seen on the underlay"""
     plaintext_in: _builtins.int
+    """inbound plaintext packets of the network seen on the underlay"""
     def __init__(
         self,
         *,

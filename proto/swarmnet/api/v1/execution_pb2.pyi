@@ -20,8 +20,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ExecSpec(_message.Message):
-    """A program inside of a task, and who talks with it. Managers pass these messages on one at a time: a program that writes
-    faster than anybody reads has to wait, and so has who sends it more than it reads.
+    """Interactive commands inside tasks. Managers relay one message at a time, so a slow reader applies
+    backpressure to the writer in either direction.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -36,26 +36,26 @@ class ExecSpec(_message.Message):
     WORKDIR_FIELD_NUMBER: _builtins.int
     DETACH_FIELD_NUMBER: _builtins.int
     ref: _builtins.str
-    """a running task, as in ExecTaskRequest; to a worker its id"""
+    """a running task, as in ExecTaskRequest; always the task ID when sent to a worker"""
     stdin: _builtins.bool
-    """whether there is any input; else it is at its end"""
+    """keep stdin open for input; otherwise the command reads EOF"""
     tty: _builtins.bool
-    """a terminal of the task's own"""
+    """allocate a pseudo-terminal in the task"""
     user: _builtins.str
-    """user[:group] of the task's files; empty: whoever the task runs as"""
+    """user[:group], resolved in the task's file system; empty = the task's user"""
     workdir: _builtins.str
-    """empty: the task's"""
+    """empty = the task's working directory"""
     detach: _builtins.bool
-    """nobody listens: it ends with exit_code 0 once the program runs"""
+    """end the session with exit_code 0 once the command has started; excludes stdin and tty"""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def size(self) -> Global___TerminalSize:
-        """of that"""
+        """the terminal's initial size"""
 
     @_builtins.property
     def env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """KEY=VALUE, beside the task's own"""
+        """KEY=VALUE entries added to the task's environment"""
 
     def __init__(
         self,
@@ -110,16 +110,19 @@ class ExecInput(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     SIGNAL_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
+    """input for stdin"""
     end: _builtins.bool
-    """of the input"""
+    """closes stdin"""
     signal: _builtins.int
-    """for a program without a terminal, by its number"""
+    """the number of a signal to send to a command without a terminal"""
     @_builtins.property
     def spec(self) -> Global___ExecSpec:
-        """first, and only then"""
+        """required as the first message, and allowed only there"""
 
     @_builtins.property
-    def size(self) -> Global___TerminalSize: ...
+    def size(self) -> Global___TerminalSize:
+        """resizes the terminal"""
+
     def __init__(
         self,
         *,
@@ -149,13 +152,13 @@ class ExecOutput(_message.Message):
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
-    """from a worker, first: as in ExecQuestion"""
+    """a worker's first message to a manager: the ID from ExecQuestion"""
     out: _builtins.bytes
     err: _builtins.bytes
     exit_code: _builtins.int
-    """last"""
+    """the last message"""
     error: _builtins.str
-    """last instead: why nobody knows how it ended"""
+    """the last message if the exit status is unknown, with the cause"""
     def __init__(
         self,
         *,

@@ -29,26 +29,30 @@ class _HopKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HopKind.Value
     DESCRIPTOR: _descriptor.EnumDescriptor
     HOP_KIND_UNSPECIFIED: _HopKind.ValueType  # 0
     HOP_KIND_NAME: _HopKind.ValueType  # 1
-    """looked up"""
+    """resolve the service's DNS name"""
     HOP_KIND_ADDRESS: _HopKind.ValueType  # 2
-    """this and the next two are connected to: the service's own address"""
+    """connect to the service's virtual IP"""
     HOP_KIND_TASK: _HopKind.ValueType  # 3
+    """connect to one task"""
     HOP_KIND_PUBLISHED: _HopKind.ValueType  # 4
+    """connect to a published port"""
 
 class HopKind(_HopKind, metaclass=_HopKindEnumTypeWrapper): ...
 
 HOP_KIND_UNSPECIFIED: HopKind.ValueType  # 0
 HOP_KIND_NAME: HopKind.ValueType  # 1
-"""looked up"""
+"""resolve the service's DNS name"""
 HOP_KIND_ADDRESS: HopKind.ValueType  # 2
-"""this and the next two are connected to: the service's own address"""
+"""connect to the service's virtual IP"""
 HOP_KIND_TASK: HopKind.ValueType  # 3
+"""connect to one task"""
 HOP_KIND_PUBLISHED: HopKind.ValueType  # 4
+"""connect to a published port"""
 Global___HopKind: _TypeAlias = HopKind  # noqa: Y015
 
 @_typing.final
 class HealthQuestion(_message.Message):
-    """How workers are, as they see it themselves, and whom they reach. Nothing of it is secret."""
+    """Worker health and connectivity tests, as reported by the workers. These messages contain no secrets."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -80,31 +84,31 @@ class NodeHealth(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
-    """why there is no answer of it"""
+    """why the node did not respond"""
     version: _builtins.str
     @_builtins.property
     def clock(self) -> _timestamp_pb2.Timestamp:
-        """of its host, as it answered"""
+        """the host's time when it responded"""
 
     @_builtins.property
     def clock_ahead(self) -> _duration_pb2.Duration:
-        """of the clock of the manager that asked, at least; negative: behind"""
+        """the minimum offset from the querying manager's clock; negative = behind"""
 
     @_builtins.property
     def disk_sync(self) -> _duration_pb2.Duration:
-        """median of some syncs in its state directory"""
+        """the median time of several syncs in its state directory"""
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberSeen]:
-        """whom its gossip knows, itself first"""
+        """the gossip members that it knows, itself first"""
 
     @_builtins.property
     def disk(self) -> Global___DiskRoom:
-        """of its state directory"""
+        """space on its state directory's disk"""
 
     @_builtins.property
     def use(self) -> Global___HostUse:
-        """of its host; unset: its release does not tell"""
+        """the host's resource usage; unset if the worker's release does not report it"""
 
     def __init__(
         self,
@@ -130,7 +134,7 @@ Global___NodeHealth: _TypeAlias = NodeHealth  # noqa: Y015
 
 @_typing.final
 class HostUse(_message.Message):
-    """What a whole host has in use, whoever uses it."""
+    """The CPU and memory usage of a whole host. To compute CPU utilization, take two readings."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -139,15 +143,15 @@ class HostUse(_message.Message):
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     MEMORY_TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     memory_bytes: _builtins.int
-    """that its kernel cannot give to others at once"""
+    """memory in use that the kernel cannot readily reclaim"""
     memory_total_bytes: _builtins.int
     @_builtins.property
     def busy(self) -> _duration_pb2.Duration:
-        """time of all its CPUs together since it started: those who want a share"""
+        """total busy time of all CPUs since boot"""
 
     @_builtins.property
     def idle(self) -> _duration_pb2.Duration:
-        """read both twice"""
+        """total idle time of all CPUs since boot"""
 
     def __init__(
         self,
@@ -174,9 +178,9 @@ class DiskRoom(_message.Message):
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
     low_bytes: _builtins.int
-    """with less than that free, operators are warned"""
+    """the warning threshold for `free_bytes`"""
     total_bytes: _builtins.int
-    """0: not told"""
+    """0 = not reported"""
     def __init__(
         self,
         *,
@@ -202,11 +206,11 @@ class MemberSeen(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
-    """IP:port of its gossip"""
+    """its gossip IP:port"""
     state: _builtins.str
     """"alive", "suspect", "dead" or "left" """
     version: _builtins.str
-    """of its program, as it last said; there, too, when it answers no manager"""
+    """the swarmnet version that it last gossiped; known even if it cannot reach a manager"""
     def __init__(
         self,
         *,
@@ -225,13 +229,15 @@ Global___MemberSeen: _TypeAlias = MemberSeen  # noqa: Y015
 
 @_typing.final
 class ReachQuestion(_message.Message):
-    """From a task on each network to one on every other node of it, with packets as large as tasks may send them."""
+    """Asks a node to probe a task on every other node of each network, with packets up to the full MTU."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORK_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """empty = all networks on the node"""
+
     def __init__(
         self,
         *,
@@ -256,7 +262,7 @@ class NodeReach(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
-    """why there is no answer of it"""
+    """why the node did not respond"""
     @_builtins.property
     def reaches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Reach]: ...
     def __init__(
@@ -291,21 +297,22 @@ class Reach(_message.Message):
     ROUND_TRIP_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     network: _builtins.str
-    """its name"""
+    """the network's name"""
     peer_node_id: _builtins.str
     peer_hostname: _builtins.str
     source: _builtins.str
-    """addresses of the two tasks"""
+    """the sending task's address"""
     destination: _builtins.str
+    """the receiving task's address"""
     mtu: _builtins.int
-    """of the network's tasks on this node, bytes"""
+    """the MTU of the network's tasks on this node, in bytes"""
     answered: _builtins.bool
-    """a small packet was"""
+    """a small packet got a reply"""
     whole: _builtins.bool
-    """one of `mtu` bytes was, not fragmented"""
+    """an unfragmented packet of `mtu` bytes got a reply"""
     @_builtins.property
     def round_trip(self) -> _duration_pb2.Duration:
-        """of the quickest"""
+        """the shortest round-trip time"""
 
     def __init__(
         self,
@@ -331,7 +338,7 @@ Global___Reach: _TypeAlias = Reach  # noqa: Y015
 
 @_typing.final
 class HopsQuestion(_message.Message):
-    """Hops on the way to a service, for a node to try."""
+    """Asks a node to test hops on the path to a service."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -362,7 +369,7 @@ class NodeHops(_message.Message):
     node_id: _builtins.str
     hostname: _builtins.str
     error: _builtins.str
-    """why there is no answer of it"""
+    """why the node did not respond"""
     @_builtins.property
     def hops(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hop]: ...
     def __init__(
@@ -395,20 +402,20 @@ class Hop(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     kind: Global___HopKind.ValueType
     task_id: _builtins.str
-    """tried in the network namespace of this task; empty: of the host"""
+    """the task in whose network namespace the test runs; empty = the host's namespace"""
     network: _builtins.str
-    """its name; empty: of the host"""
+    """the network's name; empty = the host's network"""
     to: _builtins.str
-    """name of the service or task"""
+    """the name of the target service or task"""
     port: _builtins.int
     """TCP"""
     error: _builtins.str
-    """in the answer: why it failed"""
+    """in the response: why the hop failed"""
     refused: _builtins.bool
-    """in the answer: the other end is there, and nothing listens"""
+    """in the response: the target is reachable but refused the connection"""
     @_builtins.property
     def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """to connect to; of a name: those that it may have, none = any"""
+        """the addresses to connect to; for a DNS name, the acceptable results (empty = any)"""
 
     def __init__(
         self,

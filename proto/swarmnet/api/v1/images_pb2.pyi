@@ -21,10 +21,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ImagesQuestion(_message.Message):
-    """Images of workers' own stores, which they run as processes (docs/images.md). Those of a container engine are
-    not among them.
+    """Images in the workers' local stores, which workers run as processes (docs/images.md). The images of a
+    container engine are not included.
 
-    empty: which images are there
+    Asks a node for its images, optionally after removing one, or sends it a chunk of an archive.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -32,10 +32,10 @@ class ImagesQuestion(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     PORTION_FIELD_NUMBER: _builtins.int
     remove: _builtins.str
-    """that one first. Refused while a task uses it"""
+    """an image to remove first; fails while a task uses it"""
     @_builtins.property
     def portion(self) -> Global___ImagePortion:
-        """one more of an archive that is loaded; the answer is `load` alone"""
+        """the next chunk of an archive; the response then has only `load`"""
 
     def __init__(
         self,
@@ -88,17 +88,17 @@ class Image(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.str
-    """digest of its configuration, as docker has it; plain files have none"""
+    """the digest of its configuration, as in Docker; empty for a plain file tree"""
     size_bytes: _builtins.int
-    """in the store, as its layers were compressed"""
+    """its size in the store, with layers still compressed"""
     node_id: _builtins.str
     hostname: _builtins.str
-    """of its node"""
+    """the node's hostname"""
     @_builtins.property
     def loaded_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """names of those that run on it, or are to"""
+        """names of the tasks that use it or are about to"""
 
     def __init__(
         self,
@@ -121,9 +121,9 @@ Global___Image: _TypeAlias = Image  # noqa: Y015
 
 @_typing.final
 class ImagePortion(_message.Message):
-    """An archive goes to a node portion by portion. What `docker save` writes, a tar of an OCI layout, either of them
-    with gzip or zstd around it: the node finds out. The next portion begins where the answer says; the same one
-    twice is harmless.
+    """One chunk of an image archive. The archive is the output of `docker save` or a tar of an OCI layout,
+    optionally compressed with gzip or zstd; the node detects the format. Start each chunk at
+    ImageLoad.received. Sending a chunk twice is harmless.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -135,17 +135,17 @@ class ImagePortion(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     load_id: _builtins.str
-    """random, the same for all portions of an archive"""
+    """a random ID shared by all chunks of one archive"""
     offset: _builtins.int
-    """in the archive"""
+    """the position of `data` in the archive"""
     data: _builtins.bytes
     """at most 1 MiB"""
     last: _builtins.bool
-    """nothing follows: asked again until it is done, without data"""
+    """marks the final chunk; repeat it without data until ImageLoad.done is set"""
     name: _builtins.str
-    """for the one image in it; empty: the archive's own names count"""
+    """the name for the archive's only image; empty = use the names in the archive"""
     origin: _builtins.str
-    """the file's name without endings, for an image that has no name"""
+    """the archive's file name without extensions, used if the image has no name"""
     def __init__(
         self,
         *,
@@ -173,14 +173,14 @@ class ImageLoad(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     received: _builtins.int
-    """the next portion begins here"""
+    """bytes received so far, which is the offset of the next chunk"""
     done: _builtins.bool
-    """they can be used"""
+    """the images are ready to use"""
     error: _builtins.str
-    """it is given up, and nothing of it is left"""
+    """why the load failed; the node has discarded its data"""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """once it is done"""
+        """the names of the loaded images, once `done` is set"""
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class UsageQuestion(_message.Message):
-    """What tasks use of their nodes, read from the kernel, whichever executor runs them."""
+    """The resource usage of tasks, read from the kernel for both process and container tasks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -44,6 +44,8 @@ Global___UsageQuestion: _TypeAlias = UsageQuestion  # noqa: Y015
 
 @_typing.final
 class NodeUsage(_message.Message):
+    """Includes only the requested tasks that run on the node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     TASKS_FIELD_NUMBER: _builtins.int
@@ -79,27 +81,27 @@ class TaskUsage(_message.Message):
     THREADS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     name: _builtins.str
-    """as lists of tasks have it, e.g. web.1"""
+    """the task's name, such as web.1"""
     hostname: _builtins.str
-    """of its node"""
+    """the node's hostname"""
     error: _builtins.str
-    """why nothing is known of it"""
+    """why the usage is unavailable"""
     memory_bytes: _builtins.int
-    """that its processes have for themselves, without pages of files"""
+    """private memory of its processes, excluding file-backed pages"""
     memory_limit_bytes: _builtins.int
-    """the task's own, or all that its node has"""
+    """the task's limit, or else the node's total memory"""
     received_bytes: _builtins.int
-    """on all of its interfaces but loopback"""
+    """on all interfaces except loopback"""
     sent_bytes: _builtins.int
     threads: _builtins.int
-    """of all its processes: what a limit of pids counts"""
+    """threads in all of its processes, which is what a pids limit counts"""
     @_builtins.property
     def read_at(self) -> _timestamp_pb2.Timestamp:
-        """by its node's clock"""
+        """the time of the reading, by the node's clock"""
 
     @_builtins.property
     def cpu(self) -> _duration_pb2.Duration:
-        """time on a CPU since it began; those who want a share read twice"""
+        """total CPU time since the task started; take two readings to compute utilization"""
 
     def __init__(
         self,

@@ -20,8 +20,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class VolumesQuestion(_message.Message):
-    """Named volumes: what `--mount type=volume,source=NAME` leaves behind on a node. Each belongs to its node; others may have
-    one of the same name.
+    """Named volumes, which `--mount type=volume,source=NAME` creates on a node. A volume is local to its node;
+    other nodes may have unrelated volumes of the same name.
+
+    Asks a node for its volumes, after removing the volume `remove` if set.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -96,20 +98,20 @@ class Volume(_message.Message):
     name: _builtins.str
     node_id: _builtins.str
     hostname: _builtins.str
-    """of its node"""
+    """the node's hostname"""
     executor: _builtins.str
-    """"process" or "docker": a volume is for the tasks of one"""
+    """"process" or "docker": the only executor whose tasks can use the volume"""
     mountpoint: _builtins.str
-    """where its files are on the node"""
+    """the path of its files on the node"""
     driver: _builtins.str
-    """empty = local; others are an engine's"""
+    """empty = local; any other driver belongs to a Docker engine"""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """names of those that have it mounted, or are to"""
+        """names of the tasks that mount it or are about to"""
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """of the mount that it was made for"""
+        """the labels of the mount that created it"""
 
     def __init__(
         self,
