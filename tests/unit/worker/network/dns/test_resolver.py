@@ -18,12 +18,13 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.dns_names import View, Zone
+from swarmnet.host.resolv_conf import task_resolv_conf
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import resolver
 from swarmnet.worker.network.dns.naming import build_view
 from swarmnet.worker.network.dns.resolver import Resolvers, Sockets
 from swarmnet.worker.network.dns.saved_views import load, save
-from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed, task_resolv_conf
+from swarmnet.worker.network.dns.upstream import UpstreamResolvers, framed, read_framed
 
 TASK = "t" * 25
 WEB, OTHER = ip_address("10.0.1.2"), ip_address("10.0.1.3")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmnet.core.limits import RESOLVER_ADDRESS
+from swarmnet.host.resolv_conf import read_resolv_conf
 
 _PORT: Final = 53
 _TIMEOUT_S: Final = 2.0
@@ -21,30 +21,6 @@ _REFUSALS: Final = (2, 4, 5)
 """SERVFAIL, NOTIMP and REFUSED (RFC 1035), after which the next server is tried, as the C library does."""
 _AA_OR_RA: Final = 0x0480
 """The AA and RA flags: the server is authoritative for the name, or offers recursion."""
-
-
-def task_resolv_conf(host_conf: str, search: Sequence[str] = (), options: Sequence[str] = ()) -> str:
-    """Return a task's resolv.conf(5), derived from the text of the host's.
-
-    It names the embedded resolver, and keeps the host's search list and options unless others are given.
-    `ndots` defaults to 0, so that a name is tried as it is before the search list.
-    """
-    replaced = ["nameserver", *(["search", "domain"] if search else []), *(["options"] if options else [])]
-    kept = [line for line in host_conf.splitlines() if line.split() and line.split()[0] not in replaced]
-    kept += [f"search {' '.join(search)}"] if search else []
-    kept += [f"options {' '.join(options)}"] if options else []
-    kept = [line for line in kept if not line.lstrip().startswith(("#", ";"))]
-    if not any("ndots:" in line for line in kept):
-        kept.append("options ndots:0")
-    return "\n".join([f"nameserver {RESOLVER_ADDRESS}", *kept, ""])
-
-
-def read_resolv_conf(path: Path) -> str:
-    """Return the file's text, or "" if it is missing, which implies a DNS server on the local host."""
-    try:
-        return path.read_text(errors="replace")
-    except FileNotFoundError:
-        return ""
 
 
 class UpstreamResolvers:
