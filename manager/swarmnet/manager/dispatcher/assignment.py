@@ -28,11 +28,10 @@ from swarmnet.core.store.state import Event, Object, State
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.ca.roots import trusted_roots
 from swarmnet.manager.cluster.roles import is_being_promoted
-from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks
+from swarmnet.manager.dispatcher.assigned_tasks import AssignedTasks, filled_blobs
 from swarmnet.manager.dispatcher.service_names import ServiceNames
-from swarmnet.manager.dispatcher.template_expansion import filled_blobs
 from swarmnet.manager.dispatcher.workers import Workers
-from swarmnet.manager.network.vouchers import Vouchers
+from swarmnet.manager.network.endpoint_keys import Vouchers
 from swarmnet.manager.orchestrator.tasks import is_lost, is_wanted
 
 KINDS: Final[tuple[type[Object], ...]] = (

@@ -19,13 +19,21 @@ import structlog
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled
-from swarmnet.core.errors import AlreadyExists, FailedPrecondition, InvalidArgument, SwarmnetError
+from swarmnet.core.compat.version import check_supported, supported_version
+from swarmnet.core.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    SwarmnetError,
+)
 from swarmnet.core.identity.listed_keys import Credential, awaits_report, confirm_node_key
 from swarmnet.core.ids import check_name
 from swarmnet.core.network.gossip.wire_ids import Malformed, check_address
 from swarmnet.core.network.keys.pair_key import check_public, check_signing_key
 from swarmnet.core.store.events import DUPLICATE
 from swarmnet.core.store.state import State, Transaction
+from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.dispatcher.liveness import Changes
 from swarmnet.manager.network.derivations import keep_unpaired, note_mute
@@ -329,3 +337,26 @@ def register(
 def gets_first_key(node: types.Node | None, hello: dispatcher.Hello) -> bool:
     """Report whether the worker was just upgraded from 0.1.0, which has no pair key."""
     return node is not None and bool(hello.pair_key and not node.pair_key and node.data_path_address)
+
+
+def check_admission(transaction: Transaction, node_id: str, hello: dispatcher.Hello) -> None:
+    """Raise FailedPrecondition for a worker below the cluster version, and PermissionDenied for one that
+    omits a key which it must have."""
+    node = transaction.get(types.Node, node_id)
+    if node is None or node.role != types.ROLE_WORKER:
+        return
+    described = types.Node(data_path_address=hello.data_path_address, pair_key=hello.pair_key)
+    described.capabilities.cluster_version = hello.capabilities.cluster_version
+    supported = supported_version(described)
+    guard_admission(transaction, supported)
+    check_supported(transaction, supported, f"worker {hello.hostname}")
+    required = is_enabled(transaction, Feature.PAIR_KEYS_REQUIRED)
+    for name, stored, sent in (
+        ("pair key", node.pair_key, hello.pair_key),
+        ("signing key", node.signing_key, hello.signing_key),
+    ):
+        if (required or stored) and not sent:
+            raise PermissionDenied(
+                f"worker {hello.hostname} sent no {name}, and may not fall back to keys that other members "
+                "can derive: install swarmnet 0.2.0 or later on that host"
+            )

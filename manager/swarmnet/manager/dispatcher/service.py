@@ -34,7 +34,6 @@ from swarmnet.core.orchestrator.task_table import find_task, put_task
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import seconds, stamp
 from swarmnet.manager.dispatcher import liveness as dispatcher_liveness
-from swarmnet.manager.dispatcher.admission import check_admission
 from swarmnet.manager.dispatcher.assignment import heartbeat_period_s
 from swarmnet.manager.dispatcher.attachments import Attachments, Refused
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
@@ -47,6 +46,7 @@ from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.registration import (
     DataPathAddresses,
     Hosts,
+    check_admission,
     check_hello,
     check_size,
     gets_first_key,
