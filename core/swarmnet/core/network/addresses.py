@@ -1,6 +1,6 @@
-"""Subnets and addresses of overlay networks: checked, chosen, and never given twice. All pure.
+"""Validation and allocation of the subnets and addresses of overlay networks.
 
-A subnet's gateway, its first address unless another one is asked for, is reserved as docker does.
+As in docker, a subnet's gateway is reserved. It is the first address unless another one is requested.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ from swarmnet.core.network.numbering import TakenBlocks
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
 
 _LONGEST_PREFIX: Final = {4: 29, 6: 125}
-"""The smallest subnets with room for a gateway and a few tasks, by IP version."""
-_BESIDE_IPV4: Final = 96
+"""The longest prefix, by IP version, that leaves room for a gateway and a few tasks."""
+_MAX_DUAL_STACK_PREFIX: Final = 96
 
 
 def check_subnets(subnets: Sequence[str], networks: Iterable[types.Network]) -> list[types.Subnet]:
-    """The subnets an operator gave, as they are stored. InvalidArgument if they overlap."""
+    """Parse an operator's subnets into their stored form. Raise InvalidArgument if one is invalid or
+    overlaps.
+    """
     taken = list(_subnets_of(networks)) if subnets else []
     checked = []
     for text in subnets:
@@ -36,34 +38,37 @@ def check_subnets(subnets: Sequence[str], networks: Iterable[types.Network]) -> 
         _check_free(subnet, taken)
         taken.append((subnet, "the same request"))
         checked.append(_as_message(subnet))
-    if sum(ip_network(each.cidr).version == 6 for each in checked) > 1:  # their MACs are the last four bytes
+    # MACs use only an address's last four bytes
+    if sum(ip_network(each.cidr).version == 6 for each in checked) > 1:
         raise InvalidArgument(
             "more than one IPv6 subnet for one network",
             hint="Give one IPv6 subnet, as large as is needed, and as many IPv4 subnets as you like.",
         )
-    _check_room_for_both(checked)
+    _check_dual_stack(checked)
     return checked
 
 
-def _check_room_for_both(subnets: Sequence[types.Subnet]) -> None:
-    """InvalidArgument for an IPv6 subnet that is too small to stand beside an IPv4 one. A task's IPv6 address
-    ends in its IPv4 address, because the MAC is made of these four bytes."""
+def _check_dual_stack(subnets: Sequence[types.Subnet]) -> None:
+    """Raise InvalidArgument if the IPv6 subnet of a dual-stack network cannot embed an IPv4 address.
+
+    An endpoint's IPv6 address ends in its IPv4 address, because its MAC is derived from these four bytes.
+    """
     parsed = [ip_network(each.cidr) for each in subnets]
     for subnet in parsed:
         if (
             subnet.version == 6
-            and subnet.prefixlen > _BESIDE_IPV4
+            and subnet.prefixlen > _MAX_DUAL_STACK_PREFIX
             and any(other.version == 4 for other in parsed)
         ):
             raise InvalidArgument(
-                f"subnet {subnet} is too small to stand beside an IPv4 subnet",
-                hint=f"Use a prefix length of {_BESIDE_IPV4} or less, "
+                f"subnet {subnet} is too small for a network that also has IPv4",
+                hint=f"Use a prefix length of {_MAX_DUAL_STACK_PREFIX} or less, "
                 f"for example {subnet.network_address}/64.",
             )
 
 
 def parse_subnet(text: str) -> IPNetwork:
-    """A CIDR such as 10.1.0.0/24. InvalidArgument unless tasks can live in it."""
+    """Parse a CIDR such as 10.1.0.0/24. Raise InvalidArgument unless it is usable for an overlay network."""
     try:
         subnet = ip_network(text, strict=False)
     except ValueError as error:
@@ -73,7 +78,7 @@ def parse_subnet(text: str) -> IPNetwork:
         ) from error
     if "/" not in text or ip_address(text.split("/", maxsplit=1)[0]) != subnet.network_address:
         raise InvalidArgument(
-            f"invalid subnet {text!r}: it does not name a network but an address in {subnet}",
+            f"invalid subnet {text!r}: it is a host address in {subnet}",
             hint=f"Did you mean --subnet {subnet}?" if "/" in text else f"Add a prefix length: {text}/24.",
         )
     if subnet.prefixlen > _LONGEST_PREFIX[subnet.version]:
@@ -101,13 +106,13 @@ def _check_free(subnet: IPNetwork, taken: Iterable[tuple[IPNetwork, str]]) -> No
 def next_subnet(
     pools: Iterable[str], prefix_length: int, networks: Iterable[types.Network], avoid: Iterable[str] = ()
 ) -> types.Subnet:
-    """Calls free_subnet with the subnets of `networks`, and those of `avoid`, as the taken ones."""
+    """Return the first subnet of the pools that overlaps neither `networks` nor the addresses in `avoid`."""
     taken = TakenBlocks(each.cidr for network in networks for each in network.subnets)
     return free_subnet(list(pools), prefix_length, (taken, TakenBlocks(avoid)))
 
 
 def free_subnet(pools: Sequence[str], prefix_length: int, taken: Sequence[TakenBlocks]) -> types.Subnet:
-    """The first subnet of the pools in which nothing is taken. ResourceExhausted."""
+    """Return the first subnet of the pools that overlaps nothing in `taken`, or raise ResourceExhausted."""
     for pool in (ip_network(each) for each in pools):
         size = 1 << (pool.max_prefixlen - prefix_length)
         first, end = int(pool.network_address), int(pool.broadcast_address)
@@ -123,7 +128,7 @@ def free_subnet(pools: Sequence[str], prefix_length: int, taken: Sequence[TakenB
 
 
 def by_version(subnets: Iterable[types.Subnet]) -> list[list[types.Subnet]]:
-    """The subnets in a list for each IP version that they have, IPv4 first."""
+    """Group the subnets by IP version, IPv4 first."""
     versions: dict[int, list[types.Subnet]] = {}
     for each in subnets:
         versions.setdefault(ip_network(each.cidr).version, []).append(each)
@@ -167,11 +172,10 @@ def _leases(endpoint: types.NetworkEndpoint | None) -> list[Lease]:
 
 
 class Taken:
-    """The taken addresses of one network, as numbers.
+    """The addresses in use on one network.
 
-    The address of a task that has ended is free, but neighbours may still remember it, so it is given out
-    again last. The addresses that are not free are bits in blocks of 256: the first free address of a large
-    subnet takes no longer to find than that of a small one.
+    The address of an ended task is free, but is reused last, because neighbours may still have it cached.
+    Used addresses are kept as bitmaps of 256, so that finding a free one is fast in a subnet of any size.
     """
 
     def __init__(self) -> None:
@@ -180,7 +184,7 @@ class Taken:
         self._blocks: dict[int, int] = {}
 
     def count(self, address: str, step: int, *, ended: bool = False) -> None:
-        """One more task or service has the address (`step` 1), or one fewer (-1)."""
+        """Add (`step` 1) or remove (-1) one user of the address."""
         number = _number(address)
         holders = self._ended if ended else self._held
         holders[number] = holders.get(number, 0) + step
@@ -198,26 +202,30 @@ class Taken:
         return not self._blocks
 
     def free_places(self, subnets: Iterable[types.Subnet]) -> Iterator[tuple[str, ...]]:
-        """The addresses that one new task after the other gets on the network: one of each IP version that
-        the network has, IPv4 first, with their prefix lengths."""
+        """Yield the free addresses for successive endpoints: one CIDR for each of the network's IP versions,
+        IPv4 first.
+        """
         first, *others = by_version(subnets)
-        beside = [IPv6Network(each.cidr) for each in chain.from_iterable(others)]
+        ipv6_subnets = [IPv6Network(each.cidr) for each in chain.from_iterable(others)]
         for address in self.free(first):
-            yield (address, *(f"{ipv6_beside(bare(address), each)}/{each.prefixlen}" for each in beside))
+            yield (
+                address,
+                *(f"{ipv6_beside(bare(address), each)}/{each.prefixlen}" for each in ipv6_subnets),
+            )
 
     def free(self, subnets: Iterable[types.Subnet]) -> Iterator[str]:
-        """Addresses to give out, each once, with their prefix lengths, e.g. "10.0.1.3/24"."""
+        """Yield each free address once, with its prefix length, such as "10.0.1.3/24"."""
         parsed = [(ip_network(each.cidr), *given_out(each)) for each in subnets]
         for subnet, first, last, reserved in parsed:
-            of = type(subnet.network_address)
+            address_type = type(subnet.network_address)
             for number in self._never_used(first, last):
                 if number not in reserved:
-                    yield f"{of(number)}/{subnet.prefixlen}"
+                    yield f"{address_type(number)}/{subnet.prefixlen}"
         for subnet, first, last, reserved in parsed:
-            of = type(subnet.network_address)
-            again = self._ended.keys() - self._held.keys() - reserved
-            for number in sorted(each for each in again if first <= each <= last):
-                yield f"{of(number)}/{subnet.prefixlen}"
+            address_type = type(subnet.network_address)
+            reusable = self._ended.keys() - self._held.keys() - reserved
+            for number in sorted(each for each in reusable if first <= each <= last):
+                yield f"{address_type(number)}/{subnet.prefixlen}"
 
     def _never_used(self, first: int, last: int) -> Iterator[int]:
         for block in range(first >> _BLOCK_BITS, (last >> _BLOCK_BITS) + 1):
@@ -233,8 +241,8 @@ class Taken:
 def free_places(
     subnets: Iterable[types.Subnet], used: Iterable[str], stale: Iterable[str]
 ) -> Iterator[tuple[str, ...]]:
-    """Taken.free_places, where tasks have the addresses `used`, and tasks that have ended had the `stale`
-    ones."""
+    """Yield free addresses like Taken.free_addresses, given those in use and those of ended tasks
+    (`stale`)."""
     taken = Taken()
     for address in used:
         taken.count(address, 1)
@@ -244,8 +252,9 @@ def free_places(
 
 
 def _number(address: str) -> int:
-    """The address as a number. A manager reads tens of thousands when it starts: ipaddress takes three times
-    as long."""
+    """Convert an address to an integer, three times as fast as ipaddress. A manager parses thousands at
+    start.
+    """
     if ":" in address:
         return int(ip_address(address))
     a, b, c, d = address.split(".")
@@ -253,20 +262,19 @@ def _number(address: str) -> int:
 
 
 def bare(address: str) -> str:
-    """The address without its prefix length."""
+    """Return the address without its prefix length."""
     return address.partition("/")[0]
 
 
 def _subnets_of(networks: Iterable[types.Network]) -> Iterator[tuple[IPNetwork, str]]:
     for network in networks:
         for subnet in network.subnets:
-            yield _stored(subnet.cidr), f"network {network.name}"
+            yield _parse_cached(subnet.cidr), f"network {network.name}"
 
 
 @lru_cache(MAX_NETWORKS)
-def _stored(cidr: str) -> IPNetwork:
-    """The subnet of a network, parsed once. A new network is compared with all others, and to parse thousands
-    each time would hold up the leader."""
+def _parse_cached(cidr: str) -> IPNetwork:
+    """Parse a stored subnet, with a cache: each new network is compared with thousands of existing ones."""
     return ip_network(cidr)
 
 
@@ -283,10 +291,11 @@ def _as_message(subnet: IPNetwork) -> types.Subnet:
 
 
 def next_index(used: AbstractSet[int], given: int, last: int, what: str) -> int:
-    """The first free index after `given`, the one that was given out last. After `last` the search goes on
-    from 1."""
+    """Return the first unused index after `given`, wrapping from `last` to 1, or raise ResourceExhausted."""
     given = given or max(used, default=0)
     for index in chain(range(given + 1, last + 1), range(1, last + 1)):
         if index not in used:
             return index
-    raise ResourceExhausted(f"the swarm has {last} {what}, its limit", hint=f"Remove unused {what}.")
+    raise ResourceExhausted(
+        f"the swarm has reached its limit of {last} {what}", hint=f"Remove unused {what}."
+    )

@@ -1,25 +1,24 @@
-"""Endpoints that the managers vouch for: (network, task, IP, MAC, node), signed with Ed25519 (RFC 8032).
+"""Signed endpoints: (network, endpoint id, IP, MAC, node), signed by the managers with Ed25519 (RFC 8032).
 
-A worker believes an endpoint only with such a signature, so one that turns bad cannot take over an address
-that was given to somebody else.
+A worker accepts an endpoint only with such a signature, so a hostile worker cannot take over another's
+address. On a dual-stack network only the IPv4 address is signed; the IPv6 address follows from it.
 
-A task that has an IPv6 address beside its IPv4 one on a network has one endpoint, that of the latter.
+Endpoints that are created together are signed as one Merkle tree, because verifying a signature takes 100 us
+and hashing a path 5 us.
 
-Endpoints that are made together are signed together: to verify a signature takes 100 us, to hash a path 5.
-
-    leaf        hash(0 . signed_bytes)                  hash: SHA-256, its first 20 bytes
-    node        hash(1 . left . right)                  of two neighbours; who has none stays for the next row
+    leaf        hash(0 . signed_bytes)        hash: the first 20 bytes of SHA-256
+    node        hash(1 . left . right)        a node without a sibling moves up a level unchanged
     signed      label . root
-    signature   64 bytes of Ed25519 . turns (u8) . the path: 20 bytes for each neighbour, from the leaf up
-                turns: bit i is set where neighbour i stands left
+    signature   64 bytes of Ed25519 . turns (u8) . the path: 20 bytes for each sibling, from the leaf up
+                turns: bit i is set if sibling i is on the left
 
-An endpoint that is alone has the 64 bytes over its `signed_bytes`, and no path.
+A single endpoint has only the 64 bytes over its `signed_bytes`, and no path.
 
-An address is given out again once its task is forgotten, and the signature of that stays good. So an endpoint
-has a number that grows with each assignment of its address, and the highest counts (`latest`). It stands
-where the leaf's first neighbour does, to the right, and is signed with that:
+Addresses are reused, and the earlier user's signature stays valid. So an endpoint has a number that increases
+with each assignment of its address, and the highest wins (`latest`). The number is encoded as the leaf's
+first sibling, on the right, so the signature covers it:
 
-    neighbour   "swarmnet no." . number (u64)
+    sibling     "swarmnet no." . number (u64)
 
 Release 0.1.0 ignores the number and verifies such a signature like any other. A missing number is 0.
 """
@@ -43,12 +42,14 @@ _U16: Final = struct.Struct("!H")
 _LABEL_ROOT: Final = b"swarmnet/1 batch of endpoints"
 _ED25519_BYTES: Final = 64
 _HASH_BYTES: Final = 20
-"""A hash is short, because it travels with each endpoint: a forgery takes 2^160 hashes, with 2^32 leaves to
-hit 2^128."""
+"""Hashes are short because each endpoint carries several. A forgery takes 2^160 hashes, or 2^128 with 2^32
+leaves as targets.
+"""
 _LONGEST_PATH: Final = 5
 BATCH: Final = 1 << _LONGEST_PATH
-"""How many endpoints share a signature, half as many if they have numbers. More would cost bytes and save
-next to nothing."""
+"""The most endpoints that share a signature; half as many if they have numbers. Larger batches would cost
+bytes and save almost nothing.
+"""
 _NUMBERED: Final = b"swarmnet no."
 _NUMBER_AT: Final = _ED25519_BYTES + 1 + len(_NUMBERED)
 _FIRST_END: Final = _ED25519_BYTES + 1 + _HASH_BYTES
@@ -58,11 +59,10 @@ MAX_SIGNATURE_BYTES: Final = _ED25519_BYTES + 1 + _LONGEST_PATH * _HASH_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A task's place on one network. `mac` is written 02:42:0a:00:01:03.
+    """An interface on one network and node, as gossip distributes it. `mac` has the form 02:42:0a:00:01:03.
 
-    `serving`: whether it takes new connections. `superseded`: it still runs, and leaves them to a successor.
-    Only its node says these, and they are not signed. `number`: the number of the assignment of its address,
-    which the signature covers.
+    `serving`: it accepts new connections. `superseded`: it still runs, but a replacement takes them. These
+    two are set by its node and are not signed. `number` orders the assignments of its address, and is signed.
     """
 
     network_id: str
@@ -75,7 +75,9 @@ class Endpoint:
     superseded: bool = False
 
     def signed_bytes(self) -> bytes:
-        """What the signature covers: the label, then each field with its length (u16) before it."""
+        """Return the bytes that the signature covers: the label, then each field prefixed with its length
+        (u16).
+        """
         network, id_, node = self.network_id.encode(), self.id.encode(), self.node_id.encode()
         ip, mac = self.ip.packed, bytes.fromhex(self.mac.replace(":", ""))
         parts = [_LABEL]
@@ -85,18 +87,20 @@ class Endpoint:
 
 
 def mac_of(address: str) -> str:
-    """The MAC of an overlay address: 02:42 and the last four bytes of it, as docker gives them out."""
+    """Return the MAC for an overlay address as docker does: 02:42 followed by the address's last
+    four bytes."""
     return mac_of_packed(ip_address(address).packed)
 
 
 def mac_of_packed(address: bytes) -> str:
-    """The MAC of an address that is given as 4 or 16 bytes."""
+    """Return the MAC for an address given as 4 or 16 bytes."""
     return "02:42:" + address[-4:].hex(":")
 
 
 def ipv6_beside(ipv4: str, subnet: IPv6Network) -> str:
-    """The IPv6 address of the task that has this IPv4 address: the prefix of the subnet, then the IPv4
-    address, so that both have the same MAC.
+    """Return an endpoint's IPv6 address on a dual-stack network: the subnet's prefix, then its IPv4 address.
+
+    Both addresses thus have the same MAC.
 
     >>> ipv6_beside("10.0.1.3", IPv6Network("fd00:1::/64"))
     'fd00:1::a00:103'
@@ -105,8 +109,9 @@ def ipv6_beside(ipv4: str, subnet: IPv6Network) -> str:
 
 
 def with_ipv6(endpoints: Iterable[Endpoint], subnets: Iterable[str]) -> list[Endpoint]:
-    """The endpoints of a network with these subnets. Each one with an IPv4 address is followed by one with
-    the IPv6 address beside it, if there is an IPv6 subnet."""
+    """Return the endpoints and, if `subnets` has an IPv6 one, a copy of each IPv4 endpoint with its IPv6
+    address.
+    """
     all_endpoints = list(endpoints)
     for subnet in (IPv6Network(each) for each in subnets if ":" in each):
         all_endpoints += [
@@ -118,30 +123,29 @@ def with_ipv6(endpoints: Iterable[Endpoint], subnets: Iterable[str]) -> list[End
 
 
 def latest(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
-    """The endpoints without those whose address was given to another task since. Two with the same number
-    both stay, because nobody can tell which is newer."""
-    heard = tuple(endpoints)
+    """Drop the endpoints whose address was reassigned. Endpoints with equal numbers are all kept."""
+    candidates = tuple(endpoints)
     highest: dict[IPv4Address | IPv6Address, int] = {}
-    for endpoint in heard:
+    for endpoint in candidates:
         if endpoint.number >= highest.get(endpoint.ip, 0):
             highest[endpoint.ip] = endpoint.number
-    return tuple(each for each in heard if each.number == highest[each.ip])
+    return tuple(each for each in candidates if each.number == highest[each.ip])
 
 
 def public_key(private: SecretBytes) -> bytes:
-    """The 32-byte public key of a 32-byte private key."""
+    """Return the 32-byte Ed25519 public key for a 32-byte private key."""
     return Ed25519PrivateKey.from_private_bytes(private.reveal()).public_key().public_bytes_raw()
 
 
 class Claim(NamedTuple):
-    """What the managers are said to have signed: one claim stands for all endpoints of its batch."""
+    """A message and its unverified Ed25519 signature. All endpoints of a batch have the same claim."""
 
     message: bytes
     ed25519: bytes
 
 
 def number_of(signature: bytes) -> int:
-    """The number of an endpoint with that signature; to be believed as soon as the signature is."""
+    """Return the endpoint number in a signature, or 0. Trust it only after verifying the signature."""
     first = signature[_ED25519_BYTES + 1 : _FIRST_END]
     if len(first) < _HASH_BYTES or not first.startswith(_NUMBERED) or signature[_ED25519_BYTES] & 1:
         return 0
@@ -149,24 +153,26 @@ def number_of(signature: bytes) -> int:
 
 
 def sign(private: SecretBytes, endpoint: Endpoint) -> bytes:
-    """The signature of a single endpoint: 64 bytes, or 85 with a number."""
+    """Sign a single endpoint. The signature has 64 bytes, or 85 with a number."""
     if endpoint.number:
         return _sign_batch(private, (endpoint,))[0]
     return Ed25519PrivateKey.from_private_bytes(private.reveal()).sign(endpoint.signed_bytes())
 
 
 def sign_all(private: SecretBytes, endpoints: Sequence[Endpoint]) -> list[bytes]:
-    """The signature of each endpoint, made in batches."""
+    """Sign the endpoints in batches, and return one signature for each."""
     signatures = []
-    most = BATCH // 2 if any(each.number for each in endpoints) else BATCH
-    for start in range(0, len(endpoints), most):
-        batch = endpoints[start : start + most]
+    batch_size = BATCH // 2 if any(each.number for each in endpoints) else BATCH
+    for start in range(0, len(endpoints), batch_size):
+        batch = endpoints[start : start + batch_size]
         signatures += [sign(private, batch[0])] if len(batch) == 1 else _sign_batch(private, batch)
     return signatures
 
 
 def claim(endpoint: Endpoint, signature: bytes) -> Claim | None:
-    """What has to be verified for that endpoint; None if that cannot be a signature."""
+    """Return the claim whose verification proves the endpoint's signature, or None if the signature is
+    malformed.
+    """
     ed25519, start = signature[:_ED25519_BYTES], _ED25519_BYTES + 1
     if len(signature) == _ED25519_BYTES:
         return Claim(endpoint.signed_bytes(), ed25519)
@@ -175,8 +181,8 @@ def claim(endpoint: Endpoint, signature: bytes) -> Claim | None:
         return None
     node, turns = _leaf(endpoint), signature[_ED25519_BYTES]
     for at in range(start, len(signature), _HASH_BYTES):
-        neighbour = signature[at : at + _HASH_BYTES]
-        node = _node(neighbour, node) if turns & 1 else _node(node, neighbour)
+        sibling = signature[at : at + _HASH_BYTES]
+        node = _node(sibling, node) if turns & 1 else _node(node, sibling)
         turns >>= 1
     return None if turns else Claim(_LABEL_ROOT + node, ed25519)
 
@@ -190,8 +196,8 @@ def holds(public: bytes, claim: Claim) -> bool:
 
 
 def verify(public: bytes, endpoint: Endpoint, signature: bytes) -> bool:
-    said = claim(endpoint, signature)
-    return said is not None and holds(public, said)
+    signed = claim(endpoint, signature)
+    return signed is not None and holds(public, signed)
 
 
 def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:
@@ -200,9 +206,9 @@ def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:
     places, turns = list(range(len(row))), [0] * len(row)
     while len(row) > 1:
         for index, place in enumerate(places):
-            if (neighbour := place ^ 1) < len(row):
+            if (sibling := place ^ 1) < len(row):
                 turns[index] |= (place & 1) << len(paths[index]) // _HASH_BYTES
-                paths[index] += row[neighbour]
+                paths[index] += row[sibling]
         pairs = [row[at : at + 2] for at in range(0, len(row), 2)]
         row = [_node(*pair) if len(pair) == 2 else pair[0] for pair in pairs]
         places = [place // 2 for place in places]

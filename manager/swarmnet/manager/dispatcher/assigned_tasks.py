@@ -1,4 +1,7 @@
-"""Tasks as their workers get them, each made once: one more task on a node costs one task, not all it has."""
+"""Tasks in the form that workers receive: encoded once each, with their templates expanded.
+
+Workers get no templates. A secret or config that is a template is sent for each task under its own id.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +28,15 @@ from swarmnet.core.store.state import State
 
 
 class AssignedTasks:
-    """A task is kept until it is forgotten: when it, its service's name or its node has changed."""
+    """A cache of encoded tasks, so that one new task does not re-encode all tasks of its node.
+
+    The caller drops a task when the task, its service's name or its node changes.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._made: dict[str, dict[str, bytes]] = {}
-        """By node and task, an encoded Assignment that has this task alone."""
+        """An encoded Assignment with a single task, by node and task id."""
 
     def forget(self, tasks: Iterable[types.Task]) -> None:
         for task in tasks:
@@ -40,25 +46,25 @@ class AssignedTasks:
         self._made.pop(node_id, None)
 
     def missing(self, node_id: str) -> Iterable[str]:
-        """Ids of the node's tasks that are still to be made."""
+        """Return the ids of the node's tasks that are not cached."""
         return self._state.get_index(Placement).tasks_on(node_id).keys() - self._made.get(node_id, {}).keys()
 
     def make(self, node_id: str, task_id: str) -> None:
-        """Does nothing for a task that the node has no longer."""
+        """Encode and cache a task, unless it is no longer on the node."""
         if (task := self._state.get_index(Placement).tasks_on(node_id).get(task_id)) is not None:
             alone = dispatcher.Assignment()
             _fill(alone.tasks.add(), self._state, task)
             self._made.setdefault(node_id, {})[task_id] = alone.SerializeToString()
 
     def encoded(self, node_id: str) -> bytes:
-        """An encoded Assignment with all tasks of the node, in the order of their ids."""
+        """Return an encoded Assignment with all tasks of the node, ordered by id."""
         for task_id in self.missing(node_id):
             self.make(node_id, task_id)
         ids = sorted(self._state.get_index(Placement).tasks_on(node_id))
         return b"".join([self._made[node_id][each] for each in ids])
 
     def are_alike(self, one: types.Task, other: types.Task) -> bool:
-        """Whether a worker sees no difference between them."""
+        """Report whether two versions of a task look the same to its worker."""
         first, second = dispatcher.AssignedTask(), dispatcher.AssignedTask()
         _fill(first, self._state, one)
         _fill(second, self._state, other)
@@ -66,21 +72,21 @@ class AssignedTasks:
 
 
 def _fill(assigned: dispatcher.AssignedTask, state: State, task: types.Task) -> None:
-    """Leaves out what the node itself reported."""
+    """Copy the task into `assigned`, without the status that the node itself reported."""
     service = state.get(types.Service, task.service_id)
     assigned.service_name = service.spec.name if service is not None else task.spec.name
-    told = assigned.task
-    told.CopyFrom(task)
-    fill_task(state, told)
-    told.state = types.TASK_STATE_ASSIGNED
+    sent = assigned.task
+    sent.CopyFrom(task)
+    fill_task(state, sent)
+    sent.state = types.TASK_STATE_ASSIGNED
     for reported in ("message", "exit_code", "state_at", "started_at", "kept"):
-        told.ClearField(reported)
+        sent.ClearField(reported)
     for stamped in ("version", "updated_at"):
-        told.meta.ClearField(stamped)
+        sent.meta.ClearField(stamped)
 
 
 def fill_task(state: State, task: types.Task) -> None:
-    """Changes the task to what its worker is to have."""
+    """Expand the task's templates and generic resource variables in place."""
     spec = task.spec
     if has_templates(spec) and (node := state.get(types.Node, task.node_id)) is not None:
         with suppress(SwarmnetError):  # a hostname that release 0.1.0 accepted as plain text
@@ -94,20 +100,21 @@ def fill_task(state: State, task: types.Task) -> None:
 def filled_blobs(
     state: State, task: types.Task, templates: Iterable[tuple[types.FileReference, contents.Blob]]
 ) -> Iterator[dispatcher.AssignedBlob]:
-    """The contents of those of the task's files that are templates. One that cannot be filled in is left out:
-    its worker says so."""
+    """Yield the expanded contents of the task's template files. One that fails is omitted; the worker reports
+    it.
+    """
     if (node := state.get(types.Node, task.node_id)) is None:
         return
     filled = types.Task()
     filled.CopyFrom(task)
-    with suppress(SwarmnetError):  # as in `fill_task`: the node's other tasks have to get theirs
+    with suppress(SwarmnetError):  # as in `fill_task`: one bad task must not block the others
         expand_spec(filled.spec, task_context(task, node))
-    subject = file_context(
+    context = file_context(
         task_context(task, node), filled.spec, partial(contents.read_at_path, state, task.spec)
     )
     for reference, blob in templates:
         with suppress(SwarmnetError):
-            data = as_bytes(expand(as_text(contents.read_data(state, blob)), subject))
+            data = as_bytes(expand(as_text(contents.read_data(state, blob)), context))
             yield dispatcher.AssignedBlob(id=_own_id(reference.id, task), data=data)
 
 

@@ -1,8 +1,7 @@
-"""What each worker is to have, made of the state: all of it, and nothing that it is not entitled to.
+"""Builds each worker's assignment: its complete desired state, with only the keys that it is entitled to.
 
-A task stays in its node's assignment until it has ended; one with a desired state above RUNNING is to be
-stopped. What the node itself reported (a task's state and message) is not told back to it, so that a report
-causes no new assignment.
+A task stays in the assignment until it has ended; a desired state above RUNNING asks the worker to stop it. A
+task's reported state and message are not sent back, so that a report causes no new assignment.
 """
 
 from __future__ import annotations
@@ -52,8 +51,11 @@ def heartbeat_period_s(cluster: types.Cluster | None) -> float:
 
 @dataclass(frozen=True, slots=True)
 class NodeAssignment:
-    """What one node is to have. `keys` is an encoded Keys. `base` has neither keys nor networks. `networks`,
-    by id, are shared by all nodes on them: each network has all of these nodes as peers."""
+    """The parts of one node's assignment.
+
+    `keys` is an encoded Keys, and `base` is the assignment without keys and networks. The entries of
+    `networks` are shared between nodes, so their peers still include this node.
+    """
 
     keys: SecretBytes
     base: dispatcher.Assignment
@@ -61,7 +63,7 @@ class NodeAssignment:
 
 
 class _Common(NamedTuple):
-    """What all assignments take from the cluster."""
+    """The fields that all assignments take from the cluster object."""
 
     endpoint_public_key: bytes = b""
     heartbeat_period_ms: int = round(HEARTBEAT_PERIOD_S * 1000)
@@ -71,7 +73,7 @@ class _Common(NamedTuple):
 
 
 class _Cached(NamedTuple):
-    """What a node is on."""
+    """A node's key scopes and networks."""
 
     scopes: tuple[str, ...]
     """Ids of the scopes whose keys the node holds."""
@@ -79,7 +81,7 @@ class _Cached(NamedTuple):
 
 
 class Assignments:
-    """Every node's assignment. They are right until the state changes: `note` takes the change in."""
+    """A cache of all workers' assignments. Pass every change of the state to `note` to keep it current."""
 
     def __init__(self, state: State, managers: Sequence[dispatcher.ManagerAddress]) -> None:
         self._state = state
@@ -88,9 +90,9 @@ class Assignments:
         self._keys: dict[str, SecretBytes] = {}
         self._cached: dict[str, _Cached] = {}
         self._bases: dict[str, dispatcher.Assignment] = {}
-        """Both by node, until they change: a rotation changes neither, and news of a network no base."""
+        """Both are keyed by node id. A rotation invalidates neither, and a change of a network no base."""
         self._unprepared: dict[str, list[Callable[[], object]]] = {}
-        """By node, what `prepare` has not come to."""
+        """The steps that `prepare` has left, by node."""
         self._tasks = AssignedTasks(state)
         self._names = ServiceNames(state.get_index(References))
         self._workers = Workers(state.all(types.Node))
@@ -100,12 +102,14 @@ class Assignments:
         self._common = _common(state.cluster())
 
     def note(self, events: Iterable[Event]) -> set[str] | None:
-        """Take changes in. Returns ids of the nodes whose assignment may be another one now; None: any."""
+        """Apply changes of the state. Return the ids of the nodes whose assignment may differ now, or None
+        for all.
+        """
         node_ids = self._note_endpoints()
-        everybody = False
+        affects_all = False
         for event in events:
             if event.kind is types.Cluster:
-                everybody |= self._note_cluster()
+                affects_all |= self._note_cluster()
             elif event.kind in (types.KeyScope, store.ScopeSecrets):
                 node_ids |= self._note_key(event)
             else:
@@ -113,22 +117,22 @@ class Assignments:
                 for node_id in concerned:
                     self._cached.pop(node_id, None)
                 node_ids.update(concerned)
-        return None if everybody else node_ids
+        return None if affects_all else node_ids
 
     def _note_endpoints(self) -> set[str]:
         """Invalidate the networks that a node joined or left, and return the nodes on them."""
         endpoints = self._state.get_index(EndpointIndex)
         node_ids: set[str] = set()
         for network_id in endpoints.changed_since(self._endpoints_version):
-            node_ids |= self._renew_network(network_id)
+            node_ids |= self._invalidate_network(network_id)
         self._endpoints_version = endpoints.version
         for node_id in node_ids:
             self._cached.pop(node_id, None)
         return node_ids
 
     def _note_key(self, event: Event) -> frozenset[str]:
-        """Returns the scope's holders, or nobody if the keys are as they were: that a rotation was asked for,
-        or that all send with the new key, is for managers alone."""
+        """Return the scope's holders, or no node if its keys are unchanged, as after a mere
+        rotation request."""
         scope_id = _changed(event).meta.id
         before = self._keys.pop(scope_id, None)
         if before is not None and event.new is not None and self._keys_of(scope_id) == before:
@@ -141,7 +145,7 @@ class Assignments:
             view = as_task_change(event)
             return {changed.node_id, *(self._note(view) if view.kind is types.Task else ())}
         if event.kind is types.Network:
-            return self._renew_network(changed.meta.id)
+            return self._invalidate_network(changed.meta.id)
         if event.kind is types.Service:
             return self._note_service(
                 cast("types.Service | None", event.old), cast("types.Service | None", event.new)
@@ -151,50 +155,51 @@ class Assignments:
         return self._note_node(changed.meta.id, cast("types.Node | None", event.new))
 
     def _note_cluster(self) -> bool:
-        """Returns whether all assignments are others now. The object also counts nodes and networks."""
+        """Report whether a change of the cluster affects assignments. Most only allocate an index."""
         before, self._common = self._common, _common(self._state.cluster())
         if self._common == before:
             return False
         self._bases.clear()
         return True
 
-    def _renew_network(self, network_id: str) -> set[str]:
-        """Called when something on the network has changed. Returns the ids of the nodes on it."""
+    def _invalidate_network(self, network_id: str) -> set[str]:
+        """Invalidate the cached network, and return the ids of the nodes on it."""
         self._networks.pop(network_id, None)
         return set(self._state.get_index(EndpointIndex).nodes_on(network_id))
 
-    def _renew_bases(self, node_ids: Iterable[str]) -> None:
+    def _invalidate_bases(self, node_ids: Iterable[str]) -> None:
         for node_id in node_ids:
             self._bases.pop(node_id, None)
 
     def _note_node(self, node_id: str, new: types.Node | None) -> set[str]:
-        """Returns the node itself, the nodes whose seeds for gossip are others now, and those on its networks
-        if it has changed as their peer."""
+        """Return the changed node, the nodes whose gossip seeds changed, and its peers if its peer entry
+        changed.
+        """
         before = self._workers.get(node_id)
         node_ids = self._workers.put(new) if new is not None else self._workers.remove(node_id)
         if new is None:
             self._vouchers.forget(node_id)
             self._unprepared.pop(node_id, None)
-        self._tasks.forget_node(node_id)  # templates have its name and platform
+        self._tasks.forget_node(node_id)  # templates use its name and platform
         node_ids.add(node_id)
         for each in node_ids:
             self._seeds.pop(each, None)
-        self._renew_bases(node_ids)
+        self._invalidate_bases(node_ids)
         now = self._workers.get(node_id)
         if _as_peer(before) != _as_peer(now):
             for network_id in self._state.get_index(EndpointIndex).networks_on(node_id):
-                node_ids |= self._renew_network(network_id)
+                node_ids |= self._invalidate_network(network_id)
         return node_ids
 
     def _note_service(self, old: types.Service | None, new: types.Service | None) -> Collection[str]:
-        """Returns the nodes on the networks on which the service has another name or address now."""
+        """Return the nodes on the networks where the service's names, addresses or ports changed."""
         node_ids: set[str] = set()
         for network_id in self._names.replace(old, new):
-            node_ids |= self._renew_network(network_id)
-        if node_ids and old is not None:  # its tasks have its name
+            node_ids |= self._invalidate_network(network_id)
+        if node_ids and old is not None:  # assigned tasks carry the service's name
             tasks = self._state.get_index(Placement).tasks_of(old.meta.id).values()
             self._tasks.forget(tasks)
-            self._renew_bases(each.node_id for each in tasks)
+            self._invalidate_bases(each.node_id for each in tasks)
         return node_ids
 
     def _note_task(self, old: types.Task | None, new: types.Task | None) -> Collection[str]:
@@ -206,15 +211,18 @@ class Assignments:
         # A worker also learns of an ended task's removal, because it keeps the task's logs until then.
         tasks: Sequence[types.Task | None] = running if old is not None and new is not None else (old, new)
         node_ids = {each.node_id for each in tasks if each is not None and each.node_id}
-        self._renew_bases(node_ids)
+        self._invalidate_bases(node_ids)
         return node_ids
 
     def node(self, node_id: str) -> types.Node | None:
         return self._workers.get(node_id)
 
     def prepare(self, node_id: str, has_time: Callable[[], bool]) -> bool:
-        """Makes the node's networks and tasks while there is time, at least one; False if it is to go on
-        later. It comes to each of them once, so it ends however often they change."""
+        """Cache the node's networks and tasks while `has_time` is true, at least one. Return False if some
+        are left.
+
+        Each is visited once, so preparation ends however often they change.
+        """
         steps = self._unprepared.pop(node_id, None)
         if node_id in self._cached:
             return True
@@ -234,16 +242,16 @@ class Assignments:
         ]
 
     def of(self, node: types.Node) -> NodeAssignment:
-        """All that the node is to have; its `sequence` is left to the session."""
-        if (kept := self._cached.get(node.meta.id)) is None:
+        """Return the node's assignment. The session sets its `sequence`."""
+        if (cached := self._cached.get(node.meta.id)) is None:
             scopes = tuple(sorted(scopes_of(self._state, node.meta.id)))
             networks = ((scope, self._network(scope)) for scope in scopes)
-            there = {network_id: each for network_id, each in networks if each is not None}
-            kept = self._cached[node.meta.id] = _Cached(scopes, there)
+            existing = {network_id: each for network_id, each in networks if each is not None}
+            cached = self._cached[node.meta.id] = _Cached(scopes, existing)
         if (base := self._bases.get(node.meta.id)) is None:
             base = self._bases[node.meta.id] = self._base(node)
-        keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in kept.scopes))
-        return NodeAssignment(keys, base, kept.networks)
+        keys = SecretBytes(b"".join(self._keys_of(scope).reveal() for scope in cached.scopes))
+        return NodeAssignment(keys, base, cached.networks)
 
     def _base(self, node: types.Node) -> dispatcher.Assignment:
         node_id = node.meta.id
@@ -268,8 +276,7 @@ class Assignments:
         return base
 
     def _blobs(self, tasks: Iterable[types.Task]) -> list[dispatcher.AssignedBlob]:
-        """What the secrets and configs of tasks that are not being stopped hold, and the credentials with
-        which their images are pulled."""
+        """Return the secrets, configs and registry credentials of the tasks that are not being stopped."""
         tasks = [each for each in tasks if _has_blobs(each.spec) and is_wanted(each)]
         wanted = [task.spec for task in tasks]
         secrets = {each.id for spec in wanted for each in spec.secrets}
@@ -300,7 +307,7 @@ class Assignments:
         return seeds
 
     def _network(self, network_id: str) -> dispatcher.AssignedNetwork | None:
-        """The network with all nodes on it; None if there is no such network."""
+        """Return the network with all its holders as peers, or None if it does not exist."""
         if network_id not in self._networks:
             self._networks[network_id] = self._with_all_holders(network_id)
         return self._networks[network_id]
@@ -312,7 +319,9 @@ class Assignments:
         return dispatcher.AssignedNetwork(network=network, peers=peers, services=self._names.on(network_id))
 
     def _keys_of(self, scope_id: str) -> SecretBytes:
-        """The scope's keys as an encoded Keys; encoded messages in a row are one that has all of theirs."""
+        """Return the scope's keys as an encoded Keys. Concatenated messages decode as one with all their
+        scopes.
+        """
         if scope_id not in self._keys:
             made = dispatcher.Keys(scopes=self._make_keys(scope_id))
             self._keys[scope_id] = SecretBytes(made.SerializeToString())
@@ -358,7 +367,8 @@ def _peer(node: types.Node) -> dispatcher.NetworkPeer:
 
 
 def _as_peer(node: types.Node | None) -> tuple[object, ...] | None:
-    """What the other nodes on its networks know of the node; None if it is on none."""
+    """Return the fields of the node that its network peers receive, or None if it may hold no
+    network keys."""
     if node is None or not may_hold_networks(node):
         return None
     return node.index, node.data_path_address, node.data_path_udp, node.pair_key

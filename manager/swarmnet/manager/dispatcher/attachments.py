@@ -49,29 +49,31 @@ from swarmnet.manager.orchestrator.tasks import is_attachment
 from swarmnet.manager.store import Store
 
 _LONGEST_REQUEST_ID: Final = 128
-"""Every manager remembers request ids long after their tasks."""
+"""Request ids are bounded because every manager keeps them long after their attachments have ended."""
 Refused = Callable[[SwarmnetError, types.Network], None]
 
 
 def not_attachable(network: types.Network, image: str, command: Sequence[str]) -> SwarmScoped:
-    """The refusal for a container or process that is no task of a service."""
+    """Return the error for an attachment to a network that only services may use."""
     what = shlex.join([image, *command]) if image else "IMAGE COMMAND..."
     return SwarmScoped.of_network(network.name, what)
 
 
 class Attachments:
-    """`refused` hears of those that were turned away."""
+    """The handlers of Attach and Detach. `refused` is called for each request on a non-attachable network."""
 
     def __init__(self, store: Store, refused: Refused) -> None:
         self._store = store
         self._refused = refused
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """By node. A node's tasks are made one after the other, so that each counts against its quota."""
+        """One lock per node, so that concurrent requests cannot exceed its quota."""
 
     async def attach(
         self, node_id: str, request: dispatcher.AttachTaskRequest
     ) -> dispatcher.AttachTaskResponse:
-        """Make the task and wait until the node has it. What keeps the node from that ends the task."""
+        """Create an attachment on the node and wait until it is assigned. Raise FailedPrecondition if it
+        cannot be.
+        """
         if len(request.request_id) > _LONGEST_REQUEST_ID:
             raise InvalidArgument(
                 f"the request id is longer than {_LONGEST_REQUEST_ID} characters", hint="Use a shorter one."
@@ -119,7 +121,7 @@ class Attachments:
         return dispatcher.AttachTaskResponse(task_id=task_id)
 
     async def detach(self, node_id: str, task_id: str) -> None:
-        """End the task; does nothing if it is none of that node's."""
+        """Stop and remove the attachment. Do nothing unless it belongs to this node."""
 
         def decide(transaction: Transaction) -> None:
             task = find_task(transaction, task_id)
@@ -133,7 +135,8 @@ class Attachments:
 
 def _cannot_run(problem: str) -> FailedPrecondition:
     return FailedPrecondition(
-        f"this node cannot run it: {problem}", hint="Run `swarmnet node ls` to check the node's status."
+        f"this node cannot run the command or container: {problem}",
+        hint="Run `swarmnet node ls` to check the node's status.",
     )
 
 
@@ -156,13 +159,14 @@ def _create_endpoint(
 
 
 def _spec(request: dispatcher.AttachTaskRequest) -> types.ServiceSpec:
-    """The spec of the task. InvalidArgument for what is wrong with it, and for what only services can
-    have."""
+    """Build the attachment's spec. Raise InvalidArgument for invalid options and those that only services
+    have.
+    """
     for field, _ in request.spec.ListFields():
         if field.name not in RUN_SPEC_FIELDS:
             raise InvalidArgument(
-                f"`swarmnet run` cannot ask for {field.name}",
-                hint="Make a service of it: `swarmnet service create`.",
+                f"`swarmnet run` does not support {field.name}",
+                hint="Use `swarmnet service create` instead.",
             )
     spec = types.ServiceSpec(
         name="run",
@@ -179,7 +183,7 @@ def _new_task(
     transaction: Transaction, task_id: str, node_id: str, network: types.Network, spec: types.ServiceSpec
 ) -> types.Task:
     network = lookup.network(transaction, network.meta.id)
-    transaction.get(types.Network, network.meta.id)  # it is not removed meanwhile
+    transaction.get(types.Network, network.meta.id)  # a precondition: the network still exists
     check_templates(transaction, spec)
     task = types.Task(
         meta=types.Meta(id=task_id),
@@ -194,8 +198,10 @@ def _new_task(
 
 
 def _check_quota(transaction: Transaction, task: types.Task, network: types.Network) -> None:
-    """ResourceExhausted unless the node may have one more attachment. A node gets at most half of the
-    addresses that other nodes and services have left on the network."""
+    """Raise ResourceExhausted if the node may not have another attachment.
+
+    A node gets at most half of the addresses that other nodes and services have left on the network.
+    """
     placement, node_id = transaction.get_index(Placement), task.node_id
     own = [each for each in placement.tasks_on(node_id).values() if is_attachment(each)]
     own += [each for each in placement.unplaced_of("").values() if each.node_id == node_id]

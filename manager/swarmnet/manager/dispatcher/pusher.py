@@ -1,8 +1,8 @@
-"""Hands the workers' sessions their assignments: only to whom a change may concern, a few at a time.
+"""Sends assignments to the workers that a change affects, a few per event loop iteration.
 
-It goes in rounds. A node that had its turn waits for the next round when something else concerns it, and
-between two rounds there is a rest: each assignment is work for its worker, too, and what came meanwhile goes
-with it. But few tasks that come or go do not wait for a round in which all nodes hear of new peers.
+It works in rounds with a pause between them, because each assignment is also work for its worker. A node that
+changes again after its turn waits for the next round. A small change of a node's own tasks is urgent, and
+overtakes a round that only updates peer lists.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from swarmnet.manager.loops.slices import SLICE_S, in_slices
 from swarmnet.manager.store import Store, Subscription
 
 COALESCE_S: Final = 0.001
-"""Changes that are so close together go as one. The start of every task waits for as long."""
+"""Changes within this time are sent together. It delays the start of every task by as much."""
 _REST: Final = 2.0
 _LONGEST_REST_S: Final = 0.1
-"""After a round it rests for twice the time that the round took, as a control loop does, but no longer than
-this."""
-_NOTED_AT_ONCE: Final = 50
-_PUSHED_AT_ONCE: Final = 8
-"""Sessions that get something in one turn: to seal and send it takes longer than to put it together, and all
-of them do that in the next turn."""
+"""After a round the pusher pauses for twice the round's duration, like a control loop, but at most this long.
+"""
+_CHANGES_PER_SLICE: Final = 50
+_SESSIONS_PER_TURN: Final = 8
+"""Sessions served per iteration. They all encrypt and send in the next one, which costs more than building.
+"""
 _PUSHED_PARTS: Final = 1000
-"""Fewer sessions get something, if their assignments have so many tasks and networks together."""
+"""An iteration ends early once its assignments have this many tasks and networks in total."""
 _PREPARING_S: Final = 0.004
-"""So long it works in one turn on the networks and tasks of one node, which may have hundreds."""
-_FEW: Final = 64
-"""So many changes at once are few: they do not wait for the next round."""
+"""The time per iteration for preparing one node, which may have hundreds of networks and tasks."""
+_MAX_URGENT_CHANGES: Final = 64
+"""The largest batch of changes that is treated as urgent."""
 
 
-def _with_other_tasks(changes: Iterable[Event]) -> set[str]:
-    """Ids of the nodes that something of their own happened to; to others it means peers that come or go."""
+def _nodes_with_own_changes(changes: Iterable[Event]) -> set[str]:
+    """Return the ids of the nodes whose own tasks or endpoints changed."""
     objects = (each for event in changes for each in (event.old, event.new))
     return {each.node_id for each in objects if isinstance(each, types.Task | types.NetworkEndpoint)}
 
@@ -51,8 +51,11 @@ def _prepared(assignments: Assignments, node_id: str, now: Callable[[], float]) 
 
 
 class Pusher:
-    """Runs on the leader. `sessions` are the open ones, by node id; `forget` is called with nodes that are no
-    workers any more: what is known of them would be kept for as long as this manager leads."""
+    """The leader's loop that offers each session its current assignment.
+
+    `sessions` has the open sessions by node id. `forget` is called for each node that is no longer a worker,
+    so that the dispatcher can drop its records.
+    """
 
     name = "assignments"
 
@@ -69,75 +72,83 @@ class Pusher:
         self._forget = forget
         self._changes: Subscription | None = None
         self._waiting: dict[str, None] = {}
-        """Nodes whose sessions are to be looked at in this round, in turn."""
+        """Nodes to serve in this round, in order."""
         self._urgent: dict[str, None] = {}
-        """Nodes that come before those, but for one in each turn: nobody waits for ever."""
+        """Nodes to serve before those. Each iteration still serves at least one waiting node, so none
+        starves.
+        """
         self._first: dict[str, None] = {}
         self._next: dict[str, None] = {}
-        """Nodes of the next round; something of their own happened to those in `_first`."""
+        """Nodes for the next round. Those in `_first` had a change of their own tasks."""
         self._worked_s = 0.0
 
     def push_to(self, node_id: str) -> None:
-        """The node has a new session."""
+        """Queue an assignment for a node that has opened a new session."""
         self._waiting[node_id] = None
         if self._changes is not None:
             self._changes.wake()
 
     async def run(self) -> None:
         with self._store.subscribe(*KINDS) as self._changes:
-            assignments = self._everybody()
+            assignments = self._rebuild_all()
             while True:
                 self._push_some(assignments)
-                over = not self._waiting and not self._urgent
-                if over:
+                round_ended = not self._waiting and not self._urgent
+                if round_ended:
                     await self._rest(self._changes)
                 else:
                     await asyncio.sleep(0)
                     await self._store.turns.take()  # a large assignment takes as long as a pass
                 assignments = await self._caught_up(assignments, self._changes)
-                if over:
+                if round_ended:
                     self._waiting |= self._first | self._next
                     self._first.clear()
                     self._next.clear()
 
     async def _rest(self, changes: Subscription) -> None:
-        """Returns when the next round has something to do."""
+        """Pause after a round, and wait until there is work for the next."""
         rest_s, self._worked_s = min(_REST * self._worked_s, _LONGEST_REST_S), 0.0
         if not self._first and not self._next:
             await changes.wait()
         await asyncio.sleep(max(COALESCE_S, rest_s))
 
-    def _everybody(self) -> Assignments:
+    def _rebuild_all(self) -> Assignments:
         self._waiting.update(dict.fromkeys(self._sessions))
         return Assignments(self._store.state, self._managers())
 
     async def _caught_up(self, assignments: Assignments, changes: Subscription) -> Assignments:
-        """The assignments as they are at this very moment. Any number of changes may have come, and more come
-        while it notes them."""
+        """Apply all pending changes, including those that arrive meanwhile, and return the current
+        assignments.
+        """
         while (new := changes.take()) != []:
             if new is None:
-                assignments = self._everybody()
+                assignments = self._rebuild_all()
                 continue
-            async for first in in_slices(range(0, len(new), _NOTED_AT_ONCE)):
-                self._note(assignments, new[first : first + _NOTED_AT_ONCE], few=len(new) <= _FEW)
-        return assignments if assignments.managers == self._managers() else self._everybody()
+            async for first in in_slices(range(0, len(new), _CHANGES_PER_SLICE)):
+                self._note(
+                    assignments,
+                    new[first : first + _CHANGES_PER_SLICE],
+                    is_urgent=len(new) <= _MAX_URGENT_CHANGES,
+                )
+        return assignments if assignments.managers == self._managers() else self._rebuild_all()
 
-    def _note(self, assignments: Assignments, changes: Sequence[Event], *, few: bool) -> None:
+    def _note(self, assignments: Assignments, changes: Sequence[Event], *, is_urgent: bool) -> None:
         concerned = assignments.note(changes)
-        with_other_tasks = _with_other_tasks(changes)
+        own_changes = _nodes_with_own_changes(changes)
         for node_id in self._sessions if concerned is None else concerned:
-            if few and node_id in with_other_tasks:
+            if is_urgent and node_id in own_changes:
                 self._urgent[node_id] = None
             elif node_id not in self._waiting:
-                (self._first if node_id in with_other_tasks else self._next)[node_id] = None
+                (self._first if node_id in own_changes else self._next)[node_id] = None
 
     def _push_some(self, assignments: Assignments) -> None:
-        """Goes on with the next few nodes, at least one of them not urgent: nobody waits for ever. No other
-        change comes in between."""
+        """Serve the next few nodes without yielding to the event loop, including at least one that is not
+        urgent.
+        """
         now = asyncio.get_running_loop().time
         began, parts = now(), 0
         for waiting in self._urgent, self._waiting:
-            for node_id in tuple(islice(waiting, _PUSHED_AT_ONCE)):
+            for node_id in tuple(islice(waiting, _SESSIONS_PER_TURN)):
                 if node_id in self._sessions and not _prepared(assignments, node_id, now):
                     break
                 self._urgent.pop(node_id, None)
@@ -148,8 +159,9 @@ class Pusher:
         self._worked_s += now() - began
 
     def _push(self, node_id: str, assignments: Assignments) -> int:
-        """Give the node's session its assignment, or the reason why it has none any more. Returns how many
-        tasks and networks it was given."""
+        """Offer the node its assignment, or close its session with the reason. Return the number of tasks and
+        networks.
+        """
         node = assignments.node(node_id)
         if node is None:
             self._forget(node_id)
@@ -159,7 +171,7 @@ class Pusher:
             session.remove(farewell(self._store.state.get(types.Node, node_id)))
         elif node.fenced or node.state == types.NODE_STATE_DOWN:
             why = f"this node was marked down: {node.message}"
-            session.close(Unavailable(why, hint="It registers again."))
+            session.close(Unavailable(why, hint="The worker registers again automatically."))
         else:
             assignment = assignments.of(node)
             session.offer(assignment)

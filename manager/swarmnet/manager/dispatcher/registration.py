@@ -1,8 +1,8 @@
-"""A worker's registration: whether a host may be that node, and what the state says of the node then.
+"""Worker registration: the checks on a hello, and the update of the node object.
 
-One identity is one host's, and one data path address one node's. Of a cloned machine, or a snapshot that was
-started beside the original, the one that has a session keeps the identity. The other is refused, and
-operators are told.
+A node identity belongs to one host, and a data path address to one node. If a machine is cloned, or a
+snapshot is started while the original runs, the host with the open session keeps the identity. The duplicate
+is refused, and an event alerts operators.
 """
 
 from __future__ import annotations
@@ -44,20 +44,21 @@ _LONGEST_HOSTNAME: Final = 253
 _LARGEST_HELLO_BYTES: Final = 64 * 1024
 
 RETURN_S: Final = 3.0
-"""The host that has a node has so long to speak once another host wants its place: a worker answers at once,
-and after a change of leader it is back in a moment."""
+"""The time that a node's current host has to answer once another host claims the node. A worker answers
+immediately, and reconnects within moments after a leader change.
+"""
 RETURN_BEATS: Final = 0.5
-"""If that is shorter, it has this part of a heartbeat: a worker that has only moved is let in long before its
-node is given up."""
+"""The same as a fraction of the heartbeat period, if that is shorter. A worker that only changed its address
+is thus admitted long before it is marked down.
+"""
 _PROOF_S: Final = 1.0
-"""A host that speaks so much later than another one was refused is alive: that was no message still under
-way."""
+"""A message that arrives this long after a duplicate's refusal was not in flight, so its host is alive."""
 QUIET_S: Final = 60.0
-"""The other host is gone when it has not tried for so long: a worker tries every few seconds."""
+"""A duplicate that has not retried for this long is gone. A worker retries every few seconds."""
 
 
 class Place(NamedTuple):
-    """How a host describes itself. A copy has another address, or reaches nobody."""
+    """A host's name and addresses. A clone must have another address to reach anything."""
 
     hostname: str
     gossip_address: str
@@ -72,23 +73,21 @@ def place_told(hello: dispatcher.Hello) -> Place:
 
 
 def place_recorded(node: types.Node) -> Place | None:
-    """Where the node is by the state. None if it has not been anywhere, or is down: any host may have it
-    then."""
+    """Return the node's stored location. Return None, so that any host may claim it, if it is new or down."""
     if node.state == types.NODE_STATE_DOWN or not node.data_path_address:
         return None
     return Place(node.hostname, node.address, node.data_path_address)
 
 
 @dataclass(slots=True)
-class _Rival:
-    """A host that was refused, since the node is elsewhere. `proven`: the host that has the node spoke
-    afterwards, too."""
+class _Duplicate:
+    """A host that was refused because another has the node. `proven`: the other host has answered since."""
 
     place: Place
     first: float
     last: float
-    spoke: float = 0.0
-    """When the host that has the node spoke last, after this one was refused."""
+    answered_at: float = 0.0
+    """The time of the other host's last message since the refusal."""
     proven: bool = False
     reported: bool = False
 
@@ -96,75 +95,82 @@ class _Rival:
     def message(self) -> str:
         return (
             f"another host has the identity of this node, too: {self.place}. "
-            "On the copy: `swarmnet swarm leave --force`, then join again."
+            "On the copy, run `swarmnet swarm leave --force` and join again."
         )
 
 
 class Hosts:
-    """Times are in seconds of a monotonic clock. `ask` has a node say something in its session; `on_proof` is
-    called when `plan` has something new to tell."""
+    """Detects two hosts that use one node identity. Times are seconds on a monotonic clock.
+
+    `ask` probes a node's session. `on_proof` is called when `plan` has a duplicate to report.
+    """
 
     def __init__(self, ask: Callable[[str], None], on_proof: Callable[[], None]) -> None:
         self._ask = ask
         self._on_proof = on_proof
-        self._speaking: dict[str, Place] = {}
-        """Where the newest session of a node comes from, by node."""
-        self._rivals: dict[str, _Rival] = {}
+        self._locations: dict[str, Place] = {}
+        """The location of each node's newest session."""
+        self._duplicates: dict[str, _Duplicate] = {}
 
     def begin(self) -> None:
-        """This manager leads from now on."""
-        self._rivals.clear()
+        """Reset when this manager becomes the leader."""
+        self._duplicates.clear()
 
     @contextmanager
     def speaking(
         self, node_id: str, place: Place, recorded: Place | None, now: float, period_s: float
     ) -> Iterator[None]:
-        """Wraps a session of the node. FailedPrecondition while the node is another host's, by its session or
-        by the state."""
-        holder = self._speaking.get(node_id, recorded)
+        """Record the session's location while the context lasts. Raise FailedPrecondition if another host has
+        the node.
+        """
+        holder = self._locations.get(node_id, recorded)
         if recorded is not None and holder is not None and holder != place:
             self._contest(node_id, place, holder, now, min(RETURN_S, RETURN_BEATS * period_s))
-        self._speaking[node_id] = place
+        self._locations[node_id] = place
         try:
             yield
         finally:
-            if self._speaking.get(node_id) is place:
-                del self._speaking[node_id]
+            if self._locations.get(node_id) is place:
+                del self._locations[node_id]
 
     def heard(self, node_id: str, now: float) -> None:
-        """The node spoke in its session."""
-        if (other := self._rivals.get(node_id)) is None:
+        """Record that the node sent a message in its session."""
+        if (other := self._duplicates.get(node_id)) is None:
             return
-        other.spoke = now
+        other.answered_at = now
         if not other.proven and now >= other.first + _PROOF_S:
             other.proven = True
             log.warning("two hosts have the identity of one node", node=node_id, other=str(other.place))
             self._on_proof()
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Tells of other hosts: once as an event, and at the node for as long as it lasts."""
-        for node_id in list(self._rivals):
-            if not self._tell(transaction, node_id, self._rivals[node_id], now):
-                del self._rivals[node_id]
-        return min((each.last + QUIET_S for each in self._rivals.values()), default=None)
+        """Report each duplicate once as an event, and in the node's status message for as long as
+        it retries."""
+        for node_id in list(self._duplicates):
+            if not self._report(transaction, node_id, self._duplicates[node_id], now):
+                del self._duplicates[node_id]
+        return min((each.last + QUIET_S for each in self._duplicates.values()), default=None)
 
     def _contest(self, node_id: str, place: Place, holder: Place, now: float, return_s: float) -> None:
-        """Returns if the node has moved to `place`: then the host that had it says nothing any more.
-        FailedPrecondition otherwise."""
-        other = self._rivals.setdefault(node_id, _Rival(place, now, now))
+        """Return if the node has moved to `place`, because its old host stayed silent. Otherwise raise
+        FailedPrecondition.
+        """
+        other = self._duplicates.setdefault(node_id, _Duplicate(place, now, now))
         other.last = now
-        if not other.proven and now >= max(other.first, other.spoke) + return_s:
-            del self._rivals[node_id]
+        if not other.proven and now >= max(other.first, other.answered_at) + return_s:
+            del self._duplicates[node_id]
             return
         self._ask(node_id)
         raise FailedPrecondition(
             f"node {node_id} is connected from another host: {holder}",
-            hint="If this host is a copy of that one: `swarmnet swarm leave --force` here, then join again. "
-            "A host that got another name or address is let in within seconds.",
+            hint="If this host is a copy, run `swarmnet swarm leave --force` here and join again. "
+            "A host that only changed its name or address is admitted within seconds.",
         )
 
-    def _tell(self, transaction: Transaction, node_id: str, other: _Rival, now: float) -> bool:
-        """Returns False when it is over, and the state has nothing of it any more."""
+    def _report(self, transaction: Transaction, node_id: str, other: _Duplicate, now: float) -> bool:
+        """Update the node's duplicate warning. Return False once the duplicate is gone and the warning is
+        cleared.
+        """
         node = transaction.peek(types.Node, node_id)
         if node is None:
             return False
@@ -181,7 +187,7 @@ class Hosts:
         return True
 
 
-def _event(node: types.Node, other: _Rival) -> types.Event:
+def _event(node: types.Node, other: _Duplicate) -> types.Event:
     return types.Event(
         type=types.EVENT_TYPE_NODE,
         action=DUPLICATE,
@@ -193,8 +199,7 @@ def _event(node: types.Node, other: _Rival) -> types.Event:
 
 
 class DataPathAddresses:
-    """`changes` are those of nodes in the state, which keep this up to date. Here an address is its bytes,
-    however it was spelled."""
+    """An index of the live workers' data path addresses, as packed bytes. `changes` keeps it current."""
 
     def __init__(self, state: State, changes: Changes) -> None:
         self._state = state
@@ -202,28 +207,30 @@ class DataPathAddresses:
         self._of: dict[str, bytes] = {}
         self._at: dict[bytes, set[str]] = {}
         self._with_length: dict[int, dict[str, None]] = {4: {}, 16: {}}
-        """Ids of the workers whose address has so many bytes, so is of one IP version."""
+        """Worker ids by the length of their address, which gives the IP version."""
         self._transaction: Transaction | None = None
         self._claimed: dict[str, bytes] = {}
-        """Addresses that were claimed in that transaction, which may register many nodes."""
+        """The addresses claimed in `_transaction`, which may register many nodes."""
         self._read(node.meta.id for node in state.all(types.Node))
 
     def claim(self, transaction: Transaction, node_id: str, address: str) -> None:
-        """Have the node use the address. AlreadyExists if another node has it, since one would get the
-        other's packets; InvalidArgument if another node's address is of the other IP version, since neither
-        would get any."""
+        """Reserve the data path address for the node.
+
+        Raise AlreadyExists if another node has it, and InvalidArgument if another node uses the other IP
+        version.
+        """
         self.catch_up()
         if transaction is not self._transaction:
             self._transaction, self._claimed = transaction, {}
         wanted = ip_address(address).packed
-        for other_id in self._suspects(wanted):
+        for other_id in self._candidates(wanted):
             other = self._claimed.get(other_id, self._of.get(other_id))
             if other_id != node_id and other is not None and (other == wanted or len(other) != len(wanted)):
                 raise self._refusal(address, other_id, taken=other == wanted)
         self._claimed[node_id] = wanted
 
-    def _suspects(self, wanted: bytes) -> Iterator[str]:
-        """Ids of all nodes whose address can be the same, or of another IP version."""
+    def _candidates(self, wanted: bytes) -> Iterator[str]:
+        """Yield the ids of the nodes whose address may be the same, or of the other IP version."""
         others = (ids for length, ids in self._with_length.items() if length != len(wanted))
         return chain(self._claimed, self._at.get(wanted, ()), *others)
 
@@ -231,18 +238,20 @@ class DataPathAddresses:
         other = self._state.get(types.Node, other_id) or types.Node()
         if taken:
             return AlreadyExists(
-                f"data path address {address} is that of node {other.hostname} ({other_id})",
+                f"data path address {address} is already used by node {other.hostname} ({other_id})",
                 hint="Give this worker an address of its own with --data-path-addr, or remove the other "
                 f"node: `swarmnet node rm --force {other_id}`.",
             )
         return InvalidArgument(
             f"data path address {address} is of another IP version than {other.data_path_address} "
             f"of node {other.hostname} ({other_id})",
-            hint="All workers of a swarm have data path addresses of one IP version: --data-path-addr.",
+            hint="Set --data-path-addr so that all workers use the same IP version.",
         )
 
     def catch_up(self) -> None:
-        """Take in what has changed. Also to be called while nobody registers: changes would pile up."""
+        """Apply pending node changes. Call this regularly, even without registrations, so that they do not
+        pile up.
+        """
         events = self._changes()
         if events is None:
             self._read(self._of.keys() | {node.meta.id for node in self._state.all(types.Node)})
@@ -251,7 +260,7 @@ class DataPathAddresses:
             self._read({each.meta.id for each in found if each is not None})
 
     def _read(self, node_ids: Iterable[str]) -> None:
-        """Takes the addresses of these nodes from the state."""
+        """Reload the addresses of these nodes from the state."""
         for node_id in node_ids:
             node = self._state.get(types.Node, node_id)
             now = _address_of(node) if node is not None else None
@@ -267,7 +276,8 @@ class DataPathAddresses:
 
 
 def _address_of(node: types.Node) -> bytes | None:
-    """The address that other nodes may not have; None if there is none to respect."""
+    """Return the address that the node reserves, or None unless it is a registered worker that is
+    not down."""
     if node.role != types.ROLE_WORKER or node.state == types.NODE_STATE_DOWN or not node.data_path_address:
         return None
     return ip_address(node.data_path_address).packed
@@ -286,7 +296,7 @@ def check_hello(hello: dispatcher.Hello) -> None:
         raise InvalidArgument(f"bad pair key or signing key of {sizes}: {error}") from None
     try:
         if getattr(ip_address(hello.data_path_address), "scope_id", None):
-            raise ValueError("an IPv6 zone means nothing to other hosts")
+            raise ValueError("an IPv6 zone is only valid on its own host")
         check_address(hello.gossip_address)
     except (ValueError, Malformed) as error:
         raise InvalidArgument(
@@ -298,7 +308,8 @@ def check_hello(hello: dispatcher.Hello) -> None:
 def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
     if description.ByteSize() > _LARGEST_HELLO_BYTES:
         raise InvalidArgument(
-            f"a hello of {description.ByteSize()} bytes is above the limit of {_LARGEST_HELLO_BYTES}",
+            f"a worker's description of {description.ByteSize()} bytes is above the limit of "
+            f"{_LARGEST_HELLO_BYTES}",
             hint="Keep fewer images in the worker's image store.",
         )
 
@@ -306,7 +317,9 @@ def check_size(description: dispatcher.Hello | types.NodeCapabilities) -> None:
 def register(
     transaction: Transaction, node_id: str, hello: dispatcher.Hello, credential: Credential | None = None
 ) -> bool:
-    """Make the node READY as it describes itself. False: the cluster has no such worker (any more)."""
+    """Store the node's description from its hello and mark it ready. Return False if the swarm has no such
+    worker.
+    """
     node = transaction.get(types.Node, node_id)
     if node is None or node.role != types.ROLE_WORKER:
         return False

@@ -1,8 +1,7 @@
-"""The dispatcher: one stream per worker, keys and assignments down, what became of them up.
+"""The Dispatcher gRPC service: one stream per worker, carrying assignments and keys out and reports in.
 
-A session only registers its node and hands on what the worker says; the loops here and elsewhere do the rest.
-
-Task states are written in batches as the workers report them: however many report, there are few commands.
+A session only registers its node and passes on the worker's messages; control loops do the rest. Task
+statuses are written in batches, so many reports need few commands.
 """
 
 from __future__ import annotations
@@ -75,8 +74,11 @@ _LONGEST_MESSAGE: Final = 1000
 
 
 class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
-    """Serves the workers on the leading manager. `managers` tells where else they can go, `monotonic` for how
-    long this one could hear them, `refused` hears of attachments that were turned away."""
+    """The leader's service for workers.
+
+    `managers` returns the addresses to which workers can reconnect. `monotonic` is a clock that stops while
+    this manager is stalled. `refused` is called for each attachment to a non-attachable network.
+    """
 
     def __init__(
         self,
@@ -93,15 +95,15 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._monotonic = monotonic
         self._sessions: dict[str, WorkerSession] = {}
         self.inquiries = Inquiries(self._sessions)
-        self.exec_sessions = ExecSessions(self.inquiries.ask, self._has)
-        self._following = ExitStack()
-        """What follows the nodes' changes for as long as this manager leads."""
+        self.exec_sessions = ExecSessions(self.inquiries.ask, self._is_worker)
+        self._subscriptions = ExitStack()
+        """The subscriptions to node changes, open while this manager is the leader."""
         self._addresses = DataPathAddresses(store.state, not_told)
         self._group_commit = GroupCommit(store)
         self._liveness = Liveness()
         self._restored_workers = RestoredWorkers()
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
-        self._hosts = Hosts(self._ask_for_a_word, self._watch.wake)
+        self._hosts = Hosts(self._probe, self._watch.wake)
         self._takeovers = Takeovers(store.state, monotonic)
         self._statuses = Statuses(store.state)
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
@@ -111,11 +113,13 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     # The leader's side
 
     def begin(self) -> tuple[Loop, Loop, Pusher, Notices]:
-        """This manager leads now: what was known of the workers counts no more. Returns what is to run."""
-        self._following.close()
-        following = [self._following.enter_context(self._store.subscribe(types.Node)) for _ in range(2)]
-        self._addresses = DataPathAddresses(self._store.state, following[0].take)
-        self._liveness.begin(following[1].take)
+        """Reset all records of workers when this manager becomes the leader. Return the loops to run."""
+        self._subscriptions.close()
+        subscriptions = [
+            self._subscriptions.enter_context(self._store.subscribe(types.Node)) for _ in range(2)
+        ]
+        self._addresses = DataPathAddresses(self._store.state, subscriptions[0].take)
+        self._liveness.begin(subscriptions[1].take)
         self._hosts.begin()
         self._takeovers.begin()
         self._restored_workers.begin()
@@ -126,26 +130,26 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         return self._writer, self._watch, self._pusher, self._notices
 
     def close_sessions(self, error: SwarmnetError) -> None:
-        """End every session with the error, and those that are just being opened, until `begin`."""
+        """End every session with the error, and refuse new ones until `begin` is called."""
         self._refusal = error
-        self._following.close()
+        self._subscriptions.close()
         for session in list(self._sessions.values()):
             session.close(error)
 
-    def _has(self, node_id: str) -> bool:
-        """Whether this manager leads, and the node is one of its workers."""
+    def _is_worker(self, node_id: str) -> bool:
+        """Report whether this manager is the leader and the node is one of its workers."""
         node = self._store.state.get(types.Node, node_id)
         return self._refusal is None and node is not None and node.role == types.ROLE_WORKER
 
     def _forget(self, node_id: str) -> None:
-        """The node is no worker any more."""
+        """Drop the records of a node that is no longer a worker."""
         self.acks.forget(node_id)
         self._takeovers.forget(node_id)
         if self._store.state.get(types.Node, node_id) is None:
             self._restored_workers.forget(node_id)
 
     def _plan_nodes(self, transaction: Transaction, now: float) -> float | None:
-        """What the nodes' states and messages are to be. Runs whenever a node has changed."""
+        """Plan the nodes' states and status messages. This runs whenever a node changes."""
         self._addresses.catch_up()
         dues = (self._liveness.plan(transaction, now), self._hosts.plan(transaction, now))
         return min((each for each in dues if each is not None), default=None)
@@ -153,19 +157,22 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     # The workers' side
 
     async def Session(self, request_iterator: Any, context: Any) -> AsyncIterator[dispatcher.ManagerMessage]:
-        """Returns when either side ends the session. A second session of a node ends its first, if it comes
-        from the same worker or the first one is silent."""
+        """Serve a worker's session until either side ends it.
+
+        A node's second session replaces the first if it comes from the same worker or the first one is
+        silent.
+        """
         node_id = current_caller().node_id
         incoming = aiter(request_iterator)
         with self._liveness.attending(node_id):
             hello = await _first_message(incoming)
-            with self._telling_refusal(node_id):
+            with self._recording_refusal(node_id):
                 check_hello(hello)
                 check_admission(Transaction(self._store.state), node_id, hello)
         check_confirmed(self._store.state.get(types.Node, node_id))
         session = WorkerSession(node_id, hello.key_offer)
         async with AsyncExitStack() as admitted:
-            admitted.enter_context(self._speaking(node_id, hello))
+            admitted.enter_context(self._claim_node(node_id, hello))
             await admitted.enter_async_context(self._takeovers.holding(session, hello))
             session.put_back = self._restored_workers.meet(node_id, session.mark, hello)
             self.acks.forget(node_id)
@@ -186,16 +193,16 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
                     self.hints.forget(node_id)
                 log.info("worker session ended", node=node_id)
 
-    def _speaking(self, node_id: str, hello: dispatcher.Hello) -> AbstractContextManager[None]:
-        """Wraps the session: FailedPrecondition if the node speaks from another host."""
+    def _claim_node(self, node_id: str, hello: dispatcher.Hello) -> AbstractContextManager[None]:
+        """Return a context for the session that raises FailedPrecondition if another host has the node."""
         state = self._store.state
         node, period_s = state.get(types.Node, node_id), heartbeat_period_s(state.cluster())
         recorded = place_recorded(node) if node is not None else None
         return self._hosts.speaking(node_id, place_told(hello), recorded, self._monotonic(), period_s)
 
     @contextmanager
-    def _telling_refusal(self, node_id: str) -> Iterator[None]:
-        """Has operators see why a node is not let in, rather than that it is silent."""
+    def _recording_refusal(self, node_id: str) -> Iterator[None]:
+        """Record a refusal in the node's status message, so that operators see more than a silent node."""
         try:
             yield
         except (AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied) as refusal:
@@ -203,13 +210,13 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             self._watch.wake()
             raise
 
-    def _ask_for_a_word(self, node_id: str) -> None:
-        """Have the node say something: a worker answers what it does not know, too."""
+    def _probe(self, node_id: str) -> None:
+        """Probe the node with an empty question, which every worker answers."""
         if (session := self._sessions.get(node_id)) is not None:
             session.ask(dispatcher.Question())
 
     async def _register(self, node_id: str, hello: dispatcher.Hello, *, put_back: bool) -> bool:
-        """Returns False if the cluster has no such worker (any more)."""
+        """Commit the node's registration. Return False if the swarm has no such worker."""
         caller = current_caller()
 
         def decide(transaction: Transaction) -> bool:
@@ -228,7 +235,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         if gets_first_key(state.get(types.Node, node_id), hello):
             size_bytes += size_of_unpaired(state, node_id)
         with self._liveness.attending(node_id):
-            with self._telling_refusal(node_id):
+            with self._recording_refusal(node_id):
                 registered = await self._group_commit.transact(decide, size_bytes)
             if registered:
                 self._liveness.heard(node_id, self._monotonic())
@@ -262,7 +269,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         if self._refusal is not None:
             raise anew(self._refusal)
         node_id = session.node_id
-        self.acks.forget(node_id)  # also what an older session was told while this one registered
+        self.acks.forget(node_id)  # an older session may have reported while this one registered
         self.hints.forget(node_id)
         if (older := self._sessions.get(node_id)) is not None:
             older.close(Unavailable("this node opened another session"))
@@ -271,24 +278,24 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._pusher.push_to(node_id)
 
     async def _read(self, session: WorkerSession, incoming: AsyncIterator[dispatcher.WorkerMessage]) -> None:
-        """Take what the worker says until it stops; however that ends, it ends the session."""
+        """Handle the worker's messages, and close the session when they end or fail."""
         try:
             async for message in incoming:
                 if self._sessions.get(session.node_id) is not session:
-                    break  # what was still under way in it may be of another life of this node
+                    break  # messages in flight may come from an earlier process of this node
                 self._takeovers.heard(session)
                 self._restored_workers.heard(session.node_id, session.mark, message)
-                if not await self._take(session.node_id, message):
+                if not await self._handle(session.node_id, message):
                     break
             session.close()
         except SwarmnetError as error:
             session.close(error)
         except Exception:
             log.exception("worker session failed", node=session.node_id)
-            session.close(Unavailable("the manager failed on what this node said"))
+            session.close(Unavailable("the manager could not process a message from this node"))
 
-    async def _take(self, node_id: str, message: dispatcher.WorkerMessage) -> bool:
-        """Takes one message in; returns whether the session goes on."""
+    async def _handle(self, node_id: str, message: dispatcher.WorkerMessage) -> bool:
+        """Handle one message, and report whether the session continues."""
         now = self._monotonic()
         self._liveness.heard(node_id, now)
         self._hosts.heard(node_id, now)
@@ -301,7 +308,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             self.acks.offer(node_id, message.keys)
         elif kind == "capabilities":
             check_size(message.capabilities)
-            await self._change(node_id, _describe, message.capabilities)
+            await self._change(node_id, _update_capabilities, message.capabilities)
         elif kind == "notices":
             self._notices.note(node_id, message.notices.notices)
         elif kind == "answer":
@@ -316,7 +323,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     async def _change(
         self, node_id: str, change: Callable[[Transaction, str, MessageT], None], message: MessageT
     ) -> None:
-        """Commit what the node said. The node does not fall silent meanwhile."""
+        """Commit a change that the node's message asks for, keeping the node from timing out meanwhile."""
         with self._liveness.attending(node_id):
             await self._group_commit.transact(lambda t: change(t, node_id, message), message.ByteSize())
 
@@ -330,11 +337,13 @@ async def _first_message(incoming: AsyncIterator[dispatcher.WorkerMessage]) -> d
     except StopAsyncIteration:
         raise InvalidArgument("the session ended before its hello") from None
     if message.WhichOneof("message") != "hello":
-        raise InvalidArgument("a session starts with a hello")
+        raise InvalidArgument("the first message of a session must be a hello")
     return message.hello
 
 
-def _describe(transaction: Transaction, node_id: str, capabilities: types.NodeCapabilities) -> None:
+def _update_capabilities(
+    transaction: Transaction, node_id: str, capabilities: types.NodeCapabilities
+) -> None:
     node = transaction.get(types.Node, node_id)
     if node is None or node.role != types.ROLE_WORKER:
         return
@@ -346,7 +355,7 @@ def _describe(transaction: Transaction, node_id: str, capabilities: types.NodeCa
 
 
 def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now: float) -> None:
-    """The node is down at once. Its tasks' networks are rekeyed when the tasks are given up, gossip now."""
+    """Mark the node down and rotate the gossip key. Its networks rotate when its tasks are orphaned."""
     node = transaction.get(types.Node, node_id)
     if node is not None:
         changed = transaction.edit(node)
@@ -357,7 +366,9 @@ def _leave(transaction: Transaction, node_id: str, leave: dispatcher.Leave, now:
 
 
 class Statuses:
-    """Reports that are not in the state yet. A node can report on its own tasks only, and only forward."""
+    """Task statuses that are not yet committed. A node can update only its own tasks, and only to later
+    states.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -367,26 +378,26 @@ class Statuses:
         self._pending.clear()
 
     def offer(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> bool:
-        """Whether there is something to write."""
+        """Queue the node's valid statuses, and report whether any are waiting to be written."""
         for status in statuses:
             task = find_task(self._state, status.task_id)
-            if task is not None and task.node_id == node_id and _says_more(status, task):
+            if task is not None and task.node_id == node_id and _is_newer(status, task):
                 pending = self._pending.get(status.task_id)
                 if pending is None or pending.state <= status.state:
-                    # A copy: a part of a message keeps the whole message in memory.
+                    # Copy it, because a submessage keeps its whole parent in memory.
                     self._pending[status.task_id] = dispatcher.TaskStatus(
                         state=status.state, message=_message_of(status), exit_code=status.exit_code
                     )
         return bool(self._pending)
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Write what is pending. The pass after the commit finds it in the state, and drops it here."""
+        """Write the queued statuses. Each stays queued until a later pass finds it in the state."""
         batch = Batch()
         for task_id, status in list(self._pending.items()):
             if batch.full:
                 break
             task = find_task(transaction, task_id)
-            if task is None or not _says_more(status, task):
+            if task is None or not _is_newer(status, task):
                 del self._pending[task_id]
                 continue
             changed = transaction.edit(task)
@@ -406,7 +417,7 @@ def _message_of(status: dispatcher.TaskStatus) -> str:
     return status.message[:_LONGEST_MESSAGE]
 
 
-def _says_more(status: dispatcher.TaskStatus, task: types.Task) -> bool:
+def _is_newer(status: dispatcher.TaskStatus, task: types.Task) -> bool:
     if not is_on_node(task) or is_ended(task) or status.state > types.TASK_STATE_REJECTED:
         return False
     return status.state > task.state or (status.state == task.state and _message_of(status) != task.message)

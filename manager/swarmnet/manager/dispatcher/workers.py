@@ -9,34 +9,35 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 
 GOSSIP_SEEDS: Final = 5
-_Place: TypeAlias = tuple[int, str]
-"""A worker's place on the ring: index and id."""
+_Position: TypeAlias = tuple[int, str]
+"""A worker's position on the ring: its index and id."""
 
 
 class Workers:
-    """`put` and `remove` are the only places that change them."""
+    """The swarm's workers, on a ring ordered by node index. Only `put` and `remove` change it."""
 
     def __init__(self, nodes: Iterable[types.Node]) -> None:
         self._nodes: dict[str, types.Node] = {}
-        self._ring: list[_Place] = []
-        self._seeds: list[_Place] = []
-        """Places on the ring of workers that others can begin to gossip with."""
-        for node in sorted(nodes, key=_place):
+        self._ring: list[_Position] = []
+        self._seeds: list[_Position] = []
+        """The positions of the workers that can serve as gossip seeds."""
+        for node in sorted(nodes, key=_position):
             self.put(node)
 
     def get(self, node_id: str) -> types.Node | None:
         return self._nodes.get(node_id)
 
     def seeds_for(self, node: types.Node) -> list[types.Node]:
-        """The next few workers after the node, by index and around, so that nobody is everybody's seed."""
-        after = bisect_right(self._seeds, _place(node))
+        """Return the node's gossip seeds: the next few on the ring, so that no worker is the seed of all
+        others.
+        """
+        after = bisect_right(self._seeds, _position(node))
         around = (self._seeds[after:] + self._seeds[:after])[: GOSSIP_SEEDS + 1]
         others = [node_id for _, node_id in around if node_id != node.meta.id]
         return [self._nodes[node_id] for node_id in others[:GOSSIP_SEEDS]]
 
     def put(self, node: types.Node) -> set[str]:
-        """Called when the node is new, or has changed. Returns the ids of the nodes that may have other seeds
-        now."""
+        """Add or update a node. Return the ids of the nodes whose seeds may have changed."""
         before = self._nodes.get(node.meta.id)
         if node.role != types.ROLE_WORKER:
             return self.remove(node.meta.id)
@@ -45,43 +46,46 @@ class Workers:
             return set()
         affected = self.remove(node.meta.id)
         self._nodes[node.meta.id] = node
-        insort(self._ring, _place(node))
+        insort(self._ring, _position(node))
         if _as_seed(node):
-            affected |= self._looking_at(_place(node))
-            insort(self._seeds, _place(node))
+            affected |= self._seeded_by(_position(node))
+            insort(self._seeds, _position(node))
         return affected
 
     def remove(self, node_id: str) -> set[str]:
-        """Called when the node is gone, or no worker any more. Returns what `put` returns."""
+        """Remove a node that is no longer a worker. Return the ids of the nodes whose seeds may
+        have changed."""
         if (node := self._nodes.pop(node_id, None)) is None:
             return set()
-        _take_out(self._ring, _place(node))
+        _remove_position(self._ring, _position(node))
         if not _as_seed(node):
             return set()
-        _take_out(self._seeds, _place(node))
-        return self._looking_at(_place(node))
+        _remove_position(self._seeds, _position(node))
+        return self._seeded_by(_position(node))
 
-    def _looking_at(self, place: _Place) -> set[str]:
-        """Ids of the nodes whose next seeds have that place among them, or would, were there one."""
+    def _seeded_by(self, position: _Position) -> set[str]:
+        """Return the ids of the nodes whose seeds include this position, or would if it held a seed."""
         if len(self._seeds) < GOSSIP_SEEDS:
             return set(self._nodes)
-        first = self._seeds[bisect_left(self._seeds, place) - GOSSIP_SEEDS]  # below 0 it is around
-        start, end = bisect_left(self._ring, first), bisect_left(self._ring, place)
+        first = self._seeds[
+            bisect_left(self._seeds, position) - GOSSIP_SEEDS
+        ]  # a negative index wraps around
+        start, end = bisect_left(self._ring, first), bisect_left(self._ring, position)
         between = self._ring[start:end] if start < end else self._ring[start:] + self._ring[:end]
         return {node_id for _, node_id in between}
 
 
-def _place(node: types.Node) -> _Place:
+def _position(node: types.Node) -> _Position:
     return node.index, node.meta.id
 
 
 def _as_seed(node: types.Node) -> tuple[str, bytes] | None:
-    """The address at which others begin to gossip with the node, and its pair key; None if they cannot."""
-    is_there = node.state == types.NODE_STATE_READY and not node.fenced and node.address
-    return (node.address, node.pair_key) if is_there else None
+    """Return the node's gossip address and pair key, or None if it cannot serve as a seed."""
+    is_usable = node.state == types.NODE_STATE_READY and not node.fenced and node.address
+    return (node.address, node.pair_key) if is_usable else None
 
 
-def _take_out(row: list[_Place], place: _Place) -> None:
-    at = bisect_left(row, place)
-    assert row[at] == place, "it was put there"
+def _remove_position(row: list[_Position], position: _Position) -> None:
+    at = bisect_left(row, position)
+    assert row[at] == position, "the position is on the ring"
     del row[at]

@@ -1,4 +1,4 @@
-"""What only the leading manager does: all control loops, started and stopped together."""
+"""The leader's work: all control loops, started and stopped together."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _RESTART_PAUSE_S: Final = 0.5
 
 
 class Runner(Protocol):
-    """Something that runs for as long as this manager leads."""
+    """A task that runs while this manager is the leader."""
 
     @property
     def name(self) -> str: ...
@@ -37,10 +37,10 @@ class Runner(Protocol):
 
 
 class Leader:
-    """Start it when this manager comes to lead, stop it when it no longer does; it can be started again.
+    """The set of all control loops. It is started when this manager becomes the leader, and can be restarted.
 
-    A loop that ends meanwhile, by an error or because it was told that another manager leads, is started
-    again after a pause: only `stop` ends the work.
+    A loop that ends, by an error or because another manager seems to lead, is restarted after a pause. Only
+    `stop` ends the loops.
     """
 
     def __init__(
@@ -66,15 +66,17 @@ class Leader:
             ]
 
     async def stop(self) -> None:
-        """The workers' sessions end too; the workers look for the new leader."""
+        """Stop all loops and close the workers' sessions, so that the workers look for the new leader."""
         running, self._running = self._running, []
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
-        self._dispatcher.acks.on_change = lambda: None  # it held the key manager, and all that this knew
+        self._dispatcher.acks.on_change = lambda: None  # release the key manager and its memory
         if running:
             log.info("no longer leading", loops="stopped")
-        self._dispatcher.close_sessions(NotLeader("this manager no longer leads", hint="Ask another one."))
+        self._dispatcher.close_sessions(
+            NotLeader("this manager no longer leads", hint="Connect to another manager.")
+        )
 
     def _runners(self) -> Iterable[Runner]:
         keys = keymanager.KeyManager(self._dispatcher.acks)
@@ -101,7 +103,7 @@ class Leader:
 
 
 async def keep_running(runner: Runner, pause_s: float = _RESTART_PAUSE_S) -> None:
-    """Run it again whenever it ends, until cancelled."""
+    """Run the runner, and restart it whenever it ends, until cancelled."""
     while True:
         try:
             await runner.run()

@@ -20,16 +20,18 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.store.state import State, Transaction
 
 _PAIRS: Final = types.KEY_DERIVATION_PAIRS
-_NOTED_AT_ONCE: Final = 500
-"""Networks that one command notes for a node; on others it loses packets until peers hear of its key."""
+_NETWORKS_PER_COMMAND: Final = 500
+"""The most networks that one command updates for a node. On others it loses packets until peers get its key.
+"""
 _SCOPE_BYTES: Final = 256
 
 
 def name_derivation(
     transaction: Transaction, scope: types.KeyScope, number: int, before: types.KeyScope | None = None
 ) -> None:
-    """Names how the keys of the scope's new epoch are derived. `before` is the scope as it was, if the epoch
-    replaces all that it had."""
+    """Set the key derivation of the scope's new epoch. `before` is the old scope, if that epoch replaces all
+    others.
+    """
     is_gossip = scope.meta.id == GOSSIP_SCOPE
     unpaired = _workers_without_signing_key(transaction) if is_gossip else []
     if (
@@ -54,13 +56,12 @@ def _workers_without_signing_key(transaction: Transaction) -> list[str]:
 
 
 def _lacks_signing_key(node: types.Node) -> bool:
-    """Whether the node has registered without a key to sign with."""
+    """Report whether the node has registered without a signing key."""
     return bool(node.address) and not node.signing_key
 
 
 def note_mute(transaction: Transaction, node: types.Node) -> None:
-    """Called when a node has registered, with the node as it is to be: if it has no key to sign with, the
-    others are to know it."""
+    """List a registering node that has no signing key in the gossip epochs, so that its peers know."""
     scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _lacks_signing_key(node) else None
     if scope is None or all(
         epoch.derivation != _PAIRS or node.meta.id in epoch.unpaired for epoch in scope.epochs
@@ -74,10 +75,11 @@ def note_mute(transaction: Transaction, node: types.Node) -> None:
 
 
 def keep_unpaired(transaction: Transaction, node_id: str) -> None:
-    """Called when the node gets its first pair key: in the epochs that it may use already its keys stay as
-    they are."""
+    """Keep a node that gets its first pair key on the common keys in the epochs that it already uses."""
     transaction.require_no_new_endpoint(node_id)
-    for network_id in sorted(transaction.get_index(EndpointIndex).networks_on(node_id))[:_NOTED_AT_ONCE]:
+    for network_id in sorted(transaction.get_index(EndpointIndex).networks_on(node_id))[
+        :_NETWORKS_PER_COMMAND
+    ]:
         scope = transaction.get(types.KeyScope, network_id)
         if scope is None or not any(epoch.derivation == _PAIRS for epoch in scope.epochs):
             continue
@@ -90,5 +92,5 @@ def keep_unpaired(transaction: Transaction, node_id: str) -> None:
 
 
 def size_of_unpaired(state: State, node_id: str) -> int:
-    """Bytes that `keep_unpaired` puts into a command, at most."""
-    return _SCOPE_BYTES * min(len(state.get_index(EndpointIndex).networks_on(node_id)), _NOTED_AT_ONCE)
+    """Return an upper bound on the bytes that `keep_unpaired` adds to a command."""
+    return _SCOPE_BYTES * min(len(state.get_index(EndpointIndex).networks_on(node_id)), _NETWORKS_PER_COMMAND)

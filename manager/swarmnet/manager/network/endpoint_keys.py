@@ -1,15 +1,15 @@
-"""The managers' signatures of endpoints, and how the key that makes them is replaced.
+"""Signing of endpoints and vouchers, and replacement of the key that signs them.
 
-    the present key signs
-      |  a manager went that knew it, the swarm was restored, its root replaced, or it reached version 0.3
-    the next key is told to all workers                 for TOLD_S
+    the current key signs
+      |  a manager was removed, the swarm was restored, its root replaced, or it reached version 0.3
+    the next key is announced to all workers             for ANNOUNCE_S
       |
-    it signs, also anew whatever its predecessor did    both are believed, for BELIEVED_S at least
+    it signs, and all endpoints are signed again         both keys are trusted for at least OVERLAP_S
       |
-    the former key counts for nothing any more
+    the former key is no longer trusted
 
-All of it is in the replicated state, so whoever leads goes on with it. What release 0.1.0 has signed has
-no number (core/network/endpoints.py), and is signed anew, too.
+The progress is in the replicated state, so a new leader continues it. Endpoints that release 0.1.0 signed
+have no number (core/network/endpoints.py), and are also signed again.
 """
 
 from __future__ import annotations
@@ -43,15 +43,14 @@ log = structlog.get_logger()
 
 KINDS: Final = (types.Cluster,)
 TOLD_S: Final = 10.0
-"""An assignment takes moments; a worker that hears an endpoint before the key asks for it again in
-seconds."""
+"""Assignments arrive well within this time. A worker that gets an endpoint before its key retries in seconds.
+"""
 BELIEVED_S: Final = 60.0
-"""After this time every worker has been given the new signatures, and gossip has spread them."""
+"""The time for every worker to receive the new signatures and for gossip to spread them."""
 _OBJECTS_PER_PASS: Final = 500
 """A pass blocks the leader's event loop, and a new leader must check every endpoint."""
 _ERA_BITS: Final = 40
-"""The bits of an endpoint's number that are left to the versions of one era: a century at 300 changes a
-second."""
+"""The bits of an endpoint number that hold the Raft index: enough for a century at 300 changes a second."""
 
 
 class _Derived(Protocol):
@@ -99,8 +98,10 @@ def sign_endpoints(transaction: Transaction, owners: Sequence[HasEndpoints]) -> 
 
 
 def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: bool = False) -> None:
-    """Begin to replace the key that signs endpoints; a key that is about to take over is replaced itself.
-    `older_state`: numbers begin above all that may have been given since."""
+    """Start replacing the key that signs endpoints. A next key that is already announced is replaced too.
+
+    Set `older_state` after a restore, so that endpoint numbers start above any issued since the backup.
+    """
     cluster, held = transaction.edit(transaction.cluster()), transaction.edit(secrets_of(transaction))
     held.next_endpoint_private_key = Ed25519PrivateKey.generate().private_bytes_raw()
     keys = cluster.endpoint_keys
@@ -112,7 +113,7 @@ def replace_endpoint_key(transaction: Transaction, now: float, *, older_state: b
 
 
 class EndpointKeys:
-    """The leader's part."""
+    """The control loop that replaces the endpoint signing key and signs existing endpoints again."""
 
     def __init__(self, may_sign: MaySign) -> None:
         self._may_sign = may_sign
@@ -120,7 +121,7 @@ class EndpointKeys:
         """The number of the key that has signed all endpoints, except those of the objects in `_unsigned`."""
         self._unsigned: deque[tuple[str, type[Object]]] = deque()
         self._began = 0, 0.0
-        """When the step in progress began: by the state, in microseconds, and by a clock that nobody sets."""
+        """The start of the current step: as stored, in microseconds, and on the monotonic clock."""
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
         cluster = next(iter(transaction.scan(types.Cluster)), None)
@@ -145,7 +146,7 @@ class EndpointKeys:
             changed = transaction.edit(cluster)
             changed.endpoint_keys.ClearField("former_public_key")
             transaction.put(changed)
-            log.info("the former key of endpoints counts no more")
+            log.info("former endpoint signing key revoked")
         return None
 
     def _left_s(self, keys: types.EndpointKeys, whole_s: float, now: float) -> float:
@@ -155,8 +156,7 @@ class EndpointKeys:
         return self._began[1] + whole_s - steady(now)
 
     def _sign_some(self, transaction: Transaction, signed_by: int) -> bool:
-        """Sign some endpoints anew; returns whether there may be more. Whatever is placed from now on is
-        signed by the present key."""
+        """Sign a batch of endpoints with the current key, and report whether more may be left."""
         index = transaction.get_index(EndpointIndex)
         if self._signed_by != signed_by:
             self._signed_by = signed_by
@@ -194,9 +194,10 @@ def _needs_id_key(transaction: Transaction, cluster: types.Cluster) -> bool:
 
 
 def _create_id_key(transaction: Transaction, now: float) -> None:
-    """End callers' choice of ids (core/store/calls.py). A worker may hold signatures for ids that it chose
-    earlier,
-    so the key that signs endpoints is replaced too."""
+    """Create the key that keeps callers from choosing ids (core/store/calls.py).
+
+    A worker may hold signatures for ids that it chose earlier, so the endpoint signing key is replaced too.
+    """
     held = transaction.edit(secrets_of(transaction))
     held.id_key = secrets.token_bytes(ID_KEY_BYTES)
     transaction.put(held)
@@ -228,7 +229,7 @@ def _switch(transaction: Transaction, now: float) -> None:
 
 
 class Vouchers:
-    """A voucher is kept as long as the node has these keys, and the managers theirs."""
+    """A cache of the workers' vouchers, each valid until the worker's keys or the signing key change."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -238,7 +239,7 @@ class Vouchers:
         self._cached.pop(node_id, None)
 
     def of(self, node: types.Node) -> bytes:
-        """The node's voucher; empty for a node whose release has no such keys."""
+        """Return the node's voucher, or empty bytes for a 0.1.0 worker, which has no keys to sign."""
         cluster = self._state.cluster()
         if cluster is None or not node.pair_key or not node.signing_key:
             return b""

@@ -42,7 +42,7 @@ def first_table(transaction: Transaction, scope_id: str, spares: Mapping[str, by
 
 
 class Publisher:
-    """Writes the keys that holders ask for into the live epochs."""
+    """Writes the pair keys that holders request into the live epochs."""
 
     def __init__(self, acks: Acknowledgements) -> None:
         self._acks = acks

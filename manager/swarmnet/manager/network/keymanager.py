@@ -1,4 +1,4 @@
-"""The key manager: makes the epochs of every scope and takes each rotation through its steps."""
+"""The key manager: creates the epochs of every scope and drives each rotation through its steps."""
 
 from __future__ import annotations
 
@@ -35,34 +35,33 @@ log = structlog.get_logger()
 
 KINDS = (types.Cluster, types.Node, types.KeyScope)
 """The kinds that the key manager reads. Its loop must also wake when the endpoint index changes."""
-_SCOPES_AT_ONCE: Final = 16
-"""Scopes that one pass takes a step further: it holds up everything else on the leader for as long as it
-plans."""
-_LOOKED_AT_ONCE: Final = 50
-"""Scopes that one pass looks at, for the same reason."""
-_ASKED_AT_ONCE: Final = 500
-"""Scopes that one command asks to rotate. Of a node that has keys of more, all scopes rotate, a few at a
-time."""
-_FENCED_AT_ONCE: Final = 50
-"""Nodes that one command fences: their descriptions can be long."""
+_CHANGED_PER_PASS: Final = 16
+"""The most scopes that one pass changes. A pass blocks the leader's event loop."""
+_EXAMINED_PER_PASS: Final = 50
+"""The most scopes that one pass examines, for the same reason."""
+_REQUESTS_PER_COMMAND: Final = 500
+"""The most rotations that one command requests. If a node holds more scopes, all scopes rotate in batches."""
+_FENCES_PER_COMMAND: Final = 50
+"""The most nodes that one command fences, because node objects can be large."""
 
 
 def create_scope(transaction: Transaction, scope_id: str, now: float, period_s: float) -> None:
-    """A scope with epoch 1 as current: for gossip together with the cluster, else with its network."""
+    """Create a key scope with epoch 1 as current. Call this with the creation of its network or of the
+    cluster.
+    """
     _put_scope(transaction, rotation.first_epoch(scope_id, now, period_s), create=1)
 
 
 def replace_keys(transaction: Transaction, scope: types.KeyScope, now: float, period_s: float) -> None:
-    """Puts one new epoch in place of all that the scope has, without any step between:
-    rotation.fresh_epoch."""
+    """Replace all epochs of the scope with one new epoch, without a rotation (see rotation.fresh_epoch)."""
     fresh = rotation.fresh_epoch(scope, now, period_s)
     _put_scope(transaction, fresh, create=fresh.epochs[0].number, before=scope)
 
 
 def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason: str) -> tuple[str, ...]:
-    """Rotate these scopes now; one that is rotating rotates once more after that. Unknown ids are left out.
+    """Request a rotation of each scope, and return the ids of those that exist.
 
-    Returns the ids of the scopes found.
+    A scope that is rotating rotates once more afterwards.
     """
     asked = []
     for scope_id in scope_ids:
@@ -80,7 +79,7 @@ def request_rotation(transaction: Transaction, scope_ids: Iterable[str], reason:
 def request_limited_rotation(
     transaction: Transaction, scope_ids: Iterable[str], reason: str, now: float
 ) -> None:
-    """Rotate these scopes because of something that a worker did, as soon as their rate limits allow."""
+    """Request rotations that a worker caused. Each starts as soon as its scope's rate limit allows."""
     for scope_id in scope_ids:
         if (scope := transaction.get(types.KeyScope, scope_id)) is not None:
             changed = transaction.edit(scope)
@@ -90,12 +89,12 @@ def request_limited_rotation(
 
 
 def rekey_for_worker(transaction: Transaction, node_id: str, reason: str, now: float) -> bool:
-    """Rotate the scopes that a worker holds, within their rate limits.
+    """Request rate-limited rotations of all scopes that a worker holds.
 
-    Returns False if they are too many for one command; then only the first ones rotate, gossip among them.
+    Return False if they do not fit into one command. Only the first ones, including gossip, then rotate.
     """
     held = sorted(_held_by(transaction, node_id), key=lambda each: (each != GOSSIP_SCOPE, each))
-    room = max(1, _ASKED_AT_ONCE - len(transaction.put_objects(types.KeyScope)))
+    room = max(1, _REQUESTS_PER_COMMAND - len(transaction.put_objects(types.KeyScope)))
     request_limited_rotation(transaction, held[:room], reason, now)
     return len(held) <= room
 
@@ -110,25 +109,28 @@ def _held_by(transaction: Transaction, node_id: str) -> frozenset[str]:
 def rekey_without(
     transaction: Transaction, node_id: str, reason: str, *, stays: bool = False
 ) -> tuple[str, ...]:
-    """Rotate every scope that the node has keys of, a manager those of all. One that `stays` keeps gossip's.
+    """Request a rotation of every scope whose keys the node holds; a manager holds all. `stays` spares
+    gossip.
 
-    For when it is removed, drained by force or gets another role; call it before that. A task that is
-    placed there meanwhile, and gives it another key, has it all decided anew. Returns the scopes that were
-    asked; a manager's are asked by the key manager's next passes.
+    Call this before the node is removed, drained by force or given another role. The commit is rejected if
+    the node gets a new endpoint meanwhile. Return the requested scopes, or none if all scopes must rotate,
+    which the key manager's next passes then request.
     """
     node = transaction.get(types.Node, node_id)
     if node is not None and node.role == types.ROLE_MANAGER:
         _rekey_all(transaction, reason, keep_gossip=stays)
         return ()
     held = _held_by(transaction, node_id)
-    if len(held) + len(transaction.put_objects(types.KeyScope)) > _ASKED_AT_ONCE:  # too much for one command
+    if (
+        len(held) + len(transaction.put_objects(types.KeyScope)) > _REQUESTS_PER_COMMAND
+    ):  # too much for one command
         _rekey_all(transaction, reason, keep_gossip=stays)
         return ()
     return request_rotation(transaction, sorted(held - {GOSSIP_SCOPE} if stays else held), reason)
 
 
 def _rekey_all(transaction: Transaction, reason: str, *, keep_gossip: bool) -> None:
-    """Have every scope rotate soon; one such request that is under way begins again."""
+    """Schedule a rotation of every scope. A schedule that is in progress starts over."""
     cluster = transaction.edit(transaction.cluster())
     keep_gossip &= cluster.rekeying.keep_gossip or not cluster.HasField("rekeying")
     cluster.rekeying.CopyFrom(types.Rekeying(reason=reason, keep_gossip=keep_gossip))
@@ -136,14 +138,14 @@ def _rekey_all(transaction: Transaction, reason: str, *, keep_gossip: bool) -> N
 
 
 def _rekey_some(transaction: Transaction) -> None:
-    """Ask the next few scopes for the rotation that all have to make."""
+    """Request the next batch of the rotations that `_rekey_all` scheduled."""
     cluster = transaction.edit(transaction.cluster())
     asked = cluster.rekeying
     kept = {GOSSIP_SCOPE} if asked.keep_gossip else set()
     ids = (each.meta.id for each in transaction.scan(types.KeyScope) if each.meta.id > asked.after)
-    some = nsmallest(_SCOPES_AT_ONCE, (each for each in ids if each not in kept))
+    some = nsmallest(_CHANGED_PER_PASS, (each for each in ids if each not in kept))
     request_rotation(transaction, some, asked.reason)
-    if len(some) == _SCOPES_AT_ONCE:
+    if len(some) == _CHANGED_PER_PASS:
         asked.after = some[-1]
     else:
         cluster.ClearField("rekeying")
@@ -157,18 +159,18 @@ def terms_of(cluster: types.Cluster) -> Terms:
 
 
 class KeyManager:
-    """The queue has scopes."""
+    """The control loop that rotates keys. Its work queue holds scope ids."""
 
     def __init__(self, acks: Acknowledgements) -> None:
         self._acks = acks
         self._queue = WorkQueue(*KINDS, concerned=_concerned, everything=_all_scopes)
-        self._last_steps = LastSteps()
+        self._timers = LastSteps()
         self._publisher = Publisher(acks)
         self._deadline_s = 0.0
         self._endpoints_version = 0
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
-        """Look at some of the scopes that something happened to."""
+        """Advance a batch of the scopes that changed or are due."""
         if (cluster := next(iter(transaction.scan(types.Cluster)), None)) is None:
             return None
         if cluster.HasField("rekeying"):
@@ -179,21 +181,23 @@ class KeyManager:
         self._endpoints_version = endpoints.version
         self._queue.add(*sorted(self._acks.changed()))
         terms = terms_of(cluster)
-        if terms.deadline_s < self._deadline_s:  # it counts from now on: all holders are heard out anew
-            self._last_steps = LastSteps()
+        if terms.deadline_s < self._deadline_s:  # a shorter deadline restarts every final wait
+            self._timers = LastSteps()
         self._deadline_s = terms.deadline_s
-        self._look_at_some(transaction, now, terms)
+        self._advance_batch(transaction, now, terms)
         return self._queue.rest()
 
-    def _look_at_some(self, transaction: Transaction, now: float, terms: Terms) -> None:
-        batch = Batch(_SCOPES_AT_ONCE)
-        late, room = dict[str, str](), Batch(_FENCED_AT_ONCE)
-        for scope_id in islice(self._queue, _LOOKED_AT_ONCE):
+    def _advance_batch(self, transaction: Transaction, now: float, terms: Terms) -> None:
+        batch = Batch(_CHANGED_PER_PASS)
+        late, room = dict[str, str](), Batch(_FENCES_PER_COMMAND)
+        for scope_id in islice(self._queue, _EXAMINED_PER_PASS):
             waited_on = up(holders(transaction, scope_id))
             step = self._advance(transaction, scope_id, waited_on, now, terms=terms, batch=batch)
             if step is not None and step.fence:
-                late.update(dict.fromkeys(_few(transaction, step.fence - late.keys(), room), scope_id))
-                if step.fence <= late.keys():  # go on without them, before they can register again
+                late.update(
+                    dict.fromkeys(_within_batch(transaction, step.fence - late.keys(), room), scope_id)
+                )
+                if step.fence <= late.keys():  # take the step before they can register again
                     waited_on -= step.fence
                     self._advance(transaction, scope_id, waited_on, now, terms=terms, batch=batch)
                 self._queue.hold(scope_id)
@@ -212,18 +216,20 @@ class KeyManager:
         terms: Terms,
         batch: Batch,
     ) -> Step | None:
-        """Take all the steps that can be taken now: several only while nobody holds the keys. Returns why
-        there are no more; None for a scope that is gone."""
+        """Take every rotation step that is possible now, which is several only if the scope has no holders.
+
+        Return the final Step, which says what to wait for, or None if the scope was removed.
+        """
         reports = self._acks.of(scope_id)
         before = transaction.peek(store.ScopeSecrets, scope_id)
         retry_at = self._publisher.publish(transaction, scope_id, waited_on, now)
         taken = 0
         while (scope := transaction.peek(types.KeyScope, scope_id)) is not None:
-            step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._last_steps.of(scope))
+            step = rotation.advance(scope, waited_on, reports, now, terms, timers=self._timers.of(scope))
             if step.scope is None:
                 self._acks.expect(scope_id, step.decisive)
                 if not taken:
-                    self._last_steps.note(scope, step.timers)
+                    self._timers.note(scope, step.timers)
                 if (held := transaction.peek(store.ScopeSecrets, scope_id)) is not before:
                     batch.add(held or scope)
                 elif not taken:
@@ -236,7 +242,7 @@ class KeyManager:
             _put_scope(transaction, step.scope, step.create, spares=self._acks.pair_keys.spares(scope_id))
             batch.add(step.scope)
             taken += 1
-        self._last_steps.forget(scope_id)
+        self._timers.forget(scope_id)
         self._acks.expect(scope_id, None)
         self._queue.settle(scope_id)
         return None
@@ -250,7 +256,7 @@ class KeyManager:
         changed = transaction.edit(node)
         changed.fenced, changed.state = True, types.NODE_STATE_DOWN
         report = self._acks.of(scope_id).get(node_id, Ack())
-        error = report.error or "it did not say why"
+        error = report.error or "the node reported no error"
         changed.message = (
             f"fenced: no acknowledgement of the key rotation of {_name(transaction, scope_id)} "
             f"within {terms.deadline_s:g} s: {error}"
@@ -258,8 +264,8 @@ class KeyManager:
         transaction.put(changed)
 
 
-def _few(transaction: Transaction, node_ids: Iterable[str], batch: Batch) -> Iterator[str]:
-    """The nodes that the command still has room for."""
+def _within_batch(transaction: Transaction, node_ids: Iterable[str], batch: Batch) -> Iterator[str]:
+    """Yield the nodes that still fit into the batch."""
     for node_id in sorted(node_ids):
         if batch.full:
             break
@@ -269,7 +275,7 @@ def _few(transaction: Transaction, node_ids: Iterable[str], batch: Batch) -> Ite
 
 
 def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
-    """Ids of the scopes whose holders, terms or steps are others now."""
+    """Return the ids of the scopes that a change of the cluster, a scope or a node affects; None for all."""
     match change.old, change.new:
         case types.Cluster() as old, types.Cluster() as new:
             return () if terms_of(old) == terms_of(new) else None
@@ -286,7 +292,7 @@ def _concerned(change: Event, transaction: Transaction) -> Iterable[str] | None:
 
 
 def _rights(node: types.Node | None) -> tuple[bool, ...]:
-    """Whether the node's acknowledgement counts, and which keys it may have."""
+    """Return whether rotations wait for the node, and whether it may hold gossip keys and network keys."""
     if node is None:
         return False, False, False
     return is_up(node), may_gossip(node), may_hold_networks(node)
@@ -303,9 +309,11 @@ def _put_scope(
     before: types.KeyScope | None = None,
     spares: Mapping[str, bytes] | None = None,
 ) -> None:
-    """Put the scope, and keep exactly the secrets of its live epochs. Its epoch `create` is new; 0 = none is.
-    `before`: the scope as it was, if that epoch replaces all that it had. `spares`: the holders' pair keys
-    for that epoch."""
+    """Write the scope, and keep the secrets of exactly its live epochs.
+
+    `create` is the number of a new epoch, or 0. `before` is the old scope if that epoch replaces all others,
+    and `spares` has the holders' pair keys for it.
+    """
     if create:
         name_derivation(transaction, scope, create, before)
     transaction.put(scope)

@@ -28,7 +28,7 @@ PUBLIC = public_key(PRIVATE)
 ENDPOINT = Endpoint("net", "task", ip_address("10.0.1.3"), "02:42:0a:00:01:03", "node")
 
 
-def test_a_signed_endpoint_is_believed() -> None:
+def test_signed_endpoint_verifies() -> None:
     assert verify(PUBLIC, ENDPOINT, sign(PRIVATE, ENDPOINT))
 
 
@@ -49,7 +49,7 @@ def test_the_signature_is_for_exactly_that_endpoint(other: Endpoint) -> None:
 
 
 @given(st.binary(max_size=80), st.binary(max_size=40))
-def test_junk_is_no_signature_and_no_key(signature: bytes, key: bytes) -> None:
+def test_random_bytes_fail_as_signature_and_as_key(signature: bytes, key: bytes) -> None:
     assert not verify(PUBLIC, ENDPOINT, signature)
     assert not verify(key, ENDPOINT, sign(PRIVATE, ENDPOINT))
 
@@ -59,7 +59,7 @@ def many(count: int) -> list[Endpoint]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7, 8, 13, BATCH - 1, BATCH, BATCH + 1, 3 * BATCH + 5])
-def test_each_of_those_that_are_signed_together_is_believed(count: int) -> None:
+def test_every_endpoint_of_a_batch_verifies(count: int) -> None:
     signatures = sign_all(PRIVATE, many(count))
     assert len(signatures) == count
     for endpoint, signature in zip(many(count), signatures, strict=True):
@@ -77,7 +77,7 @@ def test_a_signature_of_a_batch_is_for_exactly_its_endpoint(count: int) -> None:
         assert not verify(PUBLIC, endpoints[index], signature[:64])
 
 
-def test_those_that_are_signed_together_share_what_has_to_be_verified() -> None:
+def test_endpoints_of_a_batch_share_one_claim() -> None:
     endpoints = many(BATCH + 2)
     claims = {claim(*each) for each in zip(endpoints, sign_all(PRIVATE, endpoints), strict=True)}
     assert len(claims) == 2
@@ -93,15 +93,15 @@ def test_no_bit_of_a_signature_can_be_changed(bit: int, place: int) -> None:
 
 
 @given(st.binary(min_size=65, max_size=MAX_SIGNATURE_BYTES + 20))
-def test_junk_is_no_path(path: bytes) -> None:
+def test_random_merkle_path_does_not_verify(path: bytes) -> None:
     genuine = sign_all(PRIVATE, many(3))[0]
     assert not verify(PUBLIC, ENDPOINT, genuine[:64] + path[64:])
     assert not verify(PUBLIC, ENDPOINT, path)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7, BATCH // 2, BATCH])
-def test_a_signature_has_the_number_of_its_assignment_in_it(count: int) -> None:
-    """Who knows no numbers verifies it all the same: `verify` is the one of the release before."""
+def test_signature_carries_the_endpoint_number(count: int) -> None:
+    """`verify` is unchanged since 0.1.0, so a worker that knows no numbers also accepts the signature."""
     endpoints = [replace(each, number=900 + index) for index, each in enumerate(many(count))]
     for endpoint, signature in zip(endpoints, sign_all(PRIVATE, endpoints), strict=True):
         assert verify(PUBLIC, endpoint, signature)
@@ -110,7 +110,7 @@ def test_a_signature_has_the_number_of_its_assignment_in_it(count: int) -> None:
     assert {number_of(each) for each in sign_all(PRIVATE, many(count))} == {0}
 
 
-def test_a_number_can_neither_be_raised_nor_taken_out() -> None:
+def test_endpoint_number_cannot_be_raised_or_removed() -> None:
     signature = sign(PRIVATE, replace(ENDPOINT, number=7))
     raised = signature[:-1] + b"\x08"
     assert number_of(raised) == 8
@@ -119,8 +119,8 @@ def test_a_number_can_neither_be_raised_nor_taken_out() -> None:
 
 
 @pytest.mark.parametrize("holder", ["node1", "node9"])
-def test_an_address_is_whose_it_was_given_to_last(holder: str) -> None:
-    """Whatever the ids of the two nodes are: the former one still has a good signature."""
+def test_latest_assignment_of_an_address_wins(holder: str) -> None:
+    """The earlier user's signature stays valid, and the order of the node ids must not matter."""
     former, now = replace(ENDPOINT, node_id="node5", number=3), replace(ENDPOINT, node_id=holder, number=4)
     other = replace(ENDPOINT, ip=ip_address("10.0.1.4"))
     assert latest([former, now, other]) == latest([now, former, other]) == (now, other)
@@ -128,8 +128,8 @@ def test_an_address_is_whose_it_was_given_to_last(holder: str) -> None:
     assert latest([of_before, now]) == (now,)
 
 
-def test_a_node_of_the_tree_is_no_endpoint() -> None:
-    """What is hashed for a leaf and for a node never is the same, so a shorter path proves nothing."""
+def test_truncated_merkle_path_does_not_verify() -> None:
+    """Leaves and inner nodes are hashed with different prefixes, so a shorter path proves nothing."""
     endpoints = many(4)
     for endpoint, signature in zip(endpoints, sign_all(PRIVATE, endpoints), strict=True):
         for length in (64, 65, 65 + 20):

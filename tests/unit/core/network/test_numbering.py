@@ -1,4 +1,4 @@
-"""The next free numbers: found by what is kept up with each change as if all networks were looked at."""
+"""Incremental allocation of subnets and indices gives the same result as scanning all networks."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_two_networks_of_one_command_share_nothing() -> None:
     assert first.subnets[0].cidr != second.subnets[0].cidr
 
 
-def test_of_two_networks_that_are_made_at_once_one_is_decided_anew() -> None:
+def test_concurrent_network_allocations_conflict() -> None:
     state = new_state()
     local.fill(state)
     together = Transaction(state), Transaction(state)

@@ -160,7 +160,9 @@ async def test_network_that_is_not_attachable_refuses_and_reports_it(scene: Scen
 
 
 async def test_unsuitable_node_gets_the_reason_and_nothing_is_stored(scene: Scene) -> None:
-    with pytest.raises(FailedPrecondition, match=r"this node cannot run it: no suitable node \(1 node"):
+    with pytest.raises(
+        FailedPrecondition, match=r"cannot run the command or container: no suitable node \(1 node"
+    ):
         await scene.attach(node="node-w2")
     await scene.gone()
 

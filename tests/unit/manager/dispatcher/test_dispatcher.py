@@ -19,7 +19,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.dispatcher import node_queries as dispatcher_inquiries
+from swarmnet.manager.dispatcher import node_queries
 from swarmnet.manager.dispatcher import pusher as dispatcher_pusher
 from swarmnet.manager.dispatcher.assignment import Assignments
 from swarmnet.manager.dispatcher.liveness import Liveness
@@ -179,7 +179,7 @@ async def test_two_live_nodes_cannot_have_one_data_path_address(bench: Bench) ->
     await bench.worker(1).until(lambda a: True)
     impostor = ObedientWorker(bench.service, "w2", 1)
     impostor.node_id = "node-w2"
-    assert "is that of node w1" in await fails(impostor.ended(), AlreadyExists)
+    assert "is already used by node w1" in await fails(impostor.ended(), AlreadyExists)
 
 
 async def test_data_path_addresses_are_of_one_ip_version(bench: Bench) -> None:
@@ -216,7 +216,7 @@ async def test_answers_are_matched_to_their_questions(bench: Bench) -> None:
 
 
 async def test_unanswered_question_times_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher_inquiries, "QUESTION_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(node_queries, "NODE_QUERY_TIMEOUT_S", 0.05)
     await bench.worker(1).until(lambda a: True)
     answers = await bench.service.inquiries.ask(["node-w1"], dispatcher.Question())
     assert answers["node-w1"].error == "no answer within 8 s"

@@ -138,7 +138,7 @@ async def test_refused_registration_does_not_fail_its_batch(bench: Bench) -> Non
     thief = bench.worker(3, data_path_address="192.0.2.1")
     for worker in others:
         await worker.until(lambda a: True)
-    with pytest.raises(AlreadyExists, match="is that of node"):
+    with pytest.raises(AlreadyExists, match="is already used by node"):
         await thief.ended()
     assert bench.node(3).state == UNKNOWN
 
@@ -156,9 +156,9 @@ async def test_node_shows_its_refusal_reason_until_it_registers(bench: Bench) ->
         await bench.worker(2, data_path_address="fd00::2").ended()
     await bench.until(lambda: "fd00::2 is of another IP version" in bench.node(2).message)
     await bench.edit(types.Node, "node-w2", lambda n: setattr(n, "state", DOWN))
-    with pytest.raises(AlreadyExists, match="is that of node"):
+    with pytest.raises(AlreadyExists, match="is already used by node"):
         await bench.worker(2, data_path_address="192.0.2.1").ended()
-    await bench.until(lambda: "192.0.2.1 is that of node w1" in bench.node(2).message)
+    await bench.until(lambda: "192.0.2.1 is already used by node w1" in bench.node(2).message)
     with pytest.raises(InvalidArgument, match="bad addresses"):
         await bench.worker(2, data_path_address="here").ended()
     await bench.until(lambda: "bad addresses" in bench.node(2).message)
@@ -211,7 +211,7 @@ async def test_connection_that_breaks_before_its_hello_records_no_refusal(bench:
 
 async def test_addresses_are_compared_in_canonical_form(bench: Bench) -> None:
     await bench.worker(1, data_path_address="fd00::1").until(lambda a: True)
-    with pytest.raises(AlreadyExists, match="is that of node w1"):
+    with pytest.raises(AlreadyExists, match="is already used by node w1"):
         await bench.worker(2, data_path_address="fd00:0:0::01").ended()
 
 

@@ -33,8 +33,8 @@ def test_a_good_subnet_is_stored_with_its_gateway() -> None:
     [
         ("ten", "not an address"),
         ("10.1.0.0/33", "not an address"),
-        ("10.1.0.5/24", "an address in 10.1.0.0/24"),
-        ("10.1.0.0", "not name a network"),
+        ("10.1.0.5/24", "a host address in 10.1.0.0/24"),
+        ("10.1.0.0", "is a host address"),
         ("10.1.0.0/30", "too small"),
         ("224.0.0.0/24", "cannot use"),
         ("127.0.0.0/8", "cannot use"),
@@ -241,7 +241,7 @@ def test_a_network_of_ipv6_alone() -> None:
 def test_an_ipv6_subnet_beside_ipv4_has_room_for_an_ipv4_address() -> None:
     assert len(check_subnets(["fd00:1::/96", "10.1.0.0/24"], [])) == 2
     assert len(check_subnets(["fd00:1::/112"], [])) == 1
-    with pytest.raises(InvalidArgument, match=r"fd00:1::/112 is too small to stand beside"):
+    with pytest.raises(InvalidArgument, match=r"fd00:1::/112 is too small for a network"):
         check_subnets(["fd00:1::/112", "10.1.0.0/24"], [])
 
 
