@@ -19,12 +19,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.limits import HEARTBEAT_PERIOD_S, HEARTBEATS_MISSED_DOWN
 from swarmnet.core.text.timestamps import stamp
-from swarmnet.manager.dispatcher.liveness import FINDING_S
+from swarmnet.manager.dispatcher.liveness import FIND_LEADER_S
 
 SILENCE_S: Final = HEARTBEAT_PERIOD_S * HEARTBEATS_MISSED_DOWN
 _READY_S: Final = {200: 3.0, 400: 5.0, 1000: 12.0}
 """By the number of workers, until all are ready again."""
-GIVEN_UP_S: Final = SILENCE_S + FINDING_S
+GIVEN_UP_S: Final = SILENCE_S + FIND_LEADER_S
 """From when a manager leads: whoever does not come to it has time to find it first."""
 _WATCHED_S: Final = GIVEN_UP_S + 5.0
 """After a manager has come to lead: whoever it holds for dead is so by then."""

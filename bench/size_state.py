@@ -26,7 +26,7 @@ from swarmnet.core import backup
 from swarmnet.core.compat.version import CURRENT
 from swarmnet.core.ids import make_id, make_task_id
 from swarmnet.core.network.endpoints import Endpoint, mac_of, sign_all
-from swarmnet.core.network.networks import give_numbers
+from swarmnet.core.network.networks import set_index
 from swarmnet.core.schema import new_state
 from swarmnet.core.secret import SecretBytes
 from swarmnet.core.store.state import Applied, Object, State, Transaction
@@ -196,7 +196,7 @@ def _network(number: int) -> types.Network:
             )
         ],
     )
-    give_numbers(network, number)
+    set_index(network, number)
     return network
 
 

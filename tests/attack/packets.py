@@ -12,7 +12,7 @@ from zlib import crc32
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from swarmnet.cli.lab.demo.wire import checksum, ipv4, udp
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.core.secret import SecretBytes
 
 IPV4: Final = 0x0800
@@ -60,7 +60,7 @@ def ip_packet(source: str, to: str, protocol: int, body: bytes, hops: int = 64) 
 
 def six(ip: str) -> str:
     """The IPv6 address of the task with that IPv4 one."""
-    return ipv6_beside(ip, _SIX)
+    return paired_ipv6(ip, _SIX)
 
 
 def datagram_v6(source: str, to: str, port: int, text: bytes, *, mac: str) -> bytes:

@@ -33,7 +33,7 @@ from tests.unit.datapath_cases import remote
 
 from swarmnet.core.limits import ESP_IN_UDP_PORT
 from swarmnet.core.network.datapath.desired import Desired
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network.datapath.report import NetworkReport
 from swarmnet.worker.network.ipsec import xfrm
 from swarmnet.worker.network.ipsec.encapsulation import Encapsulation
@@ -264,7 +264,7 @@ def test_a_network_with_addresses_of_both_versions_and_a_second_subnet(lab: Lab)
 
 
 def six(ip: str) -> str:
-    return ipv6_beside(ip, IPv6Network("fd00:1::/64"))
+    return paired_ipv6(ip, IPv6Network("fd00:1::/64"))
 
 
 def far_ip(ip: str) -> str:

@@ -18,7 +18,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired, network_name
 from swarmnet.core.network.datapath.ingress import MAX_MESH_TASKS
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network.firewall.xtables import XtablesNat
 from swarmnet.worker.network.nat import balancers
 from swarmnet.worker.network.netlink.netlink import family_of
@@ -38,7 +38,7 @@ class Swarm(NamedTuple):
 
 
 def addresses(host: Host, slot: int) -> tuple[str, str]:
-    return task_ip(host, slot), ipv6_beside(task_ip(host, slot), SUBNET_V6)
+    return task_ip(host, slot), paired_ipv6(task_ip(host, slot), SUBNET_V6)
 
 
 def wanted(swarm: Swarm, host: Host, ports: frozenset[tuple[str, int]] = PORTS) -> Desired:

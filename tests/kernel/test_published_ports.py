@@ -32,7 +32,7 @@ from swarmnet.cli.lab.demo.wire import ipv4, udp
 from swarmnet.core.network.datapath.balancing import HostPort, MeshPort
 from swarmnet.core.network.datapath.desired import Desired
 from swarmnet.core.network.datapath.egress import EGRESS
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink import rtnetlink as rt
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
@@ -73,7 +73,7 @@ def publishing(
 
 
 def task_ipv6(host: Host) -> str:
-    return ipv6_beside(task_ip(host), SUBNET_V6)
+    return paired_ipv6(task_ip(host), SUBNET_V6)
 
 
 def add_ipv6(host: Host) -> str:

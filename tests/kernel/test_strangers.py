@@ -18,7 +18,7 @@ from tests.kernel.hosts import TASK_PORT, Host, Lab, desired, exchange, task_id,
 from tests.timeouts import TIMEOUT_S
 
 from swarmnet.core.network.datapath.desired import Desired, DesiredSandbox
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.worker.network.netlink import entries
 from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 from swarmnet.worker.network.overlay import links
@@ -43,7 +43,7 @@ def with_ipv6(wanted: Desired) -> Desired:
 def _with_ipv6(task: DesiredSandbox) -> DesiredSandbox:
     (attachment,) = task.endpoints
     ipv4 = attachment.addresses[0].partition("/")[0]
-    both = (*attachment.addresses, f"{ipv6_beside(ipv4, IPV6)}/{IPV6.prefixlen}")
+    both = (*attachment.addresses, f"{paired_ipv6(ipv4, IPV6)}/{IPV6.prefixlen}")
     return replace(task, endpoints=(replace(attachment, addresses=both),))
 
 
@@ -79,7 +79,7 @@ def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
             assert host.apply(wanted).sandboxes == {}
         assert [each for each in logs if each["event"] == "data path programmed"] == []
     sockets = [each.task_socket(task_id(each), family=socket.AF_INET6) for each in (one, two)]
-    assert exchange(*sockets, ipv6_beside(task_ip(two), IPV6)) == b"hello back"
+    assert exchange(*sockets, paired_ipv6(task_ip(two), IPV6)) == b"hello back"
     speak_to_strangers(sockets[0], "fd00:1::100:0:1")
     assert (neighbours(one) < _STRANGERS / 10) is bounded
     for each in sockets:
@@ -103,7 +103,7 @@ def test_ipv6_of_a_container(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def solicitation(source: str, one: str, other: str) -> bytes:
     """The frame by which the task with the IPv4 address `one` asks the other from an IPv6 address."""
-    target = ipv6_beside(other, IPV6)
+    target = paired_ipv6(other, IPV6)
     body = struct.pack("!BBHI", 135, 0, 0, 0) + ip_address(target).packed + b"\1\1" + raw_mac(mac_of(one))
     packet = ip_packet(source, target, ICMPV6, body, hops=255)
     return ethernet(mac_of(other), mac_of(one), IPV6_FRAME, packet)
@@ -117,7 +117,7 @@ def test_those_who_ask_are_not_made_up(lab: Lab) -> None:
     path = host.datapath.sandbox_namespace(task_id(host))
     with Namespaces(path.parent).entered(path.name):
         wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
-    own = ipv6_beside(one, IPV6)
+    own = paired_ipv6(one, IPV6)
     with wire:
         wire.bind(("eth0", 0))
         for number in range(1, _STRANGERS):

@@ -13,7 +13,7 @@ import pytest
 from cryptography.exceptions import InvalidTag
 from tests.sim.cluster import NETWORK, Cluster, pair_key, paired_epochs, scope_epochs, voucher
 
-from swarmnet.core.network.endpoints import holds
+from swarmnet.core.network.endpoints import verify_claim
 from swarmnet.core.network.gossip import messages, signatures
 from swarmnet.core.network.gossip.limits import MAX_FALSE_RUMORS
 from swarmnet.core.network.gossip.members import Rumor, State
@@ -243,7 +243,9 @@ def test_who_floods_with_endpoints_that_others_did_not_sign_is_not_read_for_a_wh
 ) -> None:
     monkeypatch.setattr(signatures, "MAX_FALSE_DELTAS", 20)
     verified = []
-    monkeypatch.setattr(signatures, "holds", lambda key, claim: verified.append(claim) or holds(key, claim))
+    monkeypatch.setattr(
+        signatures, "holds", lambda key, claim: verified.append(claim) or verify_claim(key, claim)
+    )
     forger = Forger()
     forger.cluster.run(10.0)
     network, row = forger.cluster.nodes["n000"].core._networks[NETWORK], forger.row()

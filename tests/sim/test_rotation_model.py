@@ -14,12 +14,12 @@ from tests.sim.rotation_model import MODEL
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.core.network.keys import rotation
 from swarmnet.core.network.keys.epochs import Epochs
-from swarmnet.core.network.keys.rotation import HEARING_S, Ack, LastSteps, Terms
+from swarmnet.core.network.keys.rotation import FINAL_WAIT_S, Ack, ScopeTimers, Terms
 from swarmnet.worker.network.keys.retired_epochs import RetiredEpochs
 from swarmnet.worker.network.keys.scopes import parse_scopes
 
 pytestmark = pytest.mark.slow
-_TERMS = Terms(period_s=1e6, deadline_s=2 * HEARING_S, grace_s=HEARING_S)
+_TERMS = Terms(period_s=1e6, deadline_s=2 * FINAL_WAIT_S, grace_s=FINAL_WAIT_S)
 _EVENT_S = 1 / 256
 """Time passes between events too, but all events of a run together take less than the shortest wait."""
 _START = 1_700_000_000.0
@@ -39,7 +39,7 @@ class Replay:
         self.now = _START
         self.seen = Counter[str]()
         self._scope = rotation.first_epoch("net", _START, _TERMS.period_s)
-        self._memory, self._acks, self._up = LastSteps(), dict[str, Ack](), {"0", "1"}
+        self._memory, self._acks, self._up = ScopeTimers(), dict[str, Ack](), {"0", "1"}
         self._records = {name: RetiredEpochs() for name in self._up}
         self._held = {name: self._assignment() for name in self._up}
         self._skipped_to = [0]
@@ -78,7 +78,7 @@ class Replay:
         self.seen["fence"] += bool(fence)
         self.seen["skip"] += step.create > numbers[-1] + 1 and lie != _RETIRED_ALL
         self.seen["laggard"] += step.timers.drained_at is not None
-        self.seen["passed over"] += bool(timers.hearing and step.scope and not fence and lie <= _OLD_EPOCH)
+        self.seen["passed over"] += bool(timers.final_wait and step.scope and not fence and lie <= _OLD_EPOCH)
         phase, older, newest, fenced = expected
         assert self._scope.phase == phase
         assert {each.number for each in self._scope.epochs} == {self._number(older), self._number(newest)}
@@ -112,10 +112,10 @@ class Replay:
         self._acks.pop(str(worker), None)
 
     async def tick(self) -> None:
-        self.now += HEARING_S
+        self.now += FINAL_WAIT_S
 
     async def leader(self) -> None:
-        self._memory, self._acks = LastSteps(), {}
+        self._memory, self._acks = ScopeTimers(), {}
 
     async def rollback(self) -> None:
         self._scope = rotation.first_epoch("net", _START, _TERMS.period_s)
@@ -157,6 +157,6 @@ async def test_the_code_takes_the_steps_of_the_model(runs: list[list[str]]) -> N
 async def test_code_that_differs_from_the_model_is_noticed(
     runs: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rotation, "HEARING_S", 2 * HEARING_S)
+    monkeypatch.setattr(rotation, "FINAL_WAIT_S", 2 * FINAL_WAIT_S)
     with pytest.raises(AssertionError):
         await _replay(runs)

@@ -88,7 +88,7 @@ class ObedientWorker:
                 self._questions.put_nowait(message.question)
                 continue
             async with self._changed:
-                self._opener.recall(message.assignment.networks)
+                self._opener.fill_unchanged(message.assignment.networks)
                 self.latest = message.assignment
                 self.received.append(message.assignment)
                 self._changed.notify_all()

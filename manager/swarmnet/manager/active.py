@@ -134,7 +134,7 @@ class ActiveManager:
             self.store,
             self.peers,
             acks.waiting_for,
-            self._dispatcher.inquiries.ask,
+            self._dispatcher.queries.ask,
             self._dispatcher.exec_sessions.talk,
             self._refusals.note_attachment,
             self._wire.absence,

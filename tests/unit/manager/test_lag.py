@@ -80,7 +80,7 @@ def test_who_could_not_be_heard_is_not_down() -> None:
             clock.now += 0.01
             lag.note(clock.now, 0.005, 0)
             for name in names:
-                liveness.heard(f"node-{name}", lag.responsive_time())
+                liveness.record_contact(f"node-{name}", lag.responsive_time())
 
     hear("w1", "w2", seconds=1)
     clock.now += 3600

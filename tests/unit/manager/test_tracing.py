@@ -132,7 +132,7 @@ def test_a_rotation_is_a_span_with_its_steps_in_it(
         for at, phase in enumerate(phases)
     ]
     for old, new in pairwise(scopes):
-        following.see(Event(types.KeyScope, old, new, 1))
+        following.record_change(Event(types.KeyScope, old, new, 1))
     finished = told.get_finished_spans()
     assert [(each.name, each.start_time, each.end_time) for each in finished] == [
         (name, begun * 10**9, ended * 10**9) for name, begun, ended in spans

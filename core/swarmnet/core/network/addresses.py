@@ -16,8 +16,8 @@ from typing import Final, TypeAlias
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import InvalidArgument, ResourceExhausted
 from swarmnet.core.limits import MAX_NETWORKS
-from swarmnet.core.network.endpoints import ipv6_beside
-from swarmnet.core.network.ipam import given_out
+from swarmnet.core.network.endpoints import paired_ipv6
+from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.network.numbering import TakenBlocks
 
 IPNetwork: TypeAlias = IPv4Network | IPv6Network
@@ -201,7 +201,7 @@ class Taken:
     def is_empty(self) -> bool:
         return not self._blocks
 
-    def free_places(self, subnets: Iterable[types.Subnet]) -> Iterator[tuple[str, ...]]:
+    def free_addresses(self, subnets: Iterable[types.Subnet]) -> Iterator[tuple[str, ...]]:
         """Yield the free addresses for successive endpoints: one CIDR for each of the network's IP versions,
         IPv4 first.
         """
@@ -210,12 +210,12 @@ class Taken:
         for address in self.free(first):
             yield (
                 address,
-                *(f"{ipv6_beside(bare(address), each)}/{each.prefixlen}" for each in ipv6_subnets),
+                *(f"{paired_ipv6(bare(address), each)}/{each.prefixlen}" for each in ipv6_subnets),
             )
 
     def free(self, subnets: Iterable[types.Subnet]) -> Iterator[str]:
         """Yield each free address once, with its prefix length, such as "10.0.1.3/24"."""
-        parsed = [(ip_network(each.cidr), *given_out(each)) for each in subnets]
+        parsed = [(ip_network(each.cidr), *allocatable_range(each)) for each in subnets]
         for subnet, first, last, reserved in parsed:
             address_type = type(subnet.network_address)
             for number in self._never_used(first, last):
@@ -238,7 +238,7 @@ class Taken:
                 free ^= lowest
 
 
-def free_places(
+def free_addresses(
     subnets: Iterable[types.Subnet], used: Iterable[str], stale: Iterable[str]
 ) -> Iterator[tuple[str, ...]]:
     """Yield free addresses like Taken.free_addresses, given those in use and those of ended tasks
@@ -248,7 +248,7 @@ def free_places(
         taken.count(address, 1)
     for address in stale:
         taken.count(address, 1, ended=True)
-    return taken.free_places(subnets)
+    return taken.free_addresses(subnets)
 
 
 def _number(address: str) -> int:

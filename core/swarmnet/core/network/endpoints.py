@@ -97,7 +97,7 @@ def mac_of_packed(address: bytes) -> str:
     return "02:42:" + address[-4:].hex(":")
 
 
-def ipv6_beside(ipv4: str, subnet: IPv6Network) -> str:
+def paired_ipv6(ipv4: str, subnet: IPv6Network) -> str:
     """Return an endpoint's IPv6 address on a dual-stack network: the subnet's prefix, then its IPv4 address.
 
     Both addresses thus have the same MAC.
@@ -115,7 +115,7 @@ def with_ipv6(endpoints: Iterable[Endpoint], subnets: Iterable[str]) -> list[End
     all_endpoints = list(endpoints)
     for subnet in (IPv6Network(each) for each in subnets if ":" in each):
         all_endpoints += [
-            replace(endpoint, ip=IPv6Address(ipv6_beside(str(endpoint.ip), subnet)))
+            replace(endpoint, ip=IPv6Address(paired_ipv6(str(endpoint.ip), subnet)))
             for endpoint in all_endpoints
             if endpoint.ip.version == 4
         ]
@@ -187,7 +187,7 @@ def claim(endpoint: Endpoint, signature: bytes) -> Claim | None:
     return None if turns else Claim(_LABEL_ROOT + node, ed25519)
 
 
-def holds(public: bytes, claim: Claim) -> bool:
+def verify_claim(public: bytes, claim: Claim) -> bool:
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(claim.ed25519, claim.message)
     except (InvalidSignature, ValueError):
@@ -197,7 +197,7 @@ def holds(public: bytes, claim: Claim) -> bool:
 
 def verify(public: bytes, endpoint: Endpoint, signature: bytes) -> bool:
     signed = claim(endpoint, signature)
-    return signed is not None and holds(public, signed)
+    return signed is not None and verify_claim(public, signed)
 
 
 def _sign_batch(private: SecretBytes, batch: Sequence[Endpoint]) -> list[bytes]:

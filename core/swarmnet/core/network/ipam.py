@@ -36,7 +36,7 @@ def check_families(subnets: Iterable[str], *, ipv6: bool) -> None:
         raise InvalidArgument("IPv6 needs an IPv6 subnet", hint="Add --subnet fd00:1::/64.")
 
 
-def details_of(
+def match_options(
     subnets: Sequence[str], gateways: Iterable[str], ranges: Iterable[str], others: Mapping[str, str]
 ) -> list[types.Subnet]:
     """Match each --gateway, --ip-range and --aux-address value to the subnet that contains it.
@@ -130,7 +130,7 @@ def _parse_range(text: str, network: Network) -> Network:
     )
 
 
-def given_out(subnet: types.Subnet) -> tuple[int, int, frozenset[int]]:
+def allocatable_range(subnet: types.Subnet) -> tuple[int, int, frozenset[int]]:
     """Return the first and last allocatable address of a subnet, and its reserved addresses, as integers.
 
     The subnet's last address, which is the broadcast address in IPv4, is never allocated.

@@ -89,7 +89,7 @@ def check_request(request: control.CreateNetworkRequest) -> None:
     has_open_egress(request.options)
 
 
-def requested(
+def build_network(
     request: control.CreateNetworkRequest,
     network_id: str,
     existing: Sequence[types.Network],
@@ -135,7 +135,7 @@ def is_as_requested(network: types.Network, request: control.CreateNetworkReques
     )
 
 
-def give_numbers(network: types.Network, index: int) -> None:
+def set_index(network: types.Network, index: int) -> None:
     """Set the network's index, and the VNI and UDP port that follow from it."""
     network.index, network.vni = index, FIRST_VNI + index
     network.port = ENCRYPTED_PORT_FIRST + index if network.encrypted else PLAIN_VXLAN_PORT

@@ -214,7 +214,7 @@ def _check_quota(transaction: Transaction, task: types.Task, network: types.Netw
         )
     here = [each for each in own if network.meta.id in each.spec.networks]
     needed = len(here) + sum(not each.attachments for each in here) + 1
-    free = transaction.get_index(TakenAddresses).on(network.meta.id).free_places(network.subnets)
+    free = transaction.get_index(TakenAddresses).on(network.meta.id).free_addresses(network.subnets)
     if here and sum(1 for _ in islice(free, needed)) < needed:
         raise ResourceExhausted(
             f"this node has {len(here)} attachments on network {network.name}; the remaining addresses are "

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, cast
 
 from swarmnet.core.store.state import Transaction
-from swarmnet.manager.dispatcher.session import anew
+from swarmnet.manager.dispatcher.session import copy_error
 from swarmnet.manager.loops.loop import BATCH, BATCH_BYTES
 from swarmnet.manager.store import Store
 
@@ -77,7 +77,7 @@ class GroupCommit:
             if waiting.answer.done():  # the caller was cancelled
                 continue
             if isinstance(outcome, _Failed):
-                waiting.answer.set_exception(anew(outcome.error))
+                waiting.answer.set_exception(copy_error(outcome.error))
             else:
                 waiting.answer.set_result(outcome)
 

@@ -32,7 +32,7 @@ class Hints:
         """Drop the node's hints when its session ends."""
         self._hints.pop(node_id, None)
 
-    def hear(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> None:
+    def update(self, node_id: str, statuses: Iterable[dispatcher.TaskStatus]) -> None:
         known = self._hints.get(node_id, {})
         hints = known | {each.task_id: each.hint[:_MAX_HINT_CHARS] for each in statuses if each.hint or known}
         if hints := {id_: hint for id_, hint in hints.items() if hint and self._is_on_node(node_id, id_)}:

@@ -23,15 +23,15 @@ _PROCESSING_RECHECK_S: Final = 0.5
 _MAX_REASON_CHARS: Final = 500
 """The most characters of a refusal reason that are stored. The reason may contain text from the worker."""
 
-FINDING_S: Final = 15.0
+FIND_LEADER_S: Final = 15.0
 """The most time that a worker needs to find a new leader: 8 s to notice that its manager's host is silent, 3
 s at a manager that knows no leader yet, a pause of 2 s, and a margin for a busy machine.
 """
-CROWD: Final = 10
+STORM_RECONNECTS: Final = 10
 """This many reconnects within two heartbeat periods are a reconnect storm: more workers may be queued behind.
 """
 _STORM_BEATS: Final = 2
-CROWD_S_PER_WORKER: Final = 0.1
+STORM_S_PER_WORKER: Final = 0.1
 """The most that a reconnect storm extends a heartbeat timeout, per worker in the swarm."""
 
 
@@ -47,7 +47,7 @@ class Liveness:
     """
 
     def __init__(self) -> None:
-        self._changes: Changes = not_told
+        self._changes: Changes = unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
         self._last_contact: dict[str, float] = {}
@@ -67,7 +67,7 @@ class Liveness:
 
     def begin(self, changes: Changes | None = None) -> None:
         """Reset when this manager becomes the leader. Without `changes`, each pass reads all nodes."""
-        self._changes = changes or not_told
+        self._changes = changes or unknown_changes
         self._has_read = False
         self._timeout = HeartbeatTimeout()
         self._last_contact.clear()
@@ -76,9 +76,9 @@ class Liveness:
         self._unknown.clear()
         self._refused.clear()
 
-    def heard(self, node_id: str, now: float) -> None:
+    def record_contact(self, node_id: str, now: float) -> None:
         """Record that the node sent a message in its session."""
-        self._timeout.heard(self._last_contact.pop(node_id, None), now)
+        self._timeout.record_contact(self._last_contact.pop(node_id, None), now)
         self._never_seen.pop(node_id, None)
         self._stranded.pop(node_id, None)
         self._refused.pop(node_id, None)
@@ -89,7 +89,7 @@ class Liveness:
         self._refused[node_id] = why if len(why) <= _MAX_REASON_CHARS else f"{why[:_MAX_REASON_CHARS]} ..."
 
     @contextmanager
-    def attending(self, node_id: str) -> Iterator[None]:
+    def processing(self, node_id: str) -> Iterator[None]:
         """Keep the node from timing out while one of its messages is being processed."""
         self._processing[node_id] += 1
         try:
@@ -107,7 +107,7 @@ class Liveness:
         updates = _NodeUpdates(transaction)
         dues = [
             self._mark_down(updates, self._last_contact, now),
-            self._mark_down(updates, self._never_seen, now, FINDING_S),
+            self._mark_down(updates, self._never_seen, now, FIND_LEADER_S),
         ]
         dues.append(self._mark_down(updates, self._stranded, now, self._reconnect_limit_s))
         dues.append(self._mark_unknown(updates, cluster, now))
@@ -249,7 +249,7 @@ def _is_awaited(node: types.Node) -> bool:
     return node.role == types.ROLE_WORKER and node.state != types.NODE_STATE_DOWN and not node.unconfirmed
 
 
-def not_told() -> None:
+def unknown_changes() -> None:
     """Return None, meaning that the changes are unknown. This is the `Changes` without a subscription."""
 
 
@@ -264,7 +264,7 @@ class HeartbeatTimeout:
     def __init__(self) -> None:
         self.period_s = 0.0
         self._lenient_until = 0.0
-        self._reconnects: deque[float] = deque(maxlen=CROWD)
+        self._reconnects: deque[float] = deque(maxlen=STORM_RECONNECTS)
         """The times of the last few reconnects."""
 
     @property
@@ -281,7 +281,7 @@ class HeartbeatTimeout:
             self._lenient_until = max(self._lenient_until, all_know_at + HEARTBEATS_MISSED_DOWN * period_s)
         self.period_s = period_s
 
-    def heard(self, last: float | None, now: float) -> None:
+    def record_contact(self, last: float | None, now: float) -> None:
         """Record a worker's message. `last` is the time of its previous one; None if this leader has had
         none.
         """
@@ -301,8 +301,12 @@ class HeartbeatTimeout:
         return max(
             due + finding_s,
             self._lenient_until,
-            min(self._storm_ends_at(), due + CROWD_S_PER_WORKER * workers),
+            min(self._storm_ends_at(), due + STORM_S_PER_WORKER * workers),
         )
 
     def _storm_ends_at(self) -> float:
-        return self._reconnects[0] + _STORM_BEATS * self.period_s if len(self._reconnects) == CROWD else 0.0
+        return (
+            self._reconnects[0] + _STORM_BEATS * self.period_s
+            if len(self._reconnects) == STORM_RECONNECTS
+            else 0.0
+        )

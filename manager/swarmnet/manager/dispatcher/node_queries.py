@@ -18,7 +18,7 @@ _QUESTIONS_PER_TURN: Final = 16
 """Questions sent per event loop iteration. Writing to hundreds of streams in one would block the loop."""
 
 
-class Inquiries:
+class NodeQueries:
     """Sends questions over the open `sessions`, which are keyed by node id. Late answers are dropped."""
 
     def __init__(self, sessions: Mapping[str, WorkerSession]) -> None:

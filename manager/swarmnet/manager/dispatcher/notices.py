@@ -13,7 +13,7 @@ from swarmnet.core.store.events import NOTICES
 from swarmnet.core.store.state import State
 from swarmnet.manager.event_window import WINDOW_S, Deliver, EventWindow
 
-TOLD_APART: Final = 16
+MAX_DISTINCT_NOTICES: Final = 16
 """The most distinct notices per node in one window. Further ones are dropped."""
 _LONGEST_REASON: Final = 300
 
@@ -39,7 +39,7 @@ class Notices:
                 continue
             if key not in self._pending:
                 self._of_node[node_id] += 1
-            if self._of_node[node_id] <= TOLD_APART:
+            if self._of_node[node_id] <= MAX_DISTINCT_NOTICES:
                 self._pending.add(key, partial(self._event, node_id, notice))
 
     async def run(self) -> None:

@@ -17,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import Unavailable
 from swarmnet.core.store.state import Event
 from swarmnet.manager.dispatcher.assignment import KINDS, Assignments
-from swarmnet.manager.dispatcher.session import WorkerSession, farewell
+from swarmnet.manager.dispatcher.session import WorkerSession, closing_message
 from swarmnet.manager.loops.slices import SLICE_S, in_slices
 from swarmnet.manager.store import Store, Subscription
 
@@ -168,7 +168,7 @@ class Pusher:
         if (session := self._sessions.get(node_id)) is None:
             return 0
         if node is None:
-            session.remove(farewell(self._store.state.get(types.Node, node_id)))
+            session.remove(closing_message(self._store.state.get(types.Node, node_id)))
         elif node.fenced or node.state == types.NODE_STATE_DOWN:
             why = f"this node was marked down: {node.message}"
             session.close(Unavailable(why, hint="The worker registers again automatically."))

@@ -36,7 +36,7 @@ from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.cluster.cluster_version import guard_admission
 from swarmnet.manager.cluster.node_names import claim_name
 from swarmnet.manager.dispatcher.liveness import Changes
-from swarmnet.manager.network.derivations import keep_unpaired, note_mute
+from swarmnet.manager.network.derivations import keep_unpaired, list_if_unsigned
 
 log = structlog.get_logger()
 
@@ -57,7 +57,7 @@ QUIET_S: Final = 60.0
 """A duplicate that has not retried for this long is gone. A worker retries every few seconds."""
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """A host's name and addresses. A clone must have another address to reach anything."""
 
     hostname: str
@@ -68,22 +68,22 @@ class Place(NamedTuple):
         return f"{self.hostname} at {self.data_path_address}"
 
 
-def place_told(hello: dispatcher.Hello) -> Place:
-    return Place(hello.hostname, hello.gossip_address, hello.data_path_address)
+def claimed_location(hello: dispatcher.Hello) -> Location:
+    return Location(hello.hostname, hello.gossip_address, hello.data_path_address)
 
 
-def place_recorded(node: types.Node) -> Place | None:
+def stored_location(node: types.Node) -> Location | None:
     """Return the node's stored location. Return None, so that any host may claim it, if it is new or down."""
     if node.state == types.NODE_STATE_DOWN or not node.data_path_address:
         return None
-    return Place(node.hostname, node.address, node.data_path_address)
+    return Location(node.hostname, node.address, node.data_path_address)
 
 
 @dataclass(slots=True)
 class _Duplicate:
     """A host that was refused because another has the node. `proven`: the other host has answered since."""
 
-    place: Place
+    location: Location
     first: float
     last: float
     answered_at: float = 0.0
@@ -94,12 +94,12 @@ class _Duplicate:
     @property
     def message(self) -> str:
         return (
-            f"another host has the identity of this node, too: {self.place}. "
+            f"another host has the identity of this node, too: {self.location}. "
             "On the copy, run `swarmnet swarm leave --force` and join again."
         )
 
 
-class Hosts:
+class DuplicateDetector:
     """Detects two hosts that use one node identity. Times are seconds on a monotonic clock.
 
     `ask` probes a node's session. `on_proof` is called when `plan` has a duplicate to report.
@@ -108,7 +108,7 @@ class Hosts:
     def __init__(self, ask: Callable[[str], None], on_proof: Callable[[], None]) -> None:
         self._ask = ask
         self._on_proof = on_proof
-        self._locations: dict[str, Place] = {}
+        self._locations: dict[str, Location] = {}
         """The location of each node's newest session."""
         self._duplicates: dict[str, _Duplicate] = {}
 
@@ -118,29 +118,29 @@ class Hosts:
 
     @contextmanager
     def speaking(
-        self, node_id: str, place: Place, recorded: Place | None, now: float, period_s: float
+        self, node_id: str, location: Location, recorded: Location | None, now: float, period_s: float
     ) -> Iterator[None]:
         """Record the session's location while the context lasts. Raise FailedPrecondition if another host has
         the node.
         """
         holder = self._locations.get(node_id, recorded)
-        if recorded is not None and holder is not None and holder != place:
-            self._contest(node_id, place, holder, now, min(RETURN_S, RETURN_BEATS * period_s))
-        self._locations[node_id] = place
+        if recorded is not None and holder is not None and holder != location:
+            self._contest(node_id, location, holder, now, min(RETURN_S, RETURN_BEATS * period_s))
+        self._locations[node_id] = location
         try:
             yield
         finally:
-            if self._locations.get(node_id) is place:
+            if self._locations.get(node_id) is location:
                 del self._locations[node_id]
 
-    def heard(self, node_id: str, now: float) -> None:
+    def record_contact(self, node_id: str, now: float) -> None:
         """Record that the node sent a message in its session."""
         if (other := self._duplicates.get(node_id)) is None:
             return
         other.answered_at = now
         if not other.proven and now >= other.first + _PROOF_S:
             other.proven = True
-            log.warning("two hosts have the identity of one node", node=node_id, other=str(other.place))
+            log.warning("two hosts have the identity of one node", node=node_id, other=str(other.location))
             self._on_proof()
 
     def plan(self, transaction: Transaction, now: float) -> float | None:
@@ -151,11 +151,13 @@ class Hosts:
                 del self._duplicates[node_id]
         return min((each.last + QUIET_S for each in self._duplicates.values()), default=None)
 
-    def _contest(self, node_id: str, place: Place, holder: Place, now: float, return_s: float) -> None:
-        """Return if the node has moved to `place`, because its old host stayed silent. Otherwise raise
+    def _contest(
+        self, node_id: str, location: Location, holder: Location, now: float, return_s: float
+    ) -> None:
+        """Return if the node has moved to `location`, because its old host stayed silent. Otherwise raise
         FailedPrecondition.
         """
-        other = self._duplicates.setdefault(node_id, _Duplicate(place, now, now))
+        other = self._duplicates.setdefault(node_id, _Duplicate(location, now, now))
         other.last = now
         if not other.proven and now >= max(other.first, other.answered_at) + return_s:
             del self._duplicates[node_id]
@@ -194,7 +196,7 @@ def _event(node: types.Node, other: _Duplicate) -> types.Event:
         subjects=[types.EventSubject(id=node.meta.id, name=node.hostname)],
         nodes=[node.meta.id],
         reason=other.message,
-        attributes={"hostname": other.place.hostname, "address": other.place.data_path_address},
+        attributes={"hostname": other.location.hostname, "address": other.location.data_path_address},
     )
 
 
@@ -335,7 +337,7 @@ def register(
     changed.pair_key = hello.pair_key
     changed.signing_key = hello.signing_key
     changed.signs_hello = bool(hello.proof)
-    note_mute(transaction, changed)
+    list_if_unsigned(transaction, changed)
     changed.capabilities.CopyFrom(hello.capabilities)
     changed.state = types.NODE_STATE_READY
     changed.message = ""

@@ -38,7 +38,7 @@ class RestoredWorkers:
         """Drop the counters of a removed node."""
         self._latest.pop(node_id, None)
 
-    def meet(self, node_id: str, session: object, hello: dispatcher.Hello) -> int:
+    def check_counters(self, node_id: str, session: object, hello: dispatcher.Hello) -> int:
         """Check a worker's hello. Return 0, or for a restored host the value from which its ledger must
         continue.
 
@@ -54,7 +54,7 @@ class RestoredWorkers:
         latest.ledger = max(latest.ledger, hello.ledger) + (_LEDGER_MARGIN if was_restored else 0)
         return latest.ledger if was_restored else 0
 
-    def heard(self, node_id: str, session: object, message: dispatcher.WorkerMessage) -> None:
+    def record_contact(self, node_id: str, session: object, message: dispatcher.WorkerMessage) -> None:
         """Count a message that follows the hello. Messages of older sessions are covered by the
         newest hello."""
         latest = self._latest.get(node_id)

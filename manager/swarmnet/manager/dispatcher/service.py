@@ -38,23 +38,23 @@ from swarmnet.manager.dispatcher.attachments import Attachments, Refused
 from swarmnet.manager.dispatcher.exec_sessions import ExecSessions
 from swarmnet.manager.dispatcher.group_commit import GroupCommit
 from swarmnet.manager.dispatcher.hints import Hints
-from swarmnet.manager.dispatcher.liveness import Liveness, not_told
-from swarmnet.manager.dispatcher.node_queries import Inquiries
+from swarmnet.manager.dispatcher.liveness import Liveness, unknown_changes
+from swarmnet.manager.dispatcher.node_queries import NodeQueries
 from swarmnet.manager.dispatcher.notices import Notices
 from swarmnet.manager.dispatcher.pusher import Pusher
 from swarmnet.manager.dispatcher.registration import (
     DataPathAddresses,
-    Hosts,
+    DuplicateDetector,
     check_admission,
     check_hello,
     check_size,
+    claimed_location,
     gets_first_key,
-    place_recorded,
-    place_told,
     register,
+    stored_location,
 )
 from swarmnet.manager.dispatcher.restored_workers import RestoredWorkers
-from swarmnet.manager.dispatcher.session import WorkerSession, anew, farewell
+from swarmnet.manager.dispatcher.session import WorkerSession, closing_message, copy_error
 from swarmnet.manager.dispatcher.takeover import Takeovers
 from swarmnet.manager.loops.loop import Batch, Loop
 from swarmnet.manager.network.acks import Acknowledgements
@@ -94,16 +94,16 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self._store = store
         self._monotonic = monotonic
         self._sessions: dict[str, WorkerSession] = {}
-        self.inquiries = Inquiries(self._sessions)
-        self.exec_sessions = ExecSessions(self.inquiries.ask, self._is_worker)
+        self.queries = NodeQueries(self._sessions)
+        self.exec_sessions = ExecSessions(self.queries.ask, self._is_worker)
         self._subscriptions = ExitStack()
         """The subscriptions to node changes, open while this manager is the leader."""
-        self._addresses = DataPathAddresses(store.state, not_told)
+        self._addresses = DataPathAddresses(store.state, unknown_changes)
         self._group_commit = GroupCommit(store)
         self._liveness = Liveness()
         self._restored_workers = RestoredWorkers()
         self._watch = Loop("liveness", store, dispatcher_liveness.KINDS, self._plan_nodes, monotonic)
-        self._hosts = Hosts(self._probe, self._watch.wake)
+        self._hosts = DuplicateDetector(self._probe, self._watch.wake)
         self._takeovers = Takeovers(store.state, monotonic)
         self._statuses = Statuses(store.state)
         self._pusher = Pusher(store, managers, self._sessions, self._forget)
@@ -164,7 +164,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         """
         node_id = current_caller().node_id
         incoming = aiter(request_iterator)
-        with self._liveness.attending(node_id):
+        with self._liveness.processing(node_id):
             hello = await _first_message(incoming)
             with self._recording_refusal(node_id):
                 check_hello(hello)
@@ -174,10 +174,10 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         async with AsyncExitStack() as admitted:
             admitted.enter_context(self._claim_node(node_id, hello))
             await admitted.enter_async_context(self._takeovers.holding(session, hello))
-            session.put_back = self._restored_workers.meet(node_id, session.mark, hello)
+            session.put_back = self._restored_workers.check_counters(node_id, session.mark, hello)
             self.acks.forget(node_id)
             if not await self._register(node_id, hello, put_back=session.put_back > 0):
-                removed = farewell(self._store.state.get(types.Node, node_id))
+                removed = closing_message(self._store.state.get(types.Node, node_id))
                 yield dispatcher.ManagerMessage(removed=removed)
                 return
             self._open(session)
@@ -197,8 +197,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         """Return a context for the session that raises FailedPrecondition if another host has the node."""
         state = self._store.state
         node, period_s = state.get(types.Node, node_id), heartbeat_period_s(state.cluster())
-        recorded = place_recorded(node) if node is not None else None
-        return self._hosts.speaking(node_id, place_told(hello), recorded, self._monotonic(), period_s)
+        recorded = stored_location(node) if node is not None else None
+        return self._hosts.speaking(node_id, claimed_location(hello), recorded, self._monotonic(), period_s)
 
     @contextmanager
     def _recording_refusal(self, node_id: str) -> Iterator[None]:
@@ -234,11 +234,11 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         size_bytes, state = hello.ByteSize(), self._store.state
         if gets_first_key(state.get(types.Node, node_id), hello):
             size_bytes += size_of_unpaired(state, node_id)
-        with self._liveness.attending(node_id):
+        with self._liveness.processing(node_id):
             with self._recording_refusal(node_id):
                 registered = await self._group_commit.transact(decide, size_bytes)
             if registered:
-                self._liveness.heard(node_id, self._monotonic())
+                self._liveness.record_contact(node_id, self._monotonic())
         return registered
 
     async def Attach(
@@ -267,7 +267,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
 
     def _open(self, session: WorkerSession) -> None:
         if self._refusal is not None:
-            raise anew(self._refusal)
+            raise copy_error(self._refusal)
         node_id = session.node_id
         self.acks.forget(node_id)  # an older session may have reported while this one registered
         self.hints.forget(node_id)
@@ -283,8 +283,8 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
             async for message in incoming:
                 if self._sessions.get(session.node_id) is not session:
                     break  # messages in flight may come from an earlier process of this node
-                self._takeovers.heard(session)
-                self._restored_workers.heard(session.node_id, session.mark, message)
+                self._takeovers.record_contact(session)
+                self._restored_workers.record_contact(session.node_id, session.mark, message)
                 if not await self._handle(session.node_id, message):
                     break
             session.close()
@@ -297,11 +297,11 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
     async def _handle(self, node_id: str, message: dispatcher.WorkerMessage) -> bool:
         """Handle one message, and report whether the session continues."""
         now = self._monotonic()
-        self._liveness.heard(node_id, now)
-        self._hosts.heard(node_id, now)
+        self._liveness.record_contact(node_id, now)
+        self._hosts.record_contact(node_id, now)
         kind = message.WhichOneof("message")
         if kind == "tasks":
-            self.hints.hear(node_id, message.tasks.statuses)
+            self.hints.update(node_id, message.tasks.statuses)
             if self._statuses.offer(node_id, message.tasks.statuses):
                 self._writer.wake()
         elif kind == "keys":
@@ -312,7 +312,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         elif kind == "notices":
             self._notices.note(node_id, message.notices.notices)
         elif kind == "answer":
-            self.inquiries.take(node_id, message.answer)
+            self.queries.take(node_id, message.answer)
         elif kind == "leave":
             await self._change(node_id, partial(_leave, now=seconds(self._store.now())), message.leave)
             return False
@@ -324,7 +324,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         self, node_id: str, change: Callable[[Transaction, str, MessageT], None], message: MessageT
     ) -> None:
         """Commit a change that the node's message asks for, keeping the node from timing out meanwhile."""
-        with self._liveness.attending(node_id):
+        with self._liveness.processing(node_id):
             await self._group_commit.transact(lambda t: change(t, node_id, message), message.ByteSize())
 
 

@@ -23,14 +23,14 @@ _REMOVED: Final = dispatcher.Removed(reason="this node was removed from the swar
 _PROMOTED: Final = dispatcher.Removed(reason="this node is a manager now", promoted=True)
 
 
-def farewell(node: types.Node | None) -> dispatcher.Removed:
+def closing_message(node: types.Node | None) -> dispatcher.Removed:
     """Return the closing message for a node that is no longer a worker: promoted, or removed if `node` is
     None.
     """
     return _REMOVED if node is None else _PROMOTED
 
 
-def anew(error: ErrorT) -> ErrorT:
+def copy_error(error: ErrorT) -> ErrorT:
     """Return a copy of the error without its traceback, so that raising it again keeps no old
     frames alive."""
     copy = type(error).__new__(type(error), *error.args)
@@ -110,7 +110,7 @@ class WorkerSession:
         if self._removed is not None:
             yield dispatcher.ManagerMessage(removed=self._removed)
         if self._error is not None:
-            raise anew(self._error)
+            raise copy_error(self._error)
 
     def _unsent_blobs(self, assignment: dispatcher.Assignment) -> Iterator[dispatcher.ManagerMessage]:
         """Yield the assignment's blobs that the worker lacks, encrypted. A worker without a key offer gets

@@ -15,7 +15,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, MAX_NODES, SUBNET_PREFIX_LENGTH
 from swarmnet.core.network.addresses import TakenAddresses, bare, free_subnet, next_index
 from swarmnet.core.network.endpoints import mac_of
-from swarmnet.core.network.networks import give_numbers
+from swarmnet.core.network.networks import set_index
 from swarmnet.core.network.numbering import Numbering, TakenBlocks
 from swarmnet.core.store.state import Transaction
 
@@ -31,7 +31,7 @@ def allocate_network(transaction: Transaction, network: types.Network) -> None:
     used = numbering.networks | {each.index for each in networks}
     cluster.last_network_index = next_index(used, cluster.last_network_index, MAX_NETWORKS, "networks")
     transaction.put(cluster)
-    give_numbers(network, cluster.last_network_index)
+    set_index(network, cluster.last_network_index)
     if not network.subnets:
         pools = list(cluster.address_pools) or [ADDRESS_POOL]
         prefix_length = cluster.subnet_prefix_length or SUBNET_PREFIX_LENGTH
@@ -66,7 +66,9 @@ class AddressAllocator:
             self._transaction.require_unchanged("addresses", network_id)
             network = self._transaction.get(types.Network, network_id)
             taken = self._transaction.get_index(TakenAddresses).on(network_id)
-            self._free[network_id] = taken.free_places(network.subnets) if network is not None else iter(())
+            self._free[network_id] = (
+                taken.free_addresses(network.subnets) if network is not None else iter(())
+            )
         if not (addresses := next(self._free[network_id], ())):
             return None
         first, second = (*addresses, "")[:2]

@@ -26,7 +26,7 @@ _NETWORKS_PER_COMMAND: Final = 500
 _SCOPE_BYTES: Final = 256
 
 
-def name_derivation(
+def set_derivation(
     transaction: Transaction, scope: types.KeyScope, number: int, before: types.KeyScope | None = None
 ) -> None:
     """Set the key derivation of the scope's new epoch. `before` is the old scope, if that epoch replaces all
@@ -60,7 +60,7 @@ def _lacks_signing_key(node: types.Node) -> bool:
     return bool(node.address) and not node.signing_key
 
 
-def note_mute(transaction: Transaction, node: types.Node) -> None:
+def list_if_unsigned(transaction: Transaction, node: types.Node) -> None:
     """List a registering node that has no signing key in the gossip epochs, so that its peers know."""
     scope = transaction.get(types.KeyScope, GOSSIP_SCOPE) if _lacks_signing_key(node) else None
     if scope is None or all(

@@ -42,10 +42,10 @@ from swarmnet.manager.loops.loop import AGAIN, Batch
 log = structlog.get_logger()
 
 KINDS: Final = (types.Cluster,)
-TOLD_S: Final = 10.0
+ANNOUNCE_S: Final = 10.0
 """Assignments arrive well within this time. A worker that gets an endpoint before its key retries in seconds.
 """
-BELIEVED_S: Final = 60.0
+OVERLAP_S: Final = 60.0
 """The time for every worker to receive the new signatures and for gossip to spread them."""
 _OBJECTS_PER_PASS: Final = 500
 """A pass blocks the leader's event loop, and a new leader must check every endpoint."""
@@ -134,14 +134,14 @@ class EndpointKeys:
         if keys.next_public_key:
             if self._sign_some(transaction, keys.number + 1):
                 return AGAIN
-            if (left_s := self._left_s(keys, BELIEVED_S if keys.former_public_key else TOLD_S, now)) > 0:
+            if (left_s := self._left_s(keys, OVERLAP_S if keys.former_public_key else ANNOUNCE_S, now)) > 0:
                 return now + left_s
             _switch(transaction, now)
             return AGAIN
         if self._sign_some(transaction, keys.number + 1):
             return AGAIN
         if keys.former_public_key:
-            if (left_s := self._left_s(keys, BELIEVED_S, now)) > 0:
+            if (left_s := self._left_s(keys, OVERLAP_S, now)) > 0:
                 return now + left_s
             changed = transaction.edit(cluster)
             changed.endpoint_keys.ClearField("former_public_key")

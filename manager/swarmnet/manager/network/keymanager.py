@@ -22,13 +22,13 @@ from swarmnet.core.network.entitlement import holders, may_gossip, may_hold_netw
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
-from swarmnet.core.network.keys.rotation import Ack, LastSteps, Step, Terms
+from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Step, Terms
 from swarmnet.core.store.state import Event, Transaction
 from swarmnet.core.text.timestamps import seconds
 from swarmnet.manager.loops.loop import Batch
 from swarmnet.manager.loops.workqueue import WorkQueue
 from swarmnet.manager.network.acks import Acknowledgements, is_up, up
-from swarmnet.manager.network.derivations import name_derivation
+from swarmnet.manager.network.derivations import set_derivation
 from swarmnet.manager.network.epoch_pair_keys import Publisher, first_table
 
 log = structlog.get_logger()
@@ -164,7 +164,7 @@ class KeyManager:
     def __init__(self, acks: Acknowledgements) -> None:
         self._acks = acks
         self._queue = WorkQueue(*KINDS, concerned=_concerned, everything=_all_scopes)
-        self._timers = LastSteps()
+        self._timers = ScopeTimers()
         self._publisher = Publisher(acks)
         self._deadline_s = 0.0
         self._endpoints_version = 0
@@ -182,7 +182,7 @@ class KeyManager:
         self._queue.add(*sorted(self._acks.changed()))
         terms = terms_of(cluster)
         if terms.deadline_s < self._deadline_s:  # a shorter deadline restarts every final wait
-            self._timers = LastSteps()
+            self._timers = ScopeTimers()
         self._deadline_s = terms.deadline_s
         self._advance_batch(transaction, now, terms)
         return self._queue.rest()
@@ -315,7 +315,7 @@ def _put_scope(
     and `spares` has the holders' pair keys for it.
     """
     if create:
-        name_derivation(transaction, scope, create, before)
+        set_derivation(transaction, scope, create, before)
     transaction.put(scope)
     if (held := transaction.get(store.ScopeSecrets, scope.meta.id)) is None:
         held = store.ScopeSecrets(meta=types.Meta(id=scope.meta.id))

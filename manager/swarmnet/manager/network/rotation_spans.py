@@ -39,14 +39,14 @@ class RotationSpans:
             with self._store.subscribe(types.KeyScope) as subscription:
                 while (events := await subscription.next()) is not None:
                     for event in events:
-                        self.see(event)
+                        self.record_change(event)
         finally:
             for spans in self._open.values():
                 for span in reversed(spans):
                     span.end()
             self._open.clear()
 
-    def see(self, event: Event) -> None:
+    def record_change(self, event: Event) -> None:
         """Start and end spans for a change of a key scope."""
         old, new = event.old, event.new
         before = old.phase if isinstance(old, types.KeyScope) else types.ROTATION_PHASE_STABLE

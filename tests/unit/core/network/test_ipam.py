@@ -23,20 +23,24 @@ def subnets(*cidrs: str, **options: object) -> list[types.Subnet]:
 def test_allocation_skips_reserved_and_taken_addresses() -> None:
     made = subnets(CIDR, gateway="10.1.0.17", ip_range="10.1.0.16/29", aux_addresses={"router": "10.1.0.18"})
     taken = Taken()
-    assert [each for (each,) in taken.free_places(made)] == [f"10.1.0.{n}/24" for n in (16, *range(19, 24))]
+    assert [each for (each,) in taken.free_addresses(made)] == [
+        f"10.1.0.{n}/24" for n in (16, *range(19, 24))
+    ]
     taken.count("10.1.0.16", 1)
     taken.count("10.1.0.19", 1, ended=True)
     taken.count("10.1.0.18", 1, ended=True)
-    assert [each for (each,) in taken.free_places(made)] == [f"10.1.0.{n}/24" for n in (20, 21, 22, 23, 19)]
+    assert [each for (each,) in taken.free_addresses(made)] == [
+        f"10.1.0.{n}/24" for n in (20, 21, 22, 23, 19)
+    ]
 
 
 def test_gateway_defaults_to_the_first_address() -> None:
-    places = Taken().free_places(check_subnets([CIDR], []))
+    places = Taken().free_addresses(check_subnets([CIDR], []))
     assert list(islice(places, 2)) == [("10.1.0.2/24",), ("10.1.0.3/24",)]
 
 
 def test_options_are_matched_to_the_subnet_that_contains_them() -> None:
-    details = ipam.details_of(
+    details = ipam.match_options(
         [CIDR, "10.2.0.0/24", "10.3.0.0/24"], ["10.2.0.9"], ["10.1.0.0/28"], {"a": "10.1.0.3"}
     )
     assert details == [
@@ -44,7 +48,7 @@ def test_options_are_matched_to_the_subnet_that_contains_them() -> None:
         types.Subnet(cidr="10.2.0.0/24", gateway="10.2.0.9"),
     ]
     with pytest.raises(InvalidArgument, match="has two gateways"):
-        ipam.details_of([CIDR], ["10.1.0.3", "10.1.0.4"], [], {})
+        ipam.match_options([CIDR], ["10.1.0.3", "10.1.0.4"], [], {})
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from tests.unit import local_raft as local
 
 from swarmnet.api.v1 import types_pb2 as types
-from swarmnet.core.network.addresses import Taken, TakenAddresses, free_places
+from swarmnet.core.network.addresses import Taken, TakenAddresses, free_addresses
 from swarmnet.core.network.index import EndpointIndex
 from swarmnet.core.orchestrator.placement import Load, Placement, is_on_node
 from swarmnet.core.schema import new_state
@@ -56,7 +56,7 @@ def described(load: Load) -> tuple[object, ...]:
 
 
 def free(taken: Taken) -> list[str]:
-    return [each for (each,) in taken.free_places([types.Subnet(cidr="10.0.1.0/28")])]
+    return [each for (each,) in taken.free_addresses([types.Subnet(cidr="10.0.1.0/28")])]
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -95,7 +95,7 @@ def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task])
             if attachment.network_id == network_id:
                 (ended if task.state > types.TASK_STATE_RUNNING else held)[attachment.address[:-3]] += 1
     subnets = [types.Subnet(cidr="10.0.1.0/28")]
-    expected = [each for (each,) in free_places(subnets, held, ended)]
+    expected = [each for (each,) in free_addresses(subnets, held, ended)]
     assert free(state.get_index(TakenAddresses).on(network_id)) == expected
     never = [f"10.0.1.{n}/28" for n in range(2, 15) if f"10.0.1.{n}" not in held | ended]
     assert expected[: len(never)] == never
@@ -113,6 +113,6 @@ def _check_addresses(state: State, network_id: str, tasks: Iterable[types.Task])
 )
 def test_first_free_address_is_found_in_any_subnet(cidr: str, used: int, first: str) -> None:
     taken, whole = Taken(), [types.Subnet(cidr="fd00::/64" if ":" in cidr else "10.0.0.0/8")]
-    for _, (address,) in zip(range(used), Taken().free_places(whole), strict=False):
+    for _, (address,) in zip(range(used), Taken().free_addresses(whole), strict=False):
         taken.count(address.split("/")[0], 1)
-    assert next(taken.free_places([types.Subnet(cidr=cidr)])) == (first,)
+    assert next(taken.free_addresses([types.Subnet(cidr=cidr)])) == (first,)

@@ -75,7 +75,7 @@ async def test_network_is_sent_again_only_after_a_change() -> None:
         (assigned,) = opener.opened(assignment).networks
         assert (assigned.network.name, [each.node_index for each in assigned.peers]) == (name, [1, 3])
     with pytest.raises(Internal, match="was never sent"):
-        Opener(bytes(32)).recall([dispatcher.AssignedNetwork(network=network, unchanged=True)])
+        Opener(bytes(32)).fill_unchanged([dispatcher.AssignedNetwork(network=network, unchanged=True)])
 
 
 async def test_worker_without_a_key_offer_gets_no_blobs() -> None:

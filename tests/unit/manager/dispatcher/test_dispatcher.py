@@ -155,10 +155,10 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
     await silent.until(lambda a: True)
     await talking.until(lambda a: True)
     bench.now += 14
-    heard = asyncio.Event()
-    bench.service.acks.on_change = heard.set
+    record_contact = asyncio.Event()
+    bench.service.acks.on_change = record_contact.set
     talking.acknowledge()
-    await heard.wait()
+    await record_contact.wait()
     bench.now += 2
     await bench.edit(types.Node, "node-w3", lambda n: n.labels.update(wake="loop"))
     await bench.until(lambda: bench.node(1).state == types.NODE_STATE_DOWN)
@@ -201,7 +201,7 @@ async def test_answers_are_matched_to_their_questions(bench: Bench) -> None:
     for worker in (one, two):
         await worker.until(lambda a: True)
     asked = asyncio.create_task(
-        bench.service.inquiries.ask(["node-w1", "node-w2", "node-w3"], dispatcher.Question())
+        bench.service.queries.ask(["node-w1", "node-w2", "node-w3"], dispatcher.Question())
     )
     for worker, text in ((two, "second"), (one, "first")):
         question = await worker.question()
@@ -218,7 +218,7 @@ async def test_answers_are_matched_to_their_questions(bench: Bench) -> None:
 async def test_unanswered_question_times_out(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_queries, "NODE_QUERY_TIMEOUT_S", 0.05)
     await bench.worker(1).until(lambda a: True)
-    answers = await bench.service.inquiries.ask(["node-w1"], dispatcher.Question())
+    answers = await bench.service.queries.ask(["node-w1"], dispatcher.Question())
     assert answers["node-w1"].error == "no answer within 8 s"
 
 
@@ -271,7 +271,7 @@ def test_node_that_reconnects_while_being_marked_unknown_ends_up_ready() -> None
     liveness_pass = Transaction(state)
     liveness.plan(liveness_pass, 5.0)
     assert _commit(state, lambda transaction: register(transaction, "node-w1", hello)) is None
-    liveness.heard("node-w1", 5.0)
+    liveness.record_contact("node-w1", 5.0)
     state.apply(state.index + 1, _encoded(liveness_pass))
     assert [node.state for node in state.all(types.Node)] == [types.NODE_STATE_UNKNOWN]
     _commit(state, lambda transaction: liveness.plan(transaction, 5.0))

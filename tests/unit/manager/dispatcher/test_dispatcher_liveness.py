@@ -12,12 +12,12 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State
 from swarmnet.core.text.timestamps import duration
-from swarmnet.manager.dispatcher.liveness import CROWD, CROWD_S_PER_WORKER, FINDING_S, Liveness
+from swarmnet.manager.dispatcher.liveness import FIND_LEADER_S, STORM_RECONNECTS, STORM_S_PER_WORKER, Liveness
 from swarmnet.manager.network.acks import up
 
 READY, UNKNOWN, DOWN = types.NODE_STATE_READY, types.NODE_STATE_UNKNOWN, types.NODE_STATE_DOWN
 PERIOD_S, LIMIT_S = 5.0, 15.0
-FIRST_S = LIMIT_S + FINDING_S
+FIRST_S = LIMIT_S + FIND_LEADER_S
 """The timeout of a worker that has not contacted a new leader."""
 
 
@@ -40,18 +40,18 @@ def in_state(state: State, wanted: types.NodeState.ValueType) -> set[str]:
 
 
 def replay(
-    state: State, liveness: Liveness, heard: Iterable[tuple[float, str]], until: float
+    state: State, liveness: Liveness, record_contact: Iterable[tuple[float, str]], until: float
 ) -> dict[str, float]:
     """Replay the nodes' heartbeats and plan whenever that is due. Return when each node was first down."""
     down: dict[str, float] = {}
     due = 0.0
-    for at, node_id in [*sorted(heard), (until, "")]:
+    for at, node_id in [*sorted(record_contact), (until, "")]:
         while due < at:
             now, wanted = due, local.settle(state, liveness.plan, now=due)
             down |= dict.fromkeys(in_state(state, DOWN) - down.keys(), now)
             due = until if wanted is None else max(wanted, now + 0.01)
         if node_id:
-            liveness.heard(node_id, at)
+            liveness.record_contact(node_id, at)
     local.settle(state, liveness.plan, now=until)
     return down | dict.fromkeys(in_state(state, DOWN) - down.keys(), until)
 
@@ -67,7 +67,7 @@ def test_shorter_heartbeat_period_is_not_retroactive(before_s: float, after_s: f
         local.settle(state, liveness.plan, now=now)
         assert in_state(state, DOWN) == set()
     for node_id, at in last_heartbeat.items():
-        liveness.heard(node_id, at + before_s)
+        liveness.record_contact(node_id, at + before_s)
     local.settle(state, liveness.plan, now=2 * before_s + 0.01)
     assert in_state(state, DOWN) == set()
 
@@ -82,7 +82,7 @@ def test_dead_workers_time_out_by_the_shorter_period() -> None:
     local.settle(state, liveness.plan, now=10.0)
     down = {}
     for at, node_id in talking:
-        liveness.heard(node_id, at)
+        liveness.record_contact(node_id, at)
         for now in (at, at + 4.99):
             local.settle(state, liveness.plan, now=now)
             down.update({each: now for each in in_state(state, DOWN) if each not in down})
@@ -95,7 +95,7 @@ def test_dead_workers_time_out_by_the_shorter_period() -> None:
 
 def test_alternating_heartbeat_period_marks_no_live_worker_down() -> None:
     state, liveness = swarm(1), Liveness()
-    liveness.heard("node-w1", 0.0)
+    liveness.record_contact("node-w1", 0.0)
     for now, period_s in ((1.0, 60), (2.0, 5), (3.0, 60), (4.0, 1)):
         local.settle(state, liveness.plan, now=now - 0.5)
         set_period(state, period_s)
@@ -105,18 +105,18 @@ def test_alternating_heartbeat_period_marks_no_live_worker_down() -> None:
 
 def test_new_leader_gives_workers_time_to_find_it() -> None:
     state, liveness = swarm(3), Liveness()
-    liveness.heard("node-w1", 99.0)
+    liveness.record_contact("node-w1", 99.0)
     liveness.begin()
     assert local.settle(state, liveness.plan, now=100.0) == 100 + PERIOD_S
     assert in_state(state, READY) == {"node-w1", "node-w2", "node-w3"}
-    liveness.heard("node-w1", 101.0)
+    liveness.record_contact("node-w1", 101.0)
     local.settle(state, liveness.plan, now=100 + PERIOD_S)
     assert in_state(state, UNKNOWN) == {"node-w2", "node-w3"}
-    liveness.heard("node-w2", 110.0)
+    liveness.record_contact("node-w2", 110.0)
     assert local.settle(state, liveness.plan, now=110.0) == 101 + LIMIT_S
     assert in_state(state, READY) == {"node-w1", "node-w2"}
     for node_id in ("node-w1", "node-w2"):
-        liveness.heard(node_id, 120.0)
+        liveness.record_contact(node_id, 120.0)
     local.settle(state, liveness.plan, now=100 + FIRST_S - 0.1)
     assert in_state(state, UNKNOWN) == {"node-w3"}
     local.settle(state, liveness.plan, now=100 + FIRST_S)
@@ -159,21 +159,21 @@ def test_endless_reconnect_storm_delays_timeouts_only_by_a_bound() -> None:
     numbers = count(1)
     flapping = [(at / 2, f"node-w{2 + next(numbers) % 98}") for at in range(200)]
     down = replay(state, liveness, flapping, 100.0)
-    assert down["node-w1"] <= FIRST_S + 100 * CROWD_S_PER_WORKER + 0.1
+    assert down["node-w1"] <= FIRST_S + 100 * STORM_S_PER_WORKER + 0.1
 
 
 def test_few_flapping_workers_delay_no_timeout() -> None:
     state, liveness = swarm(20), Liveness()
-    steady = [(at + n / 100, f"node-w{n}") for at in range(0, 40, 4) for n in range(CROWD + 1, 21)]
-    restless = [(at + 0.5, f"node-w{n}") for at in (0, 12, 24, 36) for n in range(2, CROWD)]
+    steady = [(at + n / 100, f"node-w{n}") for at in range(0, 40, 4) for n in range(STORM_RECONNECTS + 1, 21)]
+    restless = [(at + 0.5, f"node-w{n}") for at in (0, 12, 24, 36) for n in range(2, STORM_RECONNECTS)]
     down = replay(state, liveness, steady + restless, 40.0)
-    assert down == {"node-w1": FIRST_S, f"node-w{CROWD}": FIRST_S}
+    assert down == {"node-w1": FIRST_S, f"node-w{STORM_RECONNECTS}": FIRST_S}
 
 
 def test_node_does_not_time_out_while_its_message_is_processed() -> None:
     state, liveness = swarm(1), Liveness()
-    liveness.heard("node-w1", 0.0)
-    with liveness.attending("node-w1"):
+    liveness.record_contact("node-w1", 0.0)
+    with liveness.processing("node-w1"):
         due = local.settle(state, liveness.plan, now=20.0)
         assert in_state(state, READY) == {"node-w1"}
     assert due is not None
@@ -199,7 +199,7 @@ def test_stranded_workers_get_the_reconnect_limit() -> None:
     assert up(state.all(types.Node)) == set()
     assert all("reconnect" in each.message for each in state.all(types.Node))
 
-    liveness.heard("node-w1", 50.0)
+    liveness.record_contact("node-w1", 50.0)
     local.settle(state, liveness.plan, now=50.0)
     assert up(state.all(types.Node)) == in_state(state, READY) == {"node-w1"}
     local.settle(state, liveness.plan, now=50.0 + LIMIT_S)
@@ -208,7 +208,7 @@ def test_stranded_workers_get_the_reconnect_limit() -> None:
     liveness.begin()
     due = local.settle(state, liveness.plan, now=100.0)
     assert due == 100.0 + LIMIT_S + 600
-    liveness.heard("node-w2", due - 1)
+    liveness.record_contact("node-w2", due - 1)
     local.settle(state, liveness.plan, now=due)
     assert (in_state(state, READY), in_state(state, DOWN)) == ({"node-w2"}, {"node-w1", "node-w3"})
 
@@ -229,8 +229,8 @@ def test_workers_that_reconnect_promptly_are_not_stranded() -> None:
     state, liveness = swarm(2), Liveness()
     strand(state, 600)
     local.settle(state, liveness.plan, now=0.0)
-    liveness.heard("node-w1", 1.0)
-    liveness.heard("node-w2", 2.0)
+    liveness.record_contact("node-w1", 1.0)
+    liveness.record_contact("node-w2", 2.0)
     local.settle(state, liveness.plan, now=PERIOD_S)
     assert not any(each.stranded for each in (*state.all(types.Node), *state.all(types.Cluster)))
     liveness.begin()

@@ -24,13 +24,13 @@ def test_hint_lasts_until_it_is_replaced_or_the_session_ends() -> None:
     first, second = task("t1", "node-w1"), task("t2", "node-w2")
     local.fill(state, first, second)
     hints = Hints(state)
-    hints.hear("node-w1", [status("t1", "deaf"), status("t2", "not mine"), status("t3", "nobody's")])
+    hints.update("node-w1", [status("t1", "deaf"), status("t2", "not mine"), status("t3", "nobody's")])
     assert (hints.of(first), hints.of(second)) == ("deaf", "")
-    hints.hear("node-w1", [status("t9")])
+    hints.update("node-w1", [status("t9")])
     assert hints.of(first) == "deaf"
-    hints.hear("node-w1", [status("t1")])
+    hints.update("node-w1", [status("t1")])
     assert hints.of(first) == ""
-    hints.hear("node-w1", [status("t1", "x" * 1000)])
+    hints.update("node-w1", [status("t1", "x" * 1000)])
     assert len(hints.of(first)) == 300
     ended = types.Task()
     ended.CopyFrom(first)

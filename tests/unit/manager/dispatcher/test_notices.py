@@ -13,7 +13,7 @@ from tests.unit import local_raft as local
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.schema import new_state
-from swarmnet.manager.dispatcher.notices import TOLD_APART, Notices
+from swarmnet.manager.dispatcher.notices import MAX_DISTINCT_NOTICES, Notices
 
 
 class Collector:
@@ -59,7 +59,7 @@ async def test_node_cannot_flood_or_forge_other_actions(collector: Collector) ->
     collector.notices.note("node-w1", [notice(f"{n}") for n in range(100)])
     collector.notices.note("node-w2", [notice("heard all the same")])
     events = await collector.next()
-    assert [each.action for each in events] == ["repair"] * (TOLD_APART + 1)
+    assert [each.action for each in events] == ["repair"] * (MAX_DISTINCT_NOTICES + 1)
     assert list(events[-1].nodes) == ["node-w2"]
     collector.notices.note("node-w1", [notice("in the next window")])
     assert [each.reason for each in await collector.next()] == ["in the next window"]
@@ -80,11 +80,11 @@ async def test_notices_do_not_evict_other_events(collector: Collector) -> None:
 async def test_long_notices_are_truncated_before_they_are_queued(collector: Collector) -> None:
     tracemalloc.start()
     try:
-        for number in range(TOLD_APART):
+        for number in range(MAX_DISTINCT_NOTICES):
             long = f"{number}" + "x" * 100_000
             collector.notices.note("node-w1", [notice(long, network_id=long, peer_node_id=long)])
         kept_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert kept_bytes < 500_000
-    assert len(await collector.next()) == TOLD_APART
+    assert len(await collector.next()) == MAX_DISTINCT_NOTICES

@@ -11,7 +11,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import State, Transaction
 from swarmnet.manager.network.acks import Acknowledgements
-from swarmnet.manager.network.derivations import note_mute
+from swarmnet.manager.network.derivations import list_if_unsigned
 from swarmnet.manager.network.keymanager import KeyManager, create_scope, replace_keys, request_rotation
 
 EPOCH, PAIRS = types.KEY_DERIVATION_EPOCH, types.KEY_DERIVATION_PAIRS
@@ -114,7 +114,7 @@ def set_signing_key(state: State, name: str, key: bytes) -> None:
     def note(transaction: Transaction) -> None:
         node = transaction.get(types.Node, f"node-{name}")
         assert node is not None
-        note_mute(transaction, node)
+        list_if_unsigned(transaction, node)
 
     local.edit(state, types.Node, f"node-{name}", register)
     local.commit(state, note)

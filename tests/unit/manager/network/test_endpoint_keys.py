@@ -23,7 +23,7 @@ from swarmnet.manager.compat.task_attachments import may_sign
 from swarmnet.manager.dispatcher.assignment import _common
 from swarmnet.manager.loops.loop import AGAIN
 from swarmnet.manager.network import endpoint_keys
-from swarmnet.manager.network.endpoint_keys import BELIEVED_S, TOLD_S, EndpointKeys, replace_endpoint_key
+from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, OVERLAP_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.orchestrator import allocator, scheduler
 from swarmnet.manager.orchestrator.orchestrator import Orchestrator
 from swarmnet.manager.store import Store
@@ -74,14 +74,14 @@ def private(state: State) -> store.ClusterSecrets:
 def test_next_key_is_announced_first_and_former_key_is_trusted_until_replaced() -> None:
     state, keys, now = swarm(), EndpointKeys(may_sign), local.NOW
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
-    assert local.settle(state, keys.plan, now=now) == now + TOLD_S
+    assert local.settle(state, keys.plan, now=now) == now + ANNOUNCE_S
     old, new = trusted_keys(state)
     assert (old, signers(state)) == (public_key(OLD), {old})
-    now += TOLD_S
-    assert local.settle(state, keys.plan, now=now) == now + BELIEVED_S
+    now += ANNOUNCE_S
+    assert local.settle(state, keys.plan, now=now) == now + OVERLAP_S
     assert (trusted_keys(state), signers(state)) == ([new, old], {new})
     assert OLD.reveal() not in private(state).SerializeToString()
-    now += BELIEVED_S
+    now += OVERLAP_S
     assert local.settle(state, keys.plan, now=now) is None
     assert trusted_keys(state) == [new]
 
@@ -90,7 +90,7 @@ def test_next_key_is_announced_first_and_former_key_is_trusted_until_replaced() 
 def test_stepping_the_clock_changes_no_steps_duration(set_by_s: float) -> None:
     state, keys = swarm(), EndpointKeys(may_sign)
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, local.NOW))
-    for passed_s, is_replaced in ((0.0, False), (TOLD_S - 1, False), (TOLD_S, True)):
+    for passed_s, is_replaced in ((0.0, False), (ANNOUNCE_S - 1, False), (ANNOUNCE_S, True)):
         now = Moment(local.NOW + passed_s + (set_by_s if passed_s else 0), passed_s)
         local.settle(state, keys.plan, now=now)
         assert (trusted_keys(state)[0] != public_key(OLD)) is is_replaced
@@ -102,7 +102,7 @@ def test_second_replacement_also_replaces_the_announced_key() -> None:
     for later in (0.0, 5.0):
         local.commit(state, lambda t, later=later: replace_endpoint_key(t, now + later))  # type: ignore[misc]
     assert len(trusted_keys(state)) == 2
-    assert local.settle(state, EndpointKeys(may_sign).plan, now=now + TOLD_S) == now + 5 + TOLD_S
+    assert local.settle(state, EndpointKeys(may_sign).plan, now=now + ANNOUNCE_S) == now + 5 + ANNOUNCE_S
 
 
 def test_version_0_3_brings_the_id_key_and_revokes_an_attachment_that_imitates_a_service() -> None:
@@ -182,7 +182,7 @@ def test_recovery_replaces_the_key_and_raises_endpoint_numbers() -> None:
     state = swarm()
     before = max(numbers(state))
     become_only_manager(state, MANAGER, local.NOW, state.index + 2)
-    local.settle(state, EndpointKeys(may_sign).plan, now=local.NOW + TOLD_S)
+    local.settle(state, EndpointKeys(may_sign).plan, now=local.NOW + ANNOUNCE_S)
     assert signers(state) == {trusted_keys(state)[0]} != {public_key(OLD)}
     assert min(numbers(state)) > before + (1 << 39)
 
@@ -191,12 +191,12 @@ def test_endpoints_whose_signing_was_not_committed_are_signed_the_next_time() ->
     """A conflict with any change of these tasks is enough."""
     state, keys, now = swarm(), EndpointKeys(may_sign), local.NOW
     local.commit(state, lambda transaction: replace_endpoint_key(transaction, now))
-    now += TOLD_S
+    now += ANNOUNCE_S
     for _ in range(5):
         transaction = Transaction(state)
         keys.plan(transaction, now)  # and is thrown away
         local.commit(state, lambda transaction: keys.plan(transaction, now))
-    local.settle(state, keys.plan, now=now + BELIEVED_S)
+    local.settle(state, keys.plan, now=now + OVERLAP_S)
     (new,) = trusted_keys(state)
     assert signers(state) == {new}
 

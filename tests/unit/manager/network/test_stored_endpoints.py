@@ -21,7 +21,7 @@ from swarmnet.core.schema import new_state
 from swarmnet.core.store.state import Rejected, State, Transaction
 from swarmnet.core.text.timestamps import stamp
 from swarmnet.manager.compat.task_attachments import may_sign
-from swarmnet.manager.network.endpoint_keys import TOLD_S, EndpointKeys, replace_endpoint_key
+from swarmnet.manager.network.endpoint_keys import ANNOUNCE_S, EndpointKeys, replace_endpoint_key
 from swarmnet.manager.network.endpoints import create_endpoint
 from swarmnet.manager.network.keymanager import rekey_without, request_rotation
 from swarmnet.manager.orchestrator.allocator import Allocator
@@ -124,7 +124,7 @@ def test_endpoint_created_during_a_node_removal_makes_it_retry(state: State) -> 
 def test_stored_endpoint_is_signed_again_with_a_new_key(state: State) -> None:
     local.commit(state, connect("w1"))
     local.commit(state, lambda t: replace_endpoint_key(t, local.NOW))
-    local.settle(state, EndpointKeys(may_sign).plan, now=local.NOW + TOLD_S)
+    local.settle(state, EndpointKeys(may_sign).plan, now=local.NOW + ANNOUNCE_S)
     (stored,) = state.all(types.NetworkEndpoint)
     endpoint = Endpoint(NET, "on-w1", ip_address("10.0.1.2"), stored.interface.mac, "node-w1")
     assert verify(state.cluster().endpoint_public_key, endpoint, stored.interface.signature)

@@ -33,7 +33,7 @@ from swarmnet.cli.parsing.groups import CommandGroup
 from swarmnet.core.errors import SwarmnetError
 from swarmnet.core.ids import SHORT_ID_LENGTH
 from swarmnet.core.limits import NETWORK_REMOVAL_S
-from swarmnet.core.network.ipam import check_families, check_scope, details_of
+from swarmnet.core.network.ipam import check_families, check_scope, match_options
 from swarmnet.core.text.hostport import host_of
 
 NETWORKS: Final = Listing(
@@ -136,7 +136,7 @@ def create(
         driver=driver,
         options=parse_pairs(options, "--opt"),
         subnets=subnets,
-        details=details_of(subnets, gateways, ranges, parse_pairs(aux_addresses, "--aux-address")),
+        details=match_options(subnets, gateways, ranges, parse_pairs(aux_addresses, "--aux-address")),
         labels=parse_pairs(labels, "--label"),
         internal=internal,
         ingress=ingress,

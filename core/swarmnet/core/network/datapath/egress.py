@@ -24,7 +24,7 @@ from typing import Final
 
 from swarmnet.core.errors import FailedPrecondition, InvalidArgument, ResourceExhausted
 from swarmnet.core.network.datapath.interface import Interface
-from swarmnet.core.network.endpoints import ipv6_beside, mac_of
+from swarmnet.core.network.endpoints import mac_of, paired_ipv6
 from swarmnet.core.text.cidr import ip_of, subnet_of
 
 EGRESS: Final = "sn-egress"
@@ -151,7 +151,7 @@ def open_ranges(subnets: Sequence[str]) -> tuple[str, ...]:
     ipv4, *others = (ip_network(each) for each in subnets)
     assert isinstance(ipv4, IPv4Network), "IPv4 comes first"
     part = _open_part(ipv4)
-    ipv6 = (ipv6_beside(str(part[0]), each) for each in others if isinstance(each, IPv6Network))
+    ipv6 = (paired_ipv6(str(part[0]), each) for each in others if isinstance(each, IPv6Network))
     return (str(part), *(f"{each}/{part.prefixlen + 96}" for each in ipv6))
 
 
@@ -183,7 +183,7 @@ def assign_addresses(
             )
         addresses[name] = (f"{assigned[name]}/32",)
         if has_ipv6(interfaces) and ipv6 is not None:
-            addresses[name] += (f"{ipv6_beside(assigned[name], ipv6)}/128",)
+            addresses[name] += (f"{paired_ipv6(assigned[name], ipv6)}/128",)
     return addresses
 
 

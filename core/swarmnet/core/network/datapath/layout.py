@@ -46,7 +46,7 @@ from swarmnet.core.network.datapath.egress import (
 from swarmnet.core.network.datapath.ingress import port_filter, tunnel_filter
 from swarmnet.core.network.datapath.interface import Interface
 from swarmnet.core.network.datapath.xfrm import Policy, PolicyId, Sa, SaCache, SaId, policies
-from swarmnet.core.network.endpoints import Endpoint, ipv6_beside
+from swarmnet.core.network.endpoints import Endpoint, paired_ipv6
 from swarmnet.core.result_cache import ResultCache
 from swarmnet.core.text.cidr import subnet_of
 
@@ -300,7 +300,7 @@ def forwards(
     entries: dict[str, Forward] = {}
     for ip, node_id, mac in sorted((str(each.ip), each.node_id, each.mac) for each in endpoints):
         if node_id in vteps and not own & {ip, mac} and _is_within(ip, subnets):
-            both = (ip,) if ipv6 is None or ":" in ip else (ip, ipv6_beside(ip, ipv6))
+            both = (ip,) if ipv6 is None or ":" in ip else (ip, paired_ipv6(ip, ipv6))
             entries |= {address: Forward(address, mac, vteps[node_id]) for address in both}
     return entries
 

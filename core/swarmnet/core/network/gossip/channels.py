@@ -96,7 +96,7 @@ class Channels:
         """Whether somebody else must have used that sender's key: it has just said `counter`, beyond doubt,
         and higher ones were seen, above which it would not be heard for long."""
         sender = self._senders.get(handle(node_id))
-        return sender is not None and sender.knows(boot) and sender.window_of(boot).beyond(counter)
+        return sender is not None and sender.knows(boot) and sender.window_of(boot).is_too_old(counter)
 
     def forget_windows(self) -> None:
         """Everything that was ever seen is void: this node has another boot, and none of it was for that."""

@@ -219,7 +219,7 @@ class Sealer:
         boot, counter = _NONCE.unpack(nonce)
         if boot != sender.boot:
             raise Refused(Refusal.ANOTHER_BOOT)
-        if not sender.window.fresh(counter):
+        if not sender.window.is_fresh(counter):
             raise Refused(Refusal.REPLAYED)
         try:
             body = cipher.decrypt(nonce, message[28:], message[:28] + self._me)

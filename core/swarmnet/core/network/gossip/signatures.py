@@ -14,7 +14,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Final
 
-from swarmnet.core.network.endpoints import Claim, Endpoint, claim, holds
+from swarmnet.core.network.endpoints import Claim, Endpoint, claim, verify_claim
 from swarmnet.core.network.gossip.limits import MAX_FALSE_DELTAS, MAX_FALSE_RUMORS, MAX_REMEMBERED_SIGNATURES
 from swarmnet.core.network.gossip.members import Rumor, State
 from swarmnet.core.network.gossip.messages import split_signature, with_signature
@@ -84,7 +84,7 @@ class Verifier:
             if rumor.state is State.LEFT
             else (False, True)
         )
-        return any(holds(key, Claim(statement(rumor, left=left), rumor.signature)) for left in said)
+        return any(verify_claim(key, Claim(statement(rumor, left=left), rumor.signature)) for left in said)
 
     def forget_oldest(self, in_use: int) -> None:
         """Called now and then: of tasks that come and go, most signatures are never asked about again."""
@@ -96,7 +96,7 @@ class Verifier:
         if mark in self._genuine:
             self._genuine.move_to_end(mark)
             return True
-        key = next((each for each in self._public_keys if holds(each, signed)), None)
+        key = next((each for each in self._public_keys if verify_claim(each, signed)), None)
         if key is None:
             return False
         self._genuine[mark] = key
@@ -164,7 +164,7 @@ class Statements:
         if self._false_deltas[sender] >= MAX_FALSE_DELTAS:
             return False
         said = Claim(delta_statement(network_id, content), signature)
-        return holds(vouchers.signing_key(known.voucher), said) or self.refuse_delta(sender)
+        return verify_claim(vouchers.signing_key(known.voucher), said) or self.refuse_delta(sender)
 
     def refuse_delta(self, sender: str) -> bool:
         """Count a delta with a false signature against its sender. Returns False."""

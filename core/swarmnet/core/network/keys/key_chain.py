@@ -107,7 +107,7 @@ class Opener:
         Raise Internal if that fails; the session is then unusable.
         """
         self._accept_offer(assignment.key_offer)
-        self.recall(assignment.networks)
+        self.fill_unchanged(assignment.networks)
         if assignment.sealed_keys:
             what = f"keys of assignment {assignment.sequence}"
             assignment.keys.extend(self._open(assignment.sealed_keys, dispatcher.Keys, what).scopes)
@@ -116,7 +116,7 @@ class Opener:
             blob.data = self._blobs.get(blob.id, b"")
         return assignment
 
-    def recall(self, networks: Collection[dispatcher.AssignedNetwork]) -> None:
+    def fill_unchanged(self, networks: Collection[dispatcher.AssignedNetwork]) -> None:
         """Replace each network marked `unchanged` with its content from the previous assignment."""
         for assigned in networks:
             if assigned.unchanged:

@@ -13,7 +13,7 @@ _RING_BYTES: Final = 256
 class ReplayWindow:
     """The record of which of the last WINDOW counters were seen. Counters start at 1.
 
-    `fresh` changes nothing, so it can run before an expensive check. Call `accept` only after the message
+    `is_fresh` changes nothing, so it can run before an expensive check. Call `accept` only after the message
     is authenticated; otherwise a forger could use up future counters.
     """
 
@@ -23,7 +23,7 @@ class ReplayWindow:
         self._highest = 0
         self._seen = bytearray(_RING_BYTES)  # a ring with one bit per counter (RFC 6479)
 
-    def fresh(self, counter: int) -> bool:
+    def is_fresh(self, counter: int) -> bool:
         """Report whether the counter is unseen and not older than the window."""
         behind = self._highest - counter
         if behind < 0:
@@ -32,7 +32,7 @@ class ReplayWindow:
 
     def accept(self, counter: int) -> bool:
         """Record the counter as seen. Return False, and change nothing, if it is a replay or too old."""
-        if not self.fresh(counter):
+        if not self.is_fresh(counter):
             return False
         if counter > self._highest:
             self._clear((self._highest >> 3) + 1, counter >> 3)
@@ -40,7 +40,7 @@ class ReplayWindow:
         self._seen[_byte_index(counter)] |= 1 << (counter & 7)
         return True
 
-    def beyond(self, counter: int) -> bool:
+    def is_too_old(self, counter: int) -> bool:
         """Report whether the counter has fallen out of the window."""
         return self._highest - counter >= WINDOW
 

@@ -62,7 +62,7 @@ class Ack:
     """The holder refuses every epoch up to this one."""
 
 
-HEARING_S: Final = 60.0
+FINAL_WAIT_S: Final = 60.0
 """The length of a step's final wait, unless the deadline is shorter."""
 ROLLED_BACK: Final = "state was rolled back"
 _MAX_CLOCK_ERROR_S: Final = 10 * 365 * 86400
@@ -82,7 +82,7 @@ class Terms:
     grace_s: float = RETIRE_GRACE_S
 
 
-class Hearing(NamedTuple):
+class FinalWait(NamedTuple):
     """The last wait of a rotation step before fencing. `silent` has the holders that have not acknowledged
     since it began.
     """
@@ -97,7 +97,7 @@ class Timers:
 
     rotation_began: float | None = None
     phase_began: float | None = None
-    hearing: Hearing | None = None
+    final_wait: FinalWait | None = None
     lagging: bool = False
     """In RETIRE: a holder reports that it still sends with the old epoch."""
     drained_at: float | None = None
@@ -123,7 +123,7 @@ class Step:
     """The holder whose report starts this rotation, if any."""
 
 
-class LastSteps:
+class ScopeTimers:
     """The rotation timers of each scope, kept between calls of `advance`."""
 
     def __init__(self) -> None:
@@ -246,9 +246,9 @@ def advance(
         lasted_s = max(steady(now) - phase_began, now - seconds(scope.phase_started_at))
         if up and (left_s := _grace_s(scope, up, acks, now, terms) - lasted_s) > 0:
             return Step(now + left_s, timers=timers)
-    step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(HEARING_S, terms.deadline_s))
+    step = _wait(waiting, timers, now, rotation_began + terms.deadline_s, min(FINAL_WAIT_S, terms.deadline_s))
     if step is not None:
-        each_counts = step.timers.hearing is not None or scope.phase == RETIRE
+        each_counts = step.timers.final_wait is not None or scope.phase == RETIRE
         return step if each_counts else replace(step, decisive=max(waiting))
     if scope.phase == PREPARE:
         return _switch(scope, now)
@@ -270,12 +270,12 @@ def _wait(
     waiting: frozenset[str], timers: Timers, now: float, deadline_at: float, final_wait_s: float
 ) -> Step | None:
     """Wait for holders, or fence them. Return None when the step is to be taken."""
-    clock, final_wait = steady(now), timers.hearing
+    clock, final_wait = steady(now), timers.final_wait
     if final_wait is None and waiting and clock >= deadline_at - final_wait_s:
-        final_wait = Hearing(clock + final_wait_s, waiting)
+        final_wait = FinalWait(clock + final_wait_s, waiting)
     elif final_wait is not None:
-        final_wait = Hearing(final_wait.ends_at, final_wait.silent & waiting)
-    timers = replace(timers, hearing=final_wait)
+        final_wait = FinalWait(final_wait.ends_at, final_wait.silent & waiting)
+    timers = replace(timers, final_wait=final_wait)
     if final_wait is not None and clock >= final_wait.ends_at:
         return Step(now, fence=final_wait.silent, timers=timers) if final_wait.silent else None
     if waiting:

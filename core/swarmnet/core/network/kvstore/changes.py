@@ -17,7 +17,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.errors import FailedPrecondition, InUse, InvalidArgument, NotFound
 from swarmnet.core.limits import ADDRESS_POOL, MAX_NETWORKS, SUBNET_PREFIX_LENGTH
 from swarmnet.core.network.addresses import next_index, next_subnet
-from swarmnet.core.network.networks import check_request, give_numbers, is_encrypted, requested
+from swarmnet.core.network.networks import build_network, check_request, is_encrypted, set_index
 from swarmnet.core.text.timestamps import stamp
 
 
@@ -53,11 +53,11 @@ def with_network(
     Raise AlreadyExists, InvalidArgument for an overlapping subnet, or ResourceExhausted.
     """
     encrypted = is_encrypted(request.options, by_default=False)
-    network = requested(request, network_id, stored.networks, encrypted=encrypted, scope="global")
+    network = build_network(request, network_id, stored.networks, encrypted=encrypted, scope="global")
     changed = _next_revision(stored)
     used = {each.index for each in stored.networks}
     changed.last_network_index = next_index(used, stored.last_network_index, MAX_NETWORKS, "networks")
-    give_numbers(network, changed.last_network_index)
+    set_index(network, changed.last_network_index)
     if not network.subnets:
         pools, length = [ADDRESS_POOL], SUBNET_PREFIX_LENGTH
         network.subnets.append(next_subnet(pools, length, stored.networks, underlay))

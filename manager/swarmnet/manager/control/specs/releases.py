@@ -9,7 +9,7 @@ from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.compat.features import Feature, is_enabled, managers_without
 from swarmnet.core.compat.version import describe_node, format_version
 from swarmnet.core.errors import FailedPrecondition
-from swarmnet.core.network.ipam import given_out
+from swarmnet.core.network.ipam import allocatable_range
 from swarmnet.core.orchestrator import contents
 from swarmnet.core.orchestrator.modes import is_job
 from swarmnet.core.orchestrator.node_features import required_features
@@ -28,7 +28,9 @@ def check_managers(transaction: Transaction, spec: types.ServiceSpec) -> None:
 
 def check_managers_of_network(transaction: Transaction, network: types.Network) -> None:
     """FailedPrecondition names a manager whose release would give tasks addresses that others have."""
-    if any(given_out(each) != given_out(types.Subnet(cidr=each.cidr)) for each in network.subnets):
+    if any(
+        allocatable_range(each) != allocatable_range(types.Subnet(cidr=each.cidr)) for each in network.subnets
+    ):
         _check(transaction, ["reserved addresses"])
 
 

@@ -7,7 +7,7 @@ from ipaddress import IPv6Network, ip_address, ip_network
 import pytest
 
 from swarmnet.core.network.datapath.interface import neighbour_subnets, on_link
-from swarmnet.core.network.endpoints import ipv6_beside
+from swarmnet.core.network.endpoints import paired_ipv6
 
 IPV4, IPV6 = "10.0.1.3/24", "fd00:1::a00:103/64"
 
@@ -15,7 +15,7 @@ IPV4, IPV6 = "10.0.1.3/24", "fd00:1::a00:103/64"
 def test_every_task_of_each_ipv4_subnet_is_there_and_little_more() -> None:
     parts = [ip_network(each) for each in neighbour_subnets(IPV6, (IPV4, IPV6), ("10.0.2.0/25",))]
     for ipv4 in ("10.0.1.0", "10.0.1.255", "10.0.2.0", "10.0.2.127"):
-        beside = ip_address(ipv6_beside(ipv4, IPv6Network("fd00:1::/64")))
+        beside = ip_address(paired_ipv6(ipv4, IPv6Network("fd00:1::/64")))
         assert sum(beside in each for each in parts) == 1
     assert sum(each.num_addresses for each in parts) == 256 + 128
 

@@ -28,9 +28,9 @@ def test_counter_older_than_the_window_is_rejected(behind: int, accepted: bool) 
 
 def test_freshness_check_does_not_record_the_counter() -> None:
     window = ReplayWindow()
-    assert window.fresh(7)
-    assert window.fresh(7)
-    assert not window.fresh(0)
+    assert window.is_fresh(7)
+    assert window.is_fresh(7)
+    assert not window.is_fresh(0)
 
 
 def test_large_jump_clears_the_window() -> None:
@@ -44,8 +44,8 @@ def test_large_jump_clears_the_window() -> None:
 def test_counter_is_too_old_once_it_leaves_the_window() -> None:
     window = ReplayWindow()
     window.accept(5000)
-    assert not window.beyond(5000 - WINDOW + 1)
-    assert window.beyond(5000 - WINDOW)
+    assert not window.is_too_old(5000 - WINDOW + 1)
+    assert window.is_too_old(5000 - WINDOW)
 
 
 @given(st.lists(st.integers(1, 3 * WINDOW)))

@@ -21,13 +21,13 @@ from swarmnet.core.limits import (
 from swarmnet.core.moment import Moment
 from swarmnet.core.network.keys import rotation, rotation_budget
 from swarmnet.core.network.keys.rotation import (
-    HEARING_S,
+    FINAL_WAIT_S,
     PREPARE,
     RETIRE,
     STABLE,
     SWITCH,
     Ack,
-    LastSteps,
+    ScopeTimers,
     Step,
     Terms,
 )
@@ -58,7 +58,7 @@ class World:
     now: float = START
     acks_by_node: dict[str, Ack] = field(default_factory=dict)
     scope: types.KeyScope = field(default_factory=lambda: rotation.first_epoch("net", START, PERIOD_S))
-    memory: LastSteps = field(default_factory=LastSteps)
+    memory: ScopeTimers = field(default_factory=ScopeTimers)
     excused: set[str] = field(default_factory=set)
     """Holders that are hostile, or reconnected during a final wait. No step has to wait for them."""
 
@@ -232,7 +232,7 @@ def test_new_leader_gives_a_final_wait_before_fencing() -> None:
     w.now += 3 * DEADLINE_S  # all managers were down
     assert w.step().fence == frozenset()
     w.report("a")
-    w.now += HEARING_S - 1
+    w.now += FINAL_WAIT_S - 1
     assert w.step().fence == frozenset()
     w.now += 1
     assert w.step().fence == {"b"}
@@ -246,7 +246,7 @@ def test_holder_that_restarts_just_before_the_deadline_is_not_fenced() -> None:
     w.now = START + DEADLINE_S - 1
     w.step()
     del w.acks_by_node["a"]  # its session broke, and another straggler keeps the step waiting
-    w.now = START + DEADLINE_S + HEARING_S - 1
+    w.now = START + DEADLINE_S + FINAL_WAIT_S - 1
     assert w.step().fence == {"b"}
     assert w.step().scope is not None  # `a` has acknowledged once, and is neither fenced nor waited for
 
@@ -381,7 +381,7 @@ def test_a_rotation_ends_in_time_whatever_two_workers_report(lies: list[tuple[st
         if w.scope.phase == STABLE:
             break
         w.now += 5
-        assert w.now <= START + DEADLINE_S + 2 * HEARING_S + RETIRE_GRACE_S + 15
+        assert w.now <= START + DEADLINE_S + 2 * FINAL_WAIT_S + RETIRE_GRACE_S + 15
     assert w.holders["honest"].is_up
 
 
@@ -480,11 +480,11 @@ def act(w: World, action: str, what: str) -> None:
     elif action == "back":  # a new session: the leader forgets its earlier report
         w.holders[what].is_up = True
         w.acks_by_node.pop(what, None)
-        if w.memory.of(w.scope).hearing is not None:
+        if w.memory.of(w.scope).final_wait is not None:
             w.excused.add(what)
     elif action == "leader dies":
         w.acks_by_node.clear()
-        w.memory = LastSteps()
+        w.memory = ScopeTimers()
     elif action == "asked again":
         w.scope.again = True
     else:

@@ -24,7 +24,7 @@ from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import EPOCH_SECRET_BYTES, KEY_ROTATION_PERIOD_S, ROTATION_DEADLINE_S
 from swarmnet.core.moment import Moment
 from swarmnet.core.network.keys import rotation
-from swarmnet.core.network.keys.rotation import Ack, LastSteps, Terms
+from swarmnet.core.network.keys.rotation import Ack, ScopeTimers, Terms
 from swarmnet.core.network.kvstore.cache import KEEPER, KEYS
 from swarmnet.core.network.kvstore.sealing import NONCE_BYTES, read_scope, seal, unseal
 from swarmnet.core.secret import SecretBytes
@@ -50,7 +50,7 @@ class Keyring:
     ) -> None:
         self._registry, self._sealing, self._lease = registry, sealing, lease
         self._wake = asyncio.Event()
-        self._last_steps = LastSteps()
+        self._last_steps = ScopeTimers()
         self._orphans: dict[str, float] = {}
         """The monotonic time at which each key entry without a network was first seen."""
         self.last_error = ""
