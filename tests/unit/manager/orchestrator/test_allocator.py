@@ -1,4 +1,4 @@
-"""Subnets and addresses: what is refused, what is chosen, and that nothing is given twice."""
+"""Tests of subnet validation and of the allocation of subnets, indexes and addresses."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_good_subnet_is_stored_with_its_gateway() -> None:
         ("10.0.1.128/25", "overlaps 10.0.1.0/24 of network other"),
     ],
 )
-def test_a_bad_subnet_is_refused_and_why(subnet: str, why: str) -> None:
+def test_invalid_subnet_is_refused_with_the_reason(subnet: str, why: str) -> None:
     with pytest.raises(InvalidArgument, match=why) as raised:
         check_subnets([subnet], [local.network("other")])
     assert raised.value.hint
@@ -53,12 +53,12 @@ def test_subnets_of_one_request_must_not_overlap_either() -> None:
         check_subnets(["10.1.0.0/24", "10.1.0.0/25"], [])
 
 
-def test_the_next_subnet_steps_over_taken_ones_and_over_the_underlay() -> None:
+def test_next_subnet_skips_taken_ones_and_the_underlay() -> None:
     taken = [local.network("a", "10.0.0.0/24"), local.network("b", "10.0.1.0/25")]
     assert next_subnet(["10.0.0.0/8"], 24, taken, ["10.0.2.9", "fe80::1"]).cidr == "10.0.3.0/24"
 
 
-def test_a_large_taken_subnet_is_stepped_over_at_once() -> None:
+def test_next_subnet_skips_a_large_taken_subnet() -> None:
     taken = [local.network("a", "10.0.0.0/9"), local.network("v6", "fd00::/64")]
     assert next_subnet(["10.0.0.0/8"], 28, taken).cidr == "10.128.0.0/28"
 
@@ -80,7 +80,7 @@ def created(state: State, name: str, *, encrypted: bool = True) -> types.Network
     return network
 
 
-def test_networks_differ_in_everything() -> None:
+def test_networks_get_distinct_indexes_vnis_ports_and_subnets() -> None:
     state = new_state()
     local.fill(state)
     a, b, plain = created(state, "a"), created(state, "b"), created(state, "plain", encrypted=False)
@@ -90,7 +90,7 @@ def test_networks_differ_in_everything() -> None:
     assert len({n.subnets[0].cidr for n in (a, b, plain)}) == 3
 
 
-def test_a_freed_index_rests_until_the_others_have_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_freed_network_index_is_reused_last(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmnet.manager.network.allocator.MAX_NETWORKS", 3)
     state = new_state()
     local.fill(state)
@@ -108,20 +108,21 @@ def test_a_node_gets_an_index_of_its_own() -> None:
     assert local.commit(state, next_node_index) == 8
 
 
-def test_a_removed_nodes_index_comes_last_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Others may not have dropped the SAs with its SPIs yet."""
+def test_removed_nodes_index_is_reused_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other nodes may still hold SAs with the removed node's SPIs."""
     monkeypatch.setattr("swarmnet.manager.network.allocator.MAX_NODES", 9)
     state = new_state()
     local.fill(state, local.node("a", 1), local.node("b", 7))
     local.remove(state, types.Node, "node-b")
-    given = [local.commit(state, next_node_index) for _ in range(9)]  # none of them is put: all stay free
+    # no node is stored, so every index stays free
+    given = [local.commit(state, next_node_index) for _ in range(9)]
     assert given == [2, 3, 4, 5, 6, 7, 8, 9, 2]
     local.put(state, *(local.node(f"n{index}", index) for index in range(2, 10)))
     with pytest.raises(ResourceExhausted, match="9 nodes"):
         local.commit(state, next_node_index)
 
 
-def test_joining_after_the_youngest_node_was_removed_makes_no_spi_again() -> None:
+def test_index_of_newest_node_is_not_reused_after_its_removal() -> None:
     state = new_state()
     local.fill(state)
     first = local.commit(state, next_node_index)
@@ -156,7 +157,7 @@ def test_a_new_task_gets_an_address_and_a_mac_on_each_of_its_networks() -> None:
     assert with_networks.state == without.state == types.TASK_STATE_PENDING
 
 
-def test_a_full_network_is_said_once_and_the_task_goes_on_when_there_is_room() -> None:
+def test_task_waits_on_a_full_network_until_an_address_is_freed() -> None:
     state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, *(new_task(n, "net-a") for n in range(6)))
@@ -172,7 +173,7 @@ def test_a_full_network_is_said_once_and_the_task_goes_on_when_there_is_room() -
     assert not any(task.message for task in local.tasks(state))
 
 
-def test_an_ended_tasks_address_is_given_again_last() -> None:
+def test_address_of_ended_task_is_reused_last() -> None:
     state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, new_task(0, "net-a"))
@@ -229,7 +230,7 @@ def test_a_network_of_both_ip_versions_gives_each_task_one_of_each() -> None:
     ]
 
 
-def test_a_network_of_ipv6_alone() -> None:
+def test_ipv6_only_network() -> None:
     state = new_state()
     local.fill(state, local.network("six", "fd00:1::/64"))
     local.put(state, new_task(1, "net-six"))
@@ -238,7 +239,7 @@ def test_a_network_of_ipv6_alone() -> None:
     assert (first.address, first.address_v6, first.mac) == ("fd00:1::2/64", "", "02:42:00:00:00:02")
 
 
-def test_an_ipv6_subnet_beside_ipv4_has_room_for_an_ipv4_address() -> None:
+def test_dual_stack_ipv6_subnet_must_have_room_to_embed_ipv4() -> None:
     assert len(check_subnets(["fd00:1::/96", "10.1.0.0/24"], [])) == 2
     assert len(check_subnets(["fd00:1::/112"], [])) == 1
     with pytest.raises(InvalidArgument, match=r"fd00:1::/112 is too small for a network"):
@@ -254,7 +255,7 @@ def test_an_ipv6_subnet_beside_ipv4_has_room_for_an_ipv4_address() -> None:
         (["10.0.0.0/25", "fd00::/8", "192.168.0.0/16"], "10.0.1.0/24"),
     ],
 )
-def test_subnets_in_any_order_and_of_any_size_are_stepped_over(taken: list[str], expected: str) -> None:
+def test_taken_subnets_are_skipped_in_any_order_and_size(taken: list[str], expected: str) -> None:
     for order in (taken, taken[::-1]):
         networks = [local.network(f"n{n}", cidr, n) for n, cidr in enumerate(order)]
         assert next_subnet(["10.0.0.0/8"], 24, networks).cidr == expected
@@ -266,7 +267,7 @@ def virtual(state: State, service_id: str = "svc-web") -> list[tuple[str, str, s
     return [(v.network_id, v.address, v.address_v6) for v in service.virtual_addresses]
 
 
-def test_a_service_has_a_virtual_address_on_each_network_before_its_tasks_have_theirs() -> None:
+def test_virtual_ip_is_allocated_before_task_addresses() -> None:
     state = new_state()
     both = local.network("b", "10.0.2.0/24", 2)
     both.subnets.add(cidr="fd00:1::/64")
@@ -284,7 +285,7 @@ def test_a_service_has_a_virtual_address_on_each_network_before_its_tasks_have_t
     assert virtual(state) == []
 
 
-def test_a_service_without_room_gets_its_address_once_there_is_some() -> None:
+def test_service_gets_virtual_ip_once_an_address_is_freed() -> None:
     state = new_state()
     local.fill(state, local.network("a", "10.0.1.0/29"))
     local.put(state, *(new_task(n, "net-a") for n in range(5)))

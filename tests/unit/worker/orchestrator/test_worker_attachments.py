@@ -1,4 +1,4 @@
-"""Commands on attachable networks, as the worker runs them for somebody: output, end, and who gives back."""
+"""Tests of the worker's side of attachments: output, exit status and detaching."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ REQUEST = local.AttachRequest(network="net", image="host", command=["date"])
 
 
 class Managers:
-    """They answer as the dispatcher does, unless they are `away`."""
+    """A fake dispatcher that records attachments, and is unavailable while `away` is set."""
 
     def __init__(self) -> None:
         self.away = False
         self.attached: list[dispatcher.AttachTaskRequest] = []
         self.detached: list[str] = []
-        self.heard = asyncio.Event()
+        self.detach_called = asyncio.Event()
 
     async def ask(self, ask: Callable[[Any], Awaitable[Any]]) -> Any:
         if self.away:
@@ -50,7 +50,7 @@ class Managers:
 
     async def Detach(self, request: dispatcher.DetachTaskRequest, timeout: float) -> Any:
         self.detached.append(request.task_id)
-        self.heard.set()
+        self.detach_called.set()
 
 
 class Scene:
@@ -67,7 +67,7 @@ class Scene:
         self._log = tasklog.Writer(str(self.folder))
 
     async def _read_container(self, asked: dispatcher.LogPosition) -> dispatcher.LogAnswer | None:
-        """One line at a time."""
+        """Return the container's log one line per call."""
         if self.contained is None:
             return None
         at = asked.position
@@ -95,8 +95,8 @@ class Scene:
         self.attachments.note()
         self.statuses.clear()
 
-    async def given_back(self) -> list[str]:
-        await asyncio.wait_for(self.managers.heard.wait(), TIMEOUT_S)
+    async def wait_detached(self) -> list[str]:
+        await asyncio.wait_for(self.managers.detach_called.wait(), TIMEOUT_S)
         return self.managers.detached
 
 
@@ -105,14 +105,14 @@ async def scene(tmp_path: Path) -> Scene:
     return Scene(tmp_path)
 
 
-async def test_output_comes_as_it_is_written_and_then_the_end(scene: Scene) -> None:
+async def test_output_is_streamed_before_the_exit_status(scene: Scene) -> None:
     async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
         scene.write(b"one")
         assert (await anext(events)).output == b"one"
         scene.write(b"two\n")
         assert (await anext(events)).output == b"two\n"
         scene.write(b"last words")
-        shutil.rmtree(scene.folder)  # the task is forgotten before anybody has read them
+        shutil.rmtree(scene.folder)  # the task is forgotten before its output is read
         scene.end(3)
         assert (await anext(events)).output == b"last words"
         last = await anext(events)
@@ -122,8 +122,8 @@ async def test_output_comes_as_it_is_written_and_then_the_end(scene: Scene) -> N
     assert scene.managers.detached == []
 
 
-async def test_what_it_asks_for_is_never_passed_over(scene: Scene) -> None:
-    """A manager of an earlier release knows `Attach` alone."""
+async def test_options_are_sent_with_attach_with(scene: Scene) -> None:
+    """A manager of an earlier release would ignore the options in a plain `Attach`."""
     request = local.AttachRequest(network="net", image="host", spec=types.ServiceSpec(user="10001"))
     async with aclosing(scene.attachments.run(request, "id")) as events:
         scene.write(b"one")
@@ -131,7 +131,7 @@ async def test_what_it_asks_for_is_never_passed_over(scene: Scene) -> None:
     assert scene.managers.attached[0].spec.user == "10001"
 
 
-async def test_a_containers_output_comes_from_its_engine_to_the_last_line(scene: Scene) -> None:
+async def test_container_output_is_read_to_the_last_line(scene: Scene) -> None:
     async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
         scene.contained = ["one"]
         assert (await anext(events)).output == b"one\n"
@@ -140,7 +140,7 @@ async def test_a_containers_output_comes_from_its_engine_to_the_last_line(scene:
         assert [each.output async for each in events] == [b"two\n", b"three\n", b""]
 
 
-async def test_who_waits_is_told_why_once(scene: Scene) -> None:
+async def test_waiting_reason_is_reported_once(scene: Scene) -> None:
     waiting = dispatcher.TaskStatus(state=types.TASK_STATE_PREPARING, message="its network does not fit")
     async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
         scene.attachments.hear({TASK: waiting})
@@ -149,35 +149,37 @@ async def test_who_waits_is_told_why_once(scene: Scene) -> None:
         assert (await anext(events)).output == b"one"
 
 
-async def test_who_stops_listening_ends_the_command(scene: Scene) -> None:
+async def test_client_disconnect_detaches_the_command(scene: Scene) -> None:
     async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
         scene.write(b"one")
         await anext(events)
         scene.assigned(TASK)
         assert scene.managers.detached == []
-    assert await scene.given_back() == [TASK]
+    assert await scene.wait_detached() == [TASK]
 
 
-async def test_what_a_worker_before_this_one_ran_is_given_back_once(scene: Scene) -> None:
+async def test_command_of_previous_worker_is_detached_once(scene: Scene) -> None:
     scene.assigned("other".ljust(25, "0"), service="s" * 25)
     scene.assigned(TASK)
     scene.assigned(TASK)
-    assert await scene.given_back() == [TASK]
+    assert await scene.wait_detached() == [TASK]
 
 
-async def test_managers_that_are_away_are_told_later(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if they assign nothing else."""
-    monkeypatch.setattr(attachments, "_AGAIN_S", 0.0)
+async def test_detach_is_retried_while_managers_are_unavailable(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The retry does not depend on a new assignment."""
+    monkeypatch.setattr(attachments, "_RETRY_S", 0.0)
     scene.managers.away = True
     scene.assigned(TASK)
     for _ in range(5):
         await asyncio.sleep(0)
     assert scene.managers.detached == []
     scene.managers.away = False
-    assert await scene.given_back() == [TASK]
+    assert await scene.wait_detached() == [TASK]
 
 
-async def test_a_place_is_told_of_when_it_can_be_joined_and_kept_until_it_is_left(scene: Scene) -> None:
+async def test_holder_is_returned_when_running_and_kept_while_used(scene: Scene) -> None:
     wanted = local.MakePlaceRequest(network="net", name="guest")
     making = asyncio.create_task(scene.attachments.make_place(wanted, "id"))
     for state in (types.TASK_STATE_PREPARING, types.TASK_STATE_RUNNING):
@@ -193,10 +195,10 @@ async def test_a_place_is_told_of_when_it_can_be_joined_and_kept_until_it_is_lef
         await asyncio.sleep(0)
     assert scene.managers.detached == []
     scene.left.set()
-    assert await scene.given_back() == [TASK]
+    assert await scene.wait_detached() == [TASK]
 
 
-async def test_why_there_is_no_place(scene: Scene) -> None:
+async def test_failed_holder_reports_the_reason(scene: Scene) -> None:
     scene.statuses[TASK] = dispatcher.TaskStatus(state=types.TASK_STATE_REJECTED, message="no engine")
-    with pytest.raises(FailedPrecondition, match="no place on network net: no engine"):
+    with pytest.raises(FailedPrecondition, match="cannot attach to network net: no engine"):
         await scene.attachments.make_place(local.MakePlaceRequest(network="net"), "id")

@@ -1,9 +1,9 @@
-"""What this host has on attachable networks: commands of `swarmnet run`, while somebody listens,
-and places for containers of the host's engine, while there are these
-(orchestrator/docker/engine_attachments.py).
+"""The worker's side of attachable networks: `swarmnet run` commands and standalone containers.
 
-The managers make a task of each (manager/dispatcher/attachments.py), and this node runs it as any other. A
-command that nobody here waits for, as after a restart of the worker, is given back.
+The managers assign each attachment to this node as a task (manager/dispatcher/attachments.py). A command
+stays attached while its client is connected, so one without a client, as after a restart of the worker, is
+detached. For a standalone container the task is a holder, which stays while the container exists
+(docker/engine_attachments.py).
 """
 
 from __future__ import annotations
@@ -38,19 +38,22 @@ Ask = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 ReadContainer = Callable[[dispatcher.LogPosition], Awaitable[dispatcher.LogAnswer | None]]
 UntilLeft = Callable[[str], Awaitable[None]]
 _CALL_S: Final = 15.0
-_AGAIN_S: Final = 5.0
+_RETRY_S: Final = 5.0
 _READY_S: Final = 60.0
-"""A place is there in a second, unless its engine has much to do."""
-_LOOK_S: Final = 0.05
-"""How often it is looked for new output."""
-_ASK_ENGINE_S: Final = 0.25
-"""How often a container's engine is asked for new output."""
+"""How long to wait for a holder to start. It takes about a second unless the engine is busy."""
+_LOG_POLL_S: Final = 0.05
+"""The polling interval for a process's output."""
+_ENGINE_POLL_S: Final = 0.25
+"""The polling interval for a container's output."""
 
 
 class Attachments:
-    """`ask` calls a manager by the dispatcher's stub; `statuses` are those of all tasks of this node;
-    `read_container` tells what one wrote, None of a task that is a process; `until_left` waits for the end of
-    a place's use."""
+    """This node's attachments, from the request to the managers until they are detached.
+
+    `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
+    `read_container` reads a task's log, or returns None for a process task. `until_left` waits until the
+    standalone container that uses a holder is gone.
+    """
 
     def __init__(
         self,
@@ -65,21 +68,24 @@ class Attachments:
         self._statuses = statuses
         self._read_container = read_container
         self._until_left = until_left
-        self._noted = asyncio.Event()
-        self._places: set[str] = set()
-        """The ids of the places that are watched."""
+        self._status_changed = asyncio.Event()
+        self._holders: set[str] = set()
+        """The task ids of the holders that are being watched."""
         self._waiting: dict[str, asyncio.Future[dispatcher.TaskStatus]] = {}
         self._attached: set[str] = set()
-        """The ids of attached tasks, as the managers said last."""
-        self._obstacles: dict[str, str] = {}
-        """Why tasks of this node do not run yet."""
-        self._asking = 0
-        self._given_back: set[str] = set()
+        """The task ids of the commands in the latest assignment."""
+        self._wait_reasons: dict[str, str] = {}
+        """The status message of each task that is still preparing."""
+        self._pending_calls = 0
+        self._detaching: set[str] = set()
         self._jobs: set[asyncio.Task[None]] = set()
 
     async def run(self, request: local.AttachRequest, request_id: str) -> AsyncGenerator[local.AttachEvent]:
-        """Why the command waits, what it writes, how it ended. Closed before that, it ends the command."""
-        asked = dispatcher.AttachTaskRequest(
+        """Run a command on an attachable network. Yield its waiting messages, its output and its exit status.
+
+        Closing the generator early stops the command.
+        """
+        attach = dispatcher.AttachTaskRequest(
             network=request.network,
             image=request.image,
             command=request.command,
@@ -87,55 +93,59 @@ class Attachments:
             name=request.name,
         )
         if request.HasField("spec"):
-            asked.spec.CopyFrom(request.spec)
-        self._asking += 1
+            attach.spec.CopyFrom(request.spec)
+        self._pending_calls += 1
         try:
-            answer = await self._ask(lambda stub: _attach(stub, asked))
+            answer = await self._ask(lambda stub: _attach(stub, attach))
             ended = self._waiting[answer.task_id] = asyncio.get_running_loop().create_future()
         finally:
-            self._asking -= 1
-            self._give_back_strays()
+            self._pending_calls -= 1
+            self._detach_abandoned()
         self.note()
         try:
-            async for event in self._until(ended, answer.task_id):
+            async for event in self._events(ended, answer.task_id):
                 yield event
             last = ended.result()
             yield local.AttachEvent(ended=True, exit_code=last.exit_code, message=last.message)
         finally:
             del self._waiting[answer.task_id]
-            self._give_back_strays()
+            self._detach_abandoned()
 
     async def make_place(self, request: local.MakePlaceRequest, request_id: str) -> local.MakePlaceResponse:
-        """Makes a place for a container of this host's engine, which may begin when this returns.
-        FailedPrecondition."""
-        asked = dispatcher.AttachTaskRequest(
+        """Start a holder on a network for a standalone container to join, and return its task id.
+
+        Raise FailedPrecondition if the holder fails, and DeadlineExceeded if it does not start in time.
+        """
+        attach = dispatcher.AttachTaskRequest(
             network=request.network, image=holder.IMAGE, request_id=request_id, name=request.name
         )
-        task_id = (await self._ask(lambda stub: stub.Attach(asked, timeout=_CALL_S))).task_id
+        task_id = (await self._ask(lambda stub: stub.Attach(attach, timeout=_CALL_S))).task_id
         try:
             async with asyncio.timeout(_READY_S):
                 while (status := self._statuses().get(task_id)) is None or not _is_ready(status):
-                    self._noted.clear()
-                    await self._noted.wait()
+                    self._status_changed.clear()
+                    await self._status_changed.wait()
         except TimeoutError:
             self._start(self._detach(task_id))
-            why = self._obstacles.get(task_id) or "the node is busy"
-            raise DeadlineExceeded(f"no place on network {request.network} in time: {why}") from None
+            reason = self._wait_reasons.get(task_id) or "the node is busy"
+            raise DeadlineExceeded(f"timed out attaching to network {request.network}: {reason}") from None
         if has_ended(status):
             raise FailedPrecondition(
-                f"no place on network {request.network}: {status.message}",
-                hint="It takes a swarmnet-worker with this engine: --docker-host.",
+                f"cannot attach to network {request.network}: {status.message}",
+                hint="Start swarmnet-worker with --docker-host set to this Docker engine.",
             )
         return local.MakePlaceResponse(task_id=task_id)
 
     def hear(self, reported: Mapping[str, dispatcher.TaskStatus]) -> None:
-        """What the managers are told of this node's tasks, also of those that it has not started."""
+        """Record why tasks are still preparing, from the statuses that this node reports to the managers."""
         preparing = types.TASK_STATE_PREPARING
-        self._obstacles = {id_: each.message for id_, each in reported.items() if each.state == preparing}
+        self._wait_reasons = {id_: each.message for id_, each in reported.items() if each.state == preparing}
 
     def note(self) -> None:
-        """A task of this node has changed. It may be forgotten soon after its end."""
-        self._noted.set()
+        """Handle a change in task statuses. Final statuses are captured now, before their tasks are
+        forgotten.
+        """
+        self._status_changed.set()
         statuses = self._statuses()
         for task_id, ended in self._waiting.items():
             status = statuses.get(task_id)
@@ -143,25 +153,29 @@ class Attachments:
                 ended.set_result(status)
 
     def assigned(self, tasks: Iterable[types.Task]) -> None:
-        """What the node is to have. Attachments of nobody are given back."""
+        """Apply a new assignment: watch new holders, and detach commands that have no client."""
         attached = {each.meta.id: each for each in tasks if not each.service_id}
-        places = {id_ for id_, task in attached.items() if task.spec.image == holder.IMAGE}
-        for task_id in places - self._places:
-            self._start(self._vacate(task_id))
-        self._places = places
-        self._attached = attached.keys() - places
-        self._given_back &= self._attached
-        self._give_back_strays()
+        holders = {id_ for id_, task in attached.items() if task.spec.image == holder.IMAGE}
+        for task_id in holders - self._holders:
+            self._start(self._detach_when_unused(task_id))
+        self._holders = holders
+        self._attached = attached.keys() - holders
+        self._detaching &= self._attached
+        self._detach_abandoned()
 
     async def close(self) -> None:
         for job in self._jobs:
             job.cancel()
         await asyncio.gather(*self._jobs, return_exceptions=True)
 
-    def _give_back_strays(self) -> None:
-        """Gives back what nobody waits for; not while a manager is asked, as a new one may be somebody's."""
-        for task_id in self._attached - self._waiting.keys() - self._given_back if not self._asking else ():
-            self._given_back.add(task_id)
+    def _detach_abandoned(self) -> None:
+        """Detach the commands that have no client. Do nothing while an Attach call is pending, because its
+        task may be assigned before the reply arrives.
+        """
+        for task_id in (
+            self._attached - self._waiting.keys() - self._detaching if not self._pending_calls else ()
+        ):
+            self._detaching.add(task_id)
             self._start(self._detach(task_id))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
@@ -169,60 +183,60 @@ class Attachments:
         self._jobs.add(job)
         job.add_done_callback(self._jobs.discard)
 
-    async def _vacate(self, task_id: str) -> None:
-        """Give a place back when nobody is in it any more."""
+    async def _detach_when_unused(self, task_id: str) -> None:
+        """Detach a holder once its standalone container is gone."""
         await self._until_left(task_id)
         await self._detach(task_id)
 
     async def _detach(self, task_id: str) -> None:
-        """Gives the task back. Returns when a manager has heard it: nobody else gives the task back."""
+        """Ask the managers to remove an attachment, retrying until one confirms."""
         request = dispatcher.DetachTaskRequest(task_id=task_id)
-        given_back = False
-        while not given_back:
+        detached = False
+        while not detached:
             try:
                 await self._ask(lambda stub: stub.Detach(request, timeout=_CALL_S))
-                given_back = True
+                detached = True
             except SwarmnetError as error:
-                log.warning("attachment not given back yet", task=task_id, error=error.message)
-                await asyncio.sleep(_AGAIN_S)
+                log.warning("failed to detach; retrying", task=task_id, error=error.message)
+                await asyncio.sleep(_RETRY_S)
 
-    async def _until(
+    async def _events(
         self, ended: asyncio.Future[dispatcher.TaskStatus], task_id: str
     ) -> AsyncIterator[local.AttachEvent]:
-        """What happens until the task has ended and all is read. An open file can be read when it is gone."""
+        """Yield a task's waiting messages and output until it has ended and its log is fully read."""
         reader = tasklog.Reader(str(taskdir.directory(self._state_dir, task_id).path))
         position = dispatcher.LogPosition(task_id=task_id, tail=-1)
-        last_obstacle = ""
+        last_reason = ""
         try:
             while True:
-                over = ended.done()
-                obstacle = self._obstacles.get(task_id, "")
-                if obstacle not in ("", last_obstacle):
-                    yield local.AttachEvent(message=obstacle)
-                    last_obstacle = obstacle
+                finished = ended.done()
+                reason = self._wait_reasons.get(task_id, "")
+                if reason not in ("", last_reason):
+                    yield local.AttachEvent(message=reason)
+                    last_reason = reason
                 if written := reader.read():
                     yield local.AttachEvent(output=written)
-                contained = await self._read_container(position)
-                if contained is not None and contained.lines:
-                    position = contained.next[0]
+                container_log = await self._read_container(position)
+                if container_log is not None and container_log.lines:
+                    position = container_log.next[0]
                     output = b"".join(
-                        line.data + (b"" if line.continued else b"\n") for line in contained.lines
+                        line.data + (b"" if line.continued else b"\n") for line in container_log.lines
                     )
                     yield local.AttachEvent(output=output)
                     continue
-                if over:
+                if finished:
                     return
-                await asyncio.wait((ended,), timeout=_LOOK_S if contained is None else _ASK_ENGINE_S)
+                await asyncio.wait((ended,), timeout=_LOG_POLL_S if container_log is None else _ENGINE_POLL_S)
         finally:
             reader.close()
 
 
-def _attach(stub: Any, asked: dispatcher.AttachTaskRequest) -> Awaitable[dispatcher.AttachTaskResponse]:
-    call = stub.AttachWith if asked.HasField("spec") else stub.Attach
-    answer: Awaitable[dispatcher.AttachTaskResponse] = call(asked, timeout=_CALL_S)
+def _attach(stub: Any, attach: dispatcher.AttachTaskRequest) -> Awaitable[dispatcher.AttachTaskResponse]:
+    call = stub.AttachWith if attach.HasField("spec") else stub.Attach
+    answer: Awaitable[dispatcher.AttachTaskResponse] = call(attach, timeout=_CALL_S)
     return answer
 
 
 def _is_ready(status: dispatcher.TaskStatus) -> bool:
-    """Whether the task runs, or never will."""
+    """Report whether the task is running or has ended."""
     return status.state == types.TASK_STATE_RUNNING or has_ended(status)
