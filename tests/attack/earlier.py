@@ -130,8 +130,8 @@ def _tell(scene: Scene, host: Host) -> None:
     """Since that moment the managers have heard of the host what it knows no more."""
     managers = RestoredWorkers()
     hello = dispatcher.Hello(life=b"one", spoken=1, ledger=host.datapath.ledger_number)
-    assert managers.meet(host.name, 1, hello) == 0
-    managers.heard(host.name, 1, dispatcher.WorkerMessage())
-    number = managers.meet(host.name, 2, hello)
+    assert managers.check_counters(host.name, 1, hello) == 0
+    managers.record_contact(host.name, 1, dispatcher.WorkerMessage())
+    number = managers.check_counters(host.name, 2, hello)
     assert host.run(host.datapath.handle_rollback(number))
     host.apply(scene.wanted(host))

@@ -44,7 +44,7 @@ byte faults;
 #ifdef RESTART_STEP
 #define MAX_TICKS 12    /* more than three steps need with a deadline each, so only a loop exceeds it */
 #else
-#define MAX_TICKS 6     /* deadline, two hearings, grace, and the wait for a laggard's last packets */
+#define MAX_TICKS 6     /* deadline, two final waits, grace, and the wait for a laggard's last packets */
 #endif
 
 /* The replicated state. `older` equals `newest` while the phase is STABLE. */

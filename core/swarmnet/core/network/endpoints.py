@@ -102,7 +102,7 @@ def paired_ipv6(ipv4: str, subnet: IPv6Network) -> str:
 
     Both addresses thus have the same MAC.
 
-    >>> ipv6_beside("10.0.1.3", IPv6Network("fd00:1::/64"))
+    >>> paired_ipv6("10.0.1.3", IPv6Network("fd00:1::/64"))
     'fd00:1::a00:103'
     """
     return str(subnet.network_address + int(IPv4Address(ipv4)))

@@ -117,7 +117,7 @@ class DuplicateDetector:
         self._duplicates.clear()
 
     @contextmanager
-    def speaking(
+    def occupying(
         self, node_id: str, location: Location, recorded: Location | None, now: float, period_s: float
     ) -> Iterator[None]:
         """Record the session's location while the context lasts. Raise FailedPrecondition if another host has

@@ -198,7 +198,7 @@ class DispatcherService(dispatcher_pb2_grpc.DispatcherServicer):
         state = self._store.state
         node, period_s = state.get(types.Node, node_id), heartbeat_period_s(state.cluster())
         recorded = stored_location(node) if node is not None else None
-        return self._hosts.speaking(node_id, claimed_location(hello), recorded, self._monotonic(), period_s)
+        return self._hosts.occupying(node_id, claimed_location(hello), recorded, self._monotonic(), period_s)
 
     @contextmanager
     def _recording_refusal(self, node_id: str) -> Iterator[None]:

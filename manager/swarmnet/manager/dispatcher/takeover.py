@@ -37,7 +37,7 @@ class _CurrentSession:
 
     session: WorkerSession
     life: bytes
-    record_contact: int = 0
+    messages: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -63,7 +63,7 @@ class Takeovers:
     def record_contact(self, session: WorkerSession) -> None:
         """Record that the worker sent a message on its dispatcher stream."""
         if (holder := self._current.get(session.node_id)) is not None and holder.session is session:
-            holder.record_contact += 1
+            holder.messages += 1
             holder.changed.set()
 
     @asynccontextmanager
@@ -106,13 +106,13 @@ class Takeovers:
         """Probe the current session and report whether it stays open but silent. Raise PermissionDenied if it
         answers.
         """
-        node_id, record_contact = holder.session.node_id, holder.record_contact
+        node_id, messages = holder.session.node_id, holder.messages
         holder.changed.clear()
         holder.session.ask(dispatcher.Question())
         with suppress(TimeoutError):
             async with asyncio.timeout(self._answer_s()):
                 await holder.changed.wait()
-        if holder.record_contact > record_contact:
+        if holder.messages > messages:
             raise PermissionDenied(
                 f"node {node_id} has a session that still answers, and another process has its certificate",
                 hint="If this host is a copy: `swarmnet swarm leave --force` here, then join again. If the "

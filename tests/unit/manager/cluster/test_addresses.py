@@ -26,13 +26,13 @@ class Told:
 
     def __init__(self) -> None:
         self.agreed: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
-        self.record_contact: list[Member] = []
+        self.received: list[Member] = []
 
     def agree(self, addresses: Mapping[str, str]) -> None:
         self.agreed.put_nowait(addresses)
 
     def hear(self, members: Sequence[Member]) -> None:
-        self.record_contact.extend(members)
+        self.received.extend(members)
 
 
 async def test_raft_follows_the_state_when_a_manager_moves() -> None:
@@ -65,7 +65,7 @@ async def test_one_manager_knows_where_all_are(tmp_path: Path) -> None:
         told = Told()
         answered = await reconnect(told, asking.credentials, own, [dark, asked.member.address])
         assert answered == [asked.member.address]
-        assert {each.node_id: each for each in told.record_contact} == {
+        assert {each.node_id: each for each in told.received} == {
             each.node_id: each.member for each in made.managers
         }
 
@@ -77,4 +77,4 @@ async def test_one_manager_knows_where_all_are(tmp_path: Path) -> None:
         for nonsense in ([], [own], ["a:0"], [dark] * (MAX_ADDRESSES + 1)):
             with pytest.raises(InvalidArgument):
                 await reconnect(told, asking.credentials, own, nonsense)
-        assert not told.record_contact
+        assert not told.received

@@ -155,10 +155,10 @@ async def test_a_silent_node_is_down_after_three_heartbeats(bench: Bench) -> Non
     await silent.until(lambda a: True)
     await talking.until(lambda a: True)
     bench.now += 14
-    record_contact = asyncio.Event()
-    bench.service.acks.on_change = record_contact.set
+    reported = asyncio.Event()
+    bench.service.acks.on_change = reported.set
     talking.acknowledge()
-    await record_contact.wait()
+    await reported.wait()
     bench.now += 2
     await bench.edit(types.Node, "node-w3", lambda n: n.labels.update(wake="loop"))
     await bench.until(lambda: bench.node(1).state == types.NODE_STATE_DOWN)

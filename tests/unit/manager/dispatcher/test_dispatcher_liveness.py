@@ -40,12 +40,12 @@ def in_state(state: State, wanted: types.NodeState.ValueType) -> set[str]:
 
 
 def replay(
-    state: State, liveness: Liveness, record_contact: Iterable[tuple[float, str]], until: float
+    state: State, liveness: Liveness, heartbeats: Iterable[tuple[float, str]], until: float
 ) -> dict[str, float]:
     """Replay the nodes' heartbeats and plan whenever that is due. Return when each node was first down."""
     down: dict[str, float] = {}
     due = 0.0
-    for at, node_id in [*sorted(record_contact), (until, "")]:
+    for at, node_id in [*sorted(heartbeats), (until, "")]:
         while due < at:
             now, wanted = due, local.settle(state, liveness.plan, now=due)
             down |= dict.fromkeys(in_state(state, DOWN) - down.keys(), now)

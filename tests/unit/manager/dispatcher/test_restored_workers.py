@@ -20,7 +20,7 @@ def hello(life: bytes = b"one", spoken: int = 0, ledger: int = 0) -> dispatcher.
     return dispatcher.Hello(life=life, spoken=spoken, ledger=ledger)
 
 
-def record_contact(workers: RestoredWorkers, *ledgers: int) -> None:
+def report_ledgers(workers: RestoredWorkers, *ledgers: int) -> None:
     for ledger in ledgers:
         keys = dispatcher.KeyReport(ledger=ledger)
         workers.record_contact("w1", 1, dispatcher.WorkerMessage(keys=keys))
@@ -29,7 +29,7 @@ def record_contact(workers: RestoredWorkers, *ledgers: int) -> None:
 def test_worker_with_advancing_counters_is_not_restored() -> None:
     workers = RestoredWorkers()
     assert not workers.check_counters("w1", 1, hello())
-    record_contact(workers, 3, 4)
+    report_ledgers(workers, 3, 4)
     assert not workers.check_counters("w1", 1, hello(spoken=2, ledger=4))
     assert not workers.check_counters("w1", 1, hello(b"another process", ledger=4))
     assert not workers.check_counters("w1", 1, dispatcher.Hello())
@@ -39,14 +39,14 @@ def test_messages_in_flight_at_a_new_session_are_not_counted_twice() -> None:
     workers = RestoredWorkers()
     workers.check_counters("w1", 1, hello())
     assert not workers.check_counters("w1", 2, hello(spoken=3))
-    record_contact(workers, 0, 0, 0)
+    report_ledgers(workers, 0, 0, 0)
     assert not workers.check_counters("w1", 3, hello(spoken=3))
 
 
 def test_lower_message_count_shows_a_memory_restore() -> None:
     workers = RestoredWorkers()
     workers.check_counters("w1", 1, hello(ledger=4))
-    record_contact(workers, 0, 0, 0)
+    report_ledgers(workers, 0, 0, 0)
     assert workers.check_counters("w1", 1, hello(spoken=2, ledger=4)) > 4
     number = workers.check_counters("w1", 1, hello(spoken=2, ledger=5))
     assert number > 5, "the session before may have failed"
@@ -56,7 +56,7 @@ def test_lower_message_count_shows_a_memory_restore() -> None:
 def test_lower_ledger_shows_a_disk_restore_until_the_worker_applies_it() -> None:
     workers = RestoredWorkers()
     workers.check_counters("w1", 1, hello())
-    record_contact(workers, 9)
+    report_ledgers(workers, 9)
     assert workers.check_counters("w1", 1, hello(b"two", ledger=6)) > 9
     number = workers.check_counters("w1", 1, hello(b"three", ledger=10))
     assert number > 10, "changes made before it learned of the restore do not count"
