@@ -181,7 +181,7 @@ class Membership:
             self._ask_dispatcher,
             self.executor.statuses,
             self.executor.read_container,
-            self.executor.until_left,
+            self.executor.wait_until_unused,
         )
         self._exec_sessions = ExecSessions(
             lambda: self.session.address, self._connect, self.executor.begin_exec
@@ -334,13 +334,13 @@ class Membership:
         self._reachability.update(desired)
 
     def _report(self, statuses: Mapping[str, dispatcher.TaskStatus], keys: dispatcher.KeyReport) -> None:
-        self.attachments.hear(statuses)
+        self.attachments.record_wait_reasons(statuses)
         keys.ledger = self._datapath.ledger_number
         self.session.report(self._ports.with_hints(statuses), keys)
 
     def _task_changed(self) -> None:
         """Handle a change of a task's status or of the node's capabilities."""
-        self.attachments.note()
+        self.attachments.on_status_change()
         self.session.describe(self._capabilities())
         self._agent.wake()
 

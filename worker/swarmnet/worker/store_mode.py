@@ -117,7 +117,7 @@ class StoreModeMember:
             lambda call: call(local_dispatcher),
             self.executors.statuses,
             self.executors.read_container,
-            self.executors.until_left,
+            self.executors.wait_until_unused,
         )
         self._esp = EspWatch(datapath.start, self._agent.wake)
         self._parts = (self.registry, self._presence, self._keyring, self._agent)
@@ -222,7 +222,7 @@ class StoreModeMember:
         self.endpoints.wake()  # the kernel may have released a removed endpoint
 
     def _task_changed(self) -> None:
-        self.attachments.note()
+        self.attachments.on_status_change()
         self._agent.wake()
 
     async def _supervised(self, work: Coroutine[Any, Any, None]) -> None:

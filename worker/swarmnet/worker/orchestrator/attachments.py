@@ -36,7 +36,7 @@ log = structlog.get_logger()
 
 Ask = Callable[[Callable[[Any], Awaitable[Any]]], Awaitable[Any]]
 ReadContainer = Callable[[dispatcher.LogPosition], Awaitable[dispatcher.LogAnswer | None]]
-UntilLeft = Callable[[str], Awaitable[None]]
+WaitUntilUnused = Callable[[str], Awaitable[None]]
 _CALL_S: Final = 15.0
 _RETRY_S: Final = 5.0
 _READY_S: Final = 60.0
@@ -51,7 +51,7 @@ class Attachments:
     """This node's attachments, from the request to the managers until they are detached.
 
     `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
-    `read_container` reads a task's log, or returns None for a process task. `until_left` waits until the
+    `read_container` reads a task's log, or returns None for a process task. `wait_until_unused` waits until the
     standalone container that uses a holder is gone.
     """
 
@@ -61,13 +61,13 @@ class Attachments:
         ask: Ask,
         statuses: Callable[[], Mapping[str, dispatcher.TaskStatus]],
         read_container: ReadContainer,
-        until_left: UntilLeft,
+        wait_until_unused: WaitUntilUnused,
     ) -> None:
         self._state_dir = state_dir
         self._ask = ask
         self._statuses = statuses
         self._read_container = read_container
-        self._until_left = until_left
+        self._wait_until_unused = wait_until_unused
         self._status_changed = asyncio.Event()
         self._holders: set[str] = set()
         """The task ids of the holders that are being watched."""
@@ -101,7 +101,7 @@ class Attachments:
         finally:
             self._pending_calls -= 1
             self._detach_abandoned()
-        self.note()
+        self.on_status_change()
         try:
             async for event in self._events(ended, answer.task_id):
                 yield event
@@ -136,12 +136,12 @@ class Attachments:
             )
         return local.MakePlaceResponse(task_id=task_id)
 
-    def hear(self, reported: Mapping[str, dispatcher.TaskStatus]) -> None:
+    def record_wait_reasons(self, reported: Mapping[str, dispatcher.TaskStatus]) -> None:
         """Record why tasks are still preparing, from the statuses that this node reports to the managers."""
         preparing = types.TASK_STATE_PREPARING
         self._wait_reasons = {id_: each.message for id_, each in reported.items() if each.state == preparing}
 
-    def note(self) -> None:
+    def on_status_change(self) -> None:
         """Handle a change in task statuses. Final statuses are captured now, before their tasks are
         forgotten.
         """
@@ -185,7 +185,7 @@ class Attachments:
 
     async def _detach_when_unused(self, task_id: str) -> None:
         """Detach a holder once its standalone container is gone."""
-        await self._until_left(task_id)
+        await self._wait_until_unused(task_id)
         await self._detach(task_id)
 
     async def _detach(self, task_id: str) -> None:

@@ -70,7 +70,7 @@ class Processes(Runner, Protocol):
 
 class Containers(Runner, Protocol):
     async def read_logs(self, question: dispatcher.LogQuestion) -> dispatcher.LogAnswer: ...
-    async def until_left(self, task_id: str) -> None: ...
+    async def wait_until_unused(self, task_id: str) -> None: ...
 
 
 class NetworkPlugin(Protocol):
@@ -194,12 +194,12 @@ class Executors:
         except FailedPrecondition:  # the engine is unreachable: the caller retries at the same position
             return dispatcher.LogAnswer(next=[request])
 
-    async def until_left(self, task_id: str) -> None:
+    async def wait_until_unused(self, task_id: str) -> None:
         """Wait until the standalone container that uses an attachment is gone. Without an engine, return
         immediately.
         """
         if self._containers is not None:
-            await self._containers.until_left(task_id)
+            await self._containers.wait_until_unused(task_id)
 
     async def execute(self, question: dispatcher.ExecutionQuestion) -> dispatcher.Execution:
         """Run a command in a task to completion. Raise FailedPrecondition if the task is not running here."""

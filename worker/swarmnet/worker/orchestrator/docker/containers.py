@@ -248,7 +248,7 @@ class EngineContainers:
                 return int((await self._runs[task_id].container.show())["State"]["Pid"])
         return 0
 
-    async def until_left(self, task_id: str) -> None:
+    async def wait_until_unused(self, task_id: str) -> None:
         await engine_attachments.wait_until_removed(self._engine, task_id)
 
     async def volumes(self) -> list[Volume]:

@@ -60,7 +60,7 @@ class Scene:
         self.contained: list[str] | None = None
         self.left = asyncio.Event()
         self.attachments = Attachments(
-            folder, self.managers.ask, lambda: self.statuses, self._read_container, self._until_left
+            folder, self.managers.ask, lambda: self.statuses, self._read_container, self._wait_until_unused
         )
         self.folder = taskdir.directory(folder, TASK).path
         self.folder.mkdir(parents=True)
@@ -75,7 +75,7 @@ class Scene:
         following = dispatcher.LogPosition(task_id=asked.task_id, position=at + len(lines))
         return dispatcher.LogAnswer(lines=lines, next=[following])
 
-    async def _until_left(self, task_id: str) -> None:
+    async def _wait_until_unused(self, task_id: str) -> None:
         assert task_id == TASK
         await self.left.wait()
 
@@ -92,7 +92,7 @@ class Scene:
         self.statuses[TASK] = dispatcher.TaskStatus(
             state=types.TASK_STATE_FAILED, exit_code=code, message="why"
         )
-        self.attachments.note()
+        self.attachments.on_status_change()
         self.statuses.clear()
 
     async def wait_detached(self) -> list[str]:
@@ -143,7 +143,7 @@ async def test_container_output_is_read_to_the_last_line(scene: Scene) -> None:
 async def test_waiting_reason_is_reported_once(scene: Scene) -> None:
     waiting = dispatcher.TaskStatus(state=types.TASK_STATE_PREPARING, message="its network does not fit")
     async with aclosing(scene.attachments.run(REQUEST, "id")) as events:
-        scene.attachments.hear({TASK: waiting})
+        scene.attachments.record_wait_reasons({TASK: waiting})
         assert await anext(events) == local.AttachEvent(message="its network does not fit")
         scene.write(b"one")
         assert (await anext(events)).output == b"one"
@@ -186,7 +186,7 @@ async def test_holder_is_returned_when_running_and_kept_while_used(scene: Scene)
         await asyncio.sleep(0)
         assert not making.done()
         scene.statuses[TASK] = dispatcher.TaskStatus(state=state)
-        scene.attachments.note()
+        scene.attachments.on_status_change()
     assert (await making).task_id == TASK
     assert (scene.managers.attached[0].image, scene.managers.attached[0].name) == (holder.IMAGE, "guest")
 
