@@ -1,4 +1,4 @@
-"""Certificates for stores that ask for them: ECDSA P-256, as swarmnet's own."""
+"""ECDSA P-256 test certificates for stores that require TLS."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 
 def write_certificates(folder: Path, host: str) -> None:
-    """root.pem, certificate.pem and key.pem: one for the server at that IP address and its clients alike."""
+    """Write root.pem, and a certificate.pem and key.pem that both the server at `host` and clients use."""
     root_key, key = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     root_name = _common_name("root")
     root = _builder(root_name, root_name, root_key.public_key())

@@ -1,7 +1,8 @@
-"""What a Consul agent answers for the rpcs that a cluster store needs, as its HTTP API is documented.
+"""A fake Consul agent that implements the documented HTTP endpoints that a cluster store uses.
 
-https://developer.hashicorp.com/consul/api-docs/kv, /txn and /session. Consul itself is not in Debian.
-Run: python consul_stand_in.py HOST PORT [FOLDER with certificates]
+See https://developer.hashicorp.com/consul/api-docs/kv, /txn and /session. Debian has no Consul package.
+
+  Run: python consul_stand_in.py HOST PORT [FOLDER with certificates]
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _DENIED: Final = "Permission denied"
 
 
 class Agent:
-    """With a `token`, who shows another one or none has no rights, as under Consul's policy `deny`."""
+    """The agent's state. If `token` is set, requests without it are denied, as under a `deny` policy."""
 
     def __init__(self, token: str = "") -> None:
         self.token = token
@@ -32,9 +33,9 @@ class Agent:
         self.jobs: set[asyncio.Task[None]] = set()
 
     async def read(self, request: web.Request) -> web.Response:
-        """GET /v1/kv/KEY; with ?recurse a prefix, with ?index=N once something is newer."""
+        """Handle GET /v1/kv/KEY. ?recurse reads a prefix, and ?index=N blocks until a newer change."""
         key, after = request.match_info["key"], int(request.query.get("index", "0"))
-        if not self._is_known(request):  # to whom a prefix looks empty
+        if not self._is_authorized(request):  # a denied prefix looks empty
             status = 404 if "recurse" in request.query else 403
             return web.Response(status=status, text=_DENIED, headers={"X-Consul-Index": "1"})
         wait_s = float(request.query.get("wait", f"{_WAIT_S}s").removesuffix("s"))
@@ -55,10 +56,10 @@ class Agent:
         return web.json_response(rows, headers=headers)
 
     async def transact(self, request: web.Request) -> web.Response:
-        """PUT /v1/txn: all of it, or 409 and nothing."""
+        """Handle PUT /v1/txn: apply all operations, or none with status 409."""
         after = dict(self.rows)
         results = []
-        if not self._is_known(request):
+        if not self._is_authorized(request):
             errors = [{"OpIndex": 0, "What": f"{_DENIED}: token lacks permission 'key:write'"}]
             return web.json_response({"Results": None, "Errors": errors}, status=409)
         for position, operation in enumerate(await request.json()):
@@ -67,14 +68,14 @@ class Agent:
                 return web.json_response({"Results": None, "Errors": errors}, status=409)
             if operation["KV"]["Verb"] in ("cas", "lock"):
                 results.append({"KV": {**after[operation["KV"]["Key"]], "Value": None}})
-        self._become(after)
-        await self._tell()
+        self._commit(after)
+        await self._notify()
         return web.json_response({"Results": results, "Errors": None})
 
     async def create_session(self, request: web.Request) -> web.Response:
         wanted: Mapping[str, str] = await request.json()
         assert (wanted["Behavior"], wanted["LockDelay"]) == ("delete", "1ms")  # it must be above 0
-        if not self._is_known(request):
+        if not self._is_authorized(request):
             return web.Response(status=403, text=_DENIED)
         id_, ttl_s = str(uuid4()), float(wanted["TTL"].removesuffix("s"))
         self._arm(id_, ttl_s)
@@ -89,11 +90,11 @@ class Agent:
         self._arm(id_, ttl_s)
         return web.json_response([{"ID": id_}])
 
-    def _is_known(self, request: web.Request) -> bool:
+    def _is_authorized(self, request: web.Request) -> bool:
         return request.headers.get("X-Consul-Token", "") == self.token
 
     def _apply(self, rows: dict[str, Row], wanted: Mapping[str, Any]) -> str | None:
-        """One operation on `rows`; else why not."""
+        """Apply one operation to `rows`. Return the reason if its check fails."""
         key, verb = wanted["Key"], wanted["Verb"]
         index = rows[key]["ModifyIndex"] if key in rows else 0
         match verb:
@@ -114,11 +115,11 @@ class Agent:
                 rows[key] = {**row, **kept, **held}
         return None
 
-    def _become(self, rows: dict[str, Row]) -> None:
-        """Without a pause after `rows` was made: somebody else's change would be lost."""
+    def _commit(self, rows: dict[str, Row]) -> None:
+        """Commit `rows`. The caller must not have awaited since copying them, or a change could be lost."""
         self.rows, self.index = rows, self.index + 1
 
-    async def _tell(self) -> None:
+    async def _notify(self) -> None:
         async with self.changed:
             self.changed.notify_all()
 
@@ -127,8 +128,8 @@ class Agent:
 
     def _expire(self, id_: str) -> None:
         del self.sessions[id_]
-        self._become({key: row for key, row in self.rows.items() if row.get("Session") != id_})
-        job = asyncio.create_task(self._tell())
+        self._commit({key: row for key, row in self.rows.items() if row.get("Session") != id_})
+        job = asyncio.create_task(self._notify())
         self.jobs.add(job)
         job.add_done_callback(self.jobs.discard)
 
@@ -147,7 +148,7 @@ def application(token: str = "") -> web.Application:
 
 
 def _tls(folder: str) -> ssl.SSLContext:
-    """Clients need a certificate of the same root, and no more of it than Consul asks for."""
+    """Return a server context that, like Consul, only requires a client certificate from the same root."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_verify_locations(f"{folder}/root.pem")
     context.load_cert_chain(f"{folder}/certificate.pem", f"{folder}/key.pem")

@@ -1,4 +1,4 @@
-"""A host with a cluster store, without the kernel's part: for tests and measurements of the rest."""
+"""A store-mode host without a data path, for tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from swarmnet.worker.orchestrator.store_processes import LocalDispatcher
 
 
 class Host:
-    """All of a worker with a cluster store but agent and kernel. `held`: tasks that the kernel still has."""
+    """A store-mode worker without agent and kernel. `held` lists the endpoints still in the fake kernel."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Host:
             self.registry, self.endpoints, self.keyring, self.adopt_namespace, no_encryption_reason
         )
         self.endpoints.resume(lambda _: True)
-        self._news = asyncio.Event()
+        self._updated = asyncio.Event()
         self._jobs = [
             asyncio.create_task(work)
             for work in (
@@ -64,7 +64,7 @@ class Host:
     async def adopt_namespace(self, task_id: str, pid: int) -> None: ...
 
     async def run(self, network: str, name: str = "") -> str:
-        """The address that a task gets."""
+        """Create an endpoint as `swarmnet run` does, and return its address."""
         request = dispatcher.AttachTaskRequest(
             network=network, image="host", name=name, request_id=secrets.token_hex(8)
         )
@@ -72,14 +72,14 @@ class Host:
         return self.endpoints.by_id[task_id].task.attachments[0].address
 
     async def present(self) -> None:
-        """Until the others see this host."""
+        """Wait until this host's presence is in the store."""
         await self.until(lambda: self.registry.cache.is_present(self.registry.host_id))
 
     async def until(self, condition: Callable[[], object], within_s: float = TIMEOUT_S) -> None:
         async with asyncio.timeout(within_s):
             while not condition():
-                self._news.clear()
-                await self._news.wait()
+                self._updated.clear()
+                await self._updated.wait()
 
     async def close(self) -> None:
         for job in self._jobs:
@@ -87,8 +87,8 @@ class Host:
         await asyncio.gather(*self._jobs, return_exceptions=True)
 
     def _changed(self) -> None:
-        if hasattr(self, "_news"):
-            self._news.set()
+        if hasattr(self, "_updated"):
+            self._updated.set()
             self.endpoints.wake()
             self.keyring.wake()
 

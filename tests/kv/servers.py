@@ -1,7 +1,7 @@
-"""Key-value stores on this host, started for a test or a measurement and killed after it.
+"""Local key-value store servers that run for the duration of a test or benchmark.
 
-With `tls`, a folder of `write_certificates`, they speak nothing else and want a certificate of the same root.
-CONSUL in the environment is the program of a real Consul, which Debian has not; else a stand-in answers.
+With `tls`, a directory from `write_certificates`, a server requires TLS and a client certificate. Set CONSUL
+in the environment to use a real Consul binary; by default a fake is used, because Debian has none.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ _TLS_JAR: Final = _ZOOKEEPER_JAR.with_name("netty-codec.jar")
 _CONSUL: Final = os.environ.get("CONSUL", "")
 _STAND_IN: Final = Path(__file__).with_name("consul_stand_in.py")
 _READY: Final = {"etcd": "serving client traffic", "consul": "Synced node info" if _CONSUL else ""}
-"""What it logs when it answers: connections are accepted long before that."""
+"""The log line that shows readiness. Servers accept connections long before it."""
 
 
 class Server(NamedTuple):
     url: str
-    """For `--cluster-store`."""
+    """The value for --cluster-store."""
     process: subprocess.Popen[bytes]
 
 
 @contextmanager
 def running(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[str]:
-    """Its address for `--cluster-store`."""
+    """Run a server and yield its --cluster-store URL."""
     with started(kind, folder, tls=tls) as server:
         yield server.url
 
@@ -54,8 +54,8 @@ def started(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[Ser
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen(command(kind, folder, HOST, port, tls=tls), stdout=log, stderr=log)
     try:
-        there = _serves if kind == "zk" and tls is None else _accepts
-        _wait(process, partial(there, port), folder / "log", _READY.get(kind, ""))
+        is_up = _serves if kind == "zk" and tls is None else _accepts
+        _wait(process, partial(is_up, port), folder / "log", _READY.get(kind, ""))
         yield Server(f"{kind}://{HOST}:{port}", process)
     finally:
         process.kill()
@@ -63,13 +63,13 @@ def started(kind: str, folder: Path, *, tls: Path | None = None) -> Iterator[Ser
 
 
 def pause(server: Server) -> None:
-    """Until it gets SIGCONT; it stands still when this returns."""
+    """Stop the server with SIGSTOP and wait until it has stopped."""
     server.process.send_signal(signal.SIGSTOP)
     os.waitpid(server.process.pid, os.WUNTRACED)
 
 
 def command(kind: str, folder: Path, host: str, port: int, *, tls: Path | None = None) -> list[str]:
-    """What starts a server that keeps its data in the folder and answers there."""
+    """Return the command line of a server that stores its data in `folder` and listens on `host`:`port`."""
     makers: dict[str, Callable[[Path | None, Path, str, int], list[str]]]
     makers = {"etcd": _etcd, "zk": _zookeeper, "consul": _consul}
     return makers[kind](tls, folder, host, port)
@@ -113,7 +113,7 @@ def _zookeeper(tls: Path | None, folder: Path, host: str, port: int) -> list[str
     config = folder / "zoo.cfg"
     config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-    brief = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # for a short life, less to compile
+    brief = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # starts faster
     return ["java", *brief, "-cp", f"{_ZOOKEEPER_JAR}:{_TLS_JAR}", "-Xmx256m", main, str(config)]
 
 
@@ -141,17 +141,17 @@ def _consul(tls: Path | None, folder: Path, host: str, port: int) -> list[str]:
     return [_CONSUL, "agent", "-dev", f"-config-file={config}"]
 
 
-def _wait(process: subprocess.Popen[bytes], there: Callable[[], bool], log: Path, ready: str) -> None:
-    """Until it has logged that, and is there."""
+def _wait(process: subprocess.Popen[bytes], is_up: Callable[[], bool], log: Path, ready: str) -> None:
+    """Wait until the server has logged `ready` and passes the `is_up` check."""
     deadline = time.monotonic() + TIMEOUT_S
-    while ready not in log.read_text() or not there():
+    while ready not in log.read_text() or not is_up():
         assert process.poll() is None, log.read_text()
         assert time.monotonic() < deadline, log.read_text()
         time.sleep(0.05)
 
 
 def _serves(port: int) -> bool:
-    """ZooKeeper accepts connections before, and drops them."""
+    """Report whether ZooKeeper serves requests. During startup it accepts connections and drops them."""
     with suppress(OSError), socket.create_connection((HOST, port), 1) as connection:
         connection.sendall(b"srvr")
         return b"Mode: " in connection.makefile("rb").read()

@@ -1,4 +1,4 @@
-"""Each cluster store as its client shows it: etcd and ZooKeeper themselves, and a stand-in for Consul."""
+"""The cluster store clients against real etcd and ZooKeeper servers and a fake Consul."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from swarmnet.worker.network.kvstore.stores.open import check_client, open_store
 from swarmnet.worker.network.kvstore.stores.store import ABSENT, MAX_VALUE_BYTES, Entry, KeyValueStore
 
 SHORT_TTL_S = 2.0
-"""Of a lease whose end a test waits for. All others outlast any pause of a busy machine."""
-_TURNED_AWAY = "(?i:certificate|alert|disconnected|closed|reset)"
-"""After a handshake that is complete for the client, servers say it in different ways."""
+"""The TTL of a lease that a test lets expire. All other leases outlast any pause of a busy machine."""
+_REJECTED = "(?i:certificate|alert|disconnected|closed|reset)"
+"""The various errors with which servers reject a client certificate after the handshake."""
 
 
 @pytest.fixture(scope="module", params=KINDS)
@@ -47,8 +47,8 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 
 @pytest.fixture(autouse=True)
-def unhurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine a store may take seconds for a call, as etcd does to check a password."""
+def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lengthen the call timeout: on a busy machine etcd can take seconds to check a password."""
     for name in ("etcd", "consul", "zookeeper"):
         monkeypatch.setattr(f"swarmnet.worker.network.kvstore.stores.{name}.CALL_S", TIMEOUT_S)
 
@@ -65,7 +65,7 @@ async def store(url: str) -> AsyncIterator[KeyValueStore]:
     await store.close()
 
 
-async def test_a_key_is_written_only_from_the_version_that_was_read(store: KeyValueStore) -> None:
+async def test_write_requires_the_expected_version(store: KeyValueStore) -> None:
     first = await store.put("swap/a", b"1", expect=ABSENT)
     assert first is not None
     assert await store.put("swap/a", b"2", expect=ABSENT) is None
@@ -81,7 +81,7 @@ async def test_a_key_is_written_only_from_the_version_that_was_read(store: KeyVa
     assert again > second
 
 
-async def test_of_many_that_create_a_key_one_succeeds(url: str) -> None:
+async def test_only_one_concurrent_create_succeeds(url: str) -> None:
     clients = [client(url) for _ in range(4)]
     try:
         made = await asyncio.gather(
@@ -94,7 +94,7 @@ async def test_of_many_that_create_a_key_one_succeeds(url: str) -> None:
             await store.close()
 
 
-async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStore) -> None:
+async def test_watch_yields_all_entries_and_then_changes(store: KeyValueStore) -> None:
     known = await store.put("watched/deep/a", b"1", expect=ABSENT)
     await store.put("watchful", b"none of it", expect=ABSENT)
     assert known is not None
@@ -102,15 +102,15 @@ async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStor
         first = await anext(seen)
         assert first.whole
         assert {key: row.value for key, row in first.entries.items() if row} == {"watched/deep/a": b"1"}
-        told: dict[str, Entry | None] = {}
+        changes: dict[str, Entry | None] = {}
         await store.put("watched/deep/b", b"2", expect=ABSENT)
         version = await store.put("watched/deep/a", b"3", expect=known)
         async for change in seen:
             assert not change.whole
-            told |= change.entries
-            if {"watched/deep/a", "watched/deep/b"} <= told.keys():
+            changes |= change.entries
+            if {"watched/deep/a", "watched/deep/b"} <= changes.keys():
                 break
-        assert told["watched/deep/a"] == Entry(b"3", version or 0)
+        assert changes["watched/deep/a"] == Entry(b"3", version or 0)
         await store.delete("watched/deep/a", expect=version or 0)
         async for change in seen:
             if "watched/deep/a" in change.entries:
@@ -118,7 +118,7 @@ async def test_a_watch_tells_everything_and_then_each_change(store: KeyValueStor
                 break
 
 
-async def test_what_is_under_a_lease_goes_with_it_and_can_be_taken_over(url: str) -> None:
+async def test_leased_key_can_be_taken_over_and_expires_with_its_lease(url: str) -> None:
     before, after, observer = (client(url) for _ in range(3))
     try:
         old = await before.grant(TIMEOUT_S)
@@ -136,14 +136,14 @@ async def test_what_is_under_a_lease_goes_with_it_and_can_be_taken_over(url: str
             async for change in seen:
                 if change.entries == {"present/1": None}:
                     break
-        assert not await after.keep(new)  # as after a pause that was too long
+        assert not await after.keep(new)  # as after a long pause
         assert await after.put("present/1", b"late", expect=ABSENT, lease=new) is None
     finally:
         for store in (before, after, observer):
             await store.close()
 
 
-async def test_hosts_share_networks_and_addresses_through_it(url: str, tmp_path: Path) -> None:
+async def test_hosts_share_networks_and_get_distinct_addresses(url: str, tmp_path: Path) -> None:
     stores = [client(url) for _ in range(2)]
     hosts = [Host(store, tmp_path / str(n), n, "two") for n, store in enumerate(stores, start=1)]
     try:
@@ -160,9 +160,7 @@ async def test_hosts_share_networks_and_addresses_through_it(url: str, tmp_path:
             await store.close()
 
 
-async def test_what_a_store_would_not_take_is_refused_and_the_longest_value_fits(
-    url: str, store: KeyValueStore
-) -> None:
+async def test_value_size_limit_is_exact(url: str, store: KeyValueStore) -> None:
     limit = MAX_VALUE_BYTES[url.partition(":")[0]]
     with pytest.raises(ResourceExhausted, match=f"at most {limit}"):
         await store.put("large", bytes(limit + 1), expect=ABSENT)
@@ -172,24 +170,24 @@ async def test_what_a_store_would_not_take_is_refused_and_the_longest_value_fits
     assert await store.get("large") == Entry(longest, version)
 
 
-async def test_a_store_that_is_slow_or_gone_is_said_to_be_and_ends_its_watches(
+async def test_slow_or_dead_store_raises_errors_and_ends_watches(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kind = url.partition(":")[0]
-    with started(kind, tmp_path) as mortal:
-        store = client(mortal.url)
+    with started(kind, tmp_path) as server:
+        store = client(server.url)
         seen = store.watch("x/")
         assert (await anext(seen)).whole
         client_module = sys.modules[type(store).__module__]
-        with monkeypatch.context() as hasty:
-            hasty.setattr(client_module, "CALL_S", 0.2)
-            pause(mortal)
+        with monkeypatch.context() as patch:
+            patch.setattr(client_module, "CALL_S", 0.2)
+            pause(server)
             with pytest.raises(Unavailable, match=r"cannot reach the cluster .*: no answer within 0.2 s"):
                 await store.get("x/a")
             if kind != "zk":  # whose client reads before it writes
                 with pytest.raises(OutcomeUnknown, match="did not answer in time"):
                     await store.put("x/a", b"1", expect=ABSENT)
-            mortal.process.send_signal(signal.SIGCONT)
+            server.process.send_signal(signal.SIGCONT)
         assert await store.put("x/b", b"1", expect=ABSENT)
         monkeypatch.setattr(client_module, "CALL_S", 1)
     try:
@@ -202,7 +200,7 @@ async def test_a_store_that_is_slow_or_gone_is_said_to_be_and_ends_its_watches(
         await store.close()
 
 
-async def test_a_watch_whose_changes_were_compacted_away_ends_and_the_next_has_them(tmp_path: Path) -> None:
+async def test_compaction_ends_a_watch_and_a_new_watch_catches_up(tmp_path: Path) -> None:
     with running("etcd", tmp_path) as url:
         store = client(url)
         try:
@@ -219,7 +217,7 @@ async def test_a_watch_whose_changes_were_compacted_away_ends_and_the_next_has_t
 
 
 async def ask_etcd(url: str, what: str, **fields: object) -> None:
-    """By its JSON gateway: what our client never asks."""
+    """Call etcd's JSON gateway, for operations that the client does not have."""
     where = f"{url.replace('etcd', 'http', 1)}/v3/{what}"
     async with aiohttp.ClientSession() as session, session.post(where, json=fields) as answer:
         assert answer.status == 200, await answer.text()
@@ -227,7 +225,7 @@ async def ask_etcd(url: str, what: str, **fields: object) -> None:
 
 @asynccontextmanager
 async def guarded(kind: str, folder: Path) -> AsyncIterator[str]:
-    """One that lets only the user `net` with the password `right` at what is below `net/`."""
+    """Run a store that allows only user `net` with password `right` to access `net/`."""
     if kind == "consul":
         async with TestServer(application("right")) as server:
             yield f"consul://{server.host}:{server.port}"
@@ -242,11 +240,11 @@ async def guarded(kind: str, folder: Path) -> AsyncIterator[str]:
                 await ask_etcd(url, "auth/user/add", name=user, password="right")
                 await ask_etcd(url, "auth/user/grant", user=user, role=role)
             await ask_etcd(url, "auth/enable")
-        yield url  # ZooKeeper: a key is its maker's
+        yield url  # in ZooKeeper, a key belongs to its creator
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_store_lets_in_only_whom_it_knows(tmp_path: Path, kind: str) -> None:
+async def test_store_requires_the_right_password(tmp_path: Path, kind: str) -> None:
     async with guarded(kind, tmp_path / kind) as url:
         stores = {}
         for password in ("right", "wrong"):
@@ -266,11 +264,11 @@ async def test_a_store_lets_in_only_whom_it_knows(tmp_path: Path, kind: str) -> 
                 await store.close()
 
 
-async def test_another_server_is_asked_when_one_is_gone(url: str) -> None:
+async def test_client_fails_over_to_another_server(url: str) -> None:
     kind, _, alive = url.partition("://")
     store = client(f"{kind}://{HOST}:{free_port()},{alive}")
     try:
-        with suppress(Unavailable):  # the one that is gone was asked first
+        with suppress(Unavailable):  # the dead server was tried first
             await store.get("x/a")
         assert await store.get("x/a") is None
     finally:
@@ -278,20 +276,20 @@ async def test_another_server_is_asked_when_one_is_gone(url: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_watch_ends_with_an_error_when_another_server_is_asked(
+async def test_failover_ends_a_watch_with_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    """As if the task were cancelled, it would end without a word, and nobody would watch any more."""
-    with started(kind, tmp_path) as mortal:
-        store = client(f"{mortal.url},{HOST}:{free_port()}")
+    """If the failover looked like a cancellation, the watch would end silently and never restart."""
+    with started(kind, tmp_path) as server:
+        store = client(f"{server.url},{HOST}:{free_port()}")
         seen = store.watch("x/")
         assert (await anext(seen)).whole
         watching = asyncio.create_task(anext(seen))  # type: ignore[arg-type]
         monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", 0.2)
-        pause(mortal)
+        pause(server)
         with pytest.raises(Unavailable):
             await store.get("x/a")
-        mortal.process.kill()
+        server.process.kill()
         async with asyncio.timeout(TIMEOUT_S):
             with pytest.raises(Unavailable, match="cannot reach the cluster store at"):
                 await watching
@@ -299,9 +297,7 @@ async def test_a_watch_ends_with_an_error_when_another_server_is_asked(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_store_whose_client_is_not_installed_names_the_extra_that_brings_it(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_client_library_error_names_the_extra(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     extra = {"zk": "zookeeper"}.get(kind, kind)
     check_client(parse(f"{kind}://{HOST}", ()))
     monkeypatch.setattr(open_module, "find_spec", lambda _: None)
@@ -311,20 +307,18 @@ def test_a_store_whose_client_is_not_installed_names_the_extra_that_brings_it(
 
 
 async def _put_until_nothing_is_sent(store: KeyValueStore) -> None:
-    """That begins when the client has noticed the end of its connection."""
+    """Retry a write until the client notices the lost connection and raises Unavailable."""
     while True:
         with suppress(OutcomeUnknown):
             await store.put("x/b", b"1", expect=ABSENT)
 
 
 @pytest.mark.parametrize("kind", ["etcd", "consul"])  # ZooKeeper's client reads before it writes
-async def test_of_a_change_that_the_store_took_along_nobody_says_that_it_was_refused(
-    tmp_path: Path, kind: str
-) -> None:
-    with started(kind, tmp_path) as mortal:
-        store = client(mortal.url)
+async def test_write_in_flight_when_the_store_dies_has_an_unknown_outcome(tmp_path: Path, kind: str) -> None:
+    with started(kind, tmp_path) as server:
+        store = client(server.url)
         assert await store.put("x/a", b"1", expect=ABSENT)
-        pause(mortal)
+        pause(server)
         writing = asyncio.create_task(store.put("x/b", b"1", expect=ABSENT))
         assert not (await asyncio.wait({writing}, timeout=0.5))[0]
     try:
@@ -338,7 +332,7 @@ async def test_of_a_change_that_the_store_took_along_nobody_says_that_it_was_ref
 
 @pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket")  # kazoo leaves those that fail to the collector
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
+async def test_tls_authenticates_both_store_and_client(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
@@ -349,8 +343,8 @@ async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
         for files, reason in (
             ({"cacert": ours, "cert": ours, "key": ours}, ""),
             ({"cacert": theirs, "cert": ours, "key": ours}, "certificate"),
-            ({"cacert": ours, "cert": theirs, "key": theirs}, _TURNED_AWAY),
-            ({"cacert": ours}, _TURNED_AWAY),
+            ({"cacert": ours, "cert": theirs, "key": theirs}, _REJECTED),
+            ({"cacert": ours}, _REJECTED),
         ):
             names = {"cacert": "root", "cert": "certificate", "key": "key"}
             store = open_store(
@@ -358,9 +352,9 @@ async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
             )
             try:
                 if reason:
-                    said = await _refusal(store, monkeypatch)
-                    assert re.search(f"cannot reach the cluster store at .*{reason}", said), said
-                else:  # a Java server's first handshake takes its time
+                    message = await _refusal(store, monkeypatch)
+                    assert re.search(f"cannot reach the cluster store at .*{reason}", message), message
+                else:  # a Java server's first handshake is slow
                     monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", TIMEOUT_S)
                     assert await store.put("a", b"1", expect=ABSENT)
             finally:
@@ -369,9 +363,9 @@ async def test_a_store_is_believed_by_its_certificate_and_asks_for_ours(
 
 
 async def _refusal(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Why it is not reached. It is tried for a second; for longer where that was too short to be told."""
-    for patience_s in (1.0, 5.0, TIMEOUT_S):
-        monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", patience_s)
+    """Return the connection error, retrying with longer timeouts while it is only a timeout."""
+    for timeout_s in (1.0, 5.0, TIMEOUT_S):
+        monkeypatch.setattr(sys.modules[type(store).__module__], "CALL_S", timeout_s)
         with pytest.raises(Unavailable) as caught:
             await store.get("a")
         if "no answer within" not in str(caught.value):
@@ -379,7 +373,7 @@ async def _refusal(store: KeyValueStore, monkeypatch: pytest.MonkeyPatch) -> str
     return str(caught.value)
 
 
-def test_tls_files_that_do_not_belong_together_are_refused_at_once(tmp_path: Path) -> None:
+def test_mismatched_tls_files_are_rejected_when_parsed(tmp_path: Path) -> None:
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
         write_certificates(tmp_path / name, HOST)

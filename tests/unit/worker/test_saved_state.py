@@ -1,4 +1,4 @@
-"""A machine that was loaded from a saved state, as its hypervisor tells the worker."""
+"""Detection of a VM snapshot restore through the vmclock device."""
 
 from __future__ import annotations
 
@@ -22,50 +22,50 @@ def _page(generation: int, *, notifies: bool = True) -> bytes:
     return struct.pack("<4sI16xQ72xQ", b"VCLK", 112, 0x300 if notifies else 0x100, generation)
 
 
-def _show(page: Path, content: bytes) -> None:
+def _write_page(page: Path, content: bytes) -> None:
     page.write_bytes(content)
 
 
 class VmClock:
-    """As the kernel's device: readable from when the page has changed until it is read."""
+    """A fake vmclock device, which is readable from a change of the page until the next read."""
 
     def __init__(self) -> None:
-        self._told, self._teller = socket.socketpair()
-        self._told.setblocking(False)
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
         self._page = _page(1)
         self._read = asyncio.Event()
 
     def close(self) -> None:
-        self._told.close()
-        self._teller.close()
+        self._reader.close()
+        self._writer.close()
 
     def fileno(self) -> int:
-        return self._told.fileno()
+        return self._reader.fileno()
 
     def read(self) -> bytes:
         with suppress(BlockingIOError):
-            self._told.recv(64)
+            self._reader.recv(64)
         self._read.set()
         return self._page
 
     async def change(self, page: bytes) -> None:
-        """Returns once the worker has seen it."""
+        """Change the page and wait until the worker has read it."""
         await self._read.wait()
         self._read.clear()
         self._page = page
-        self._teller.send(b"!")
+        self._writer.send(b"!")
         await self._read.wait()
 
 
 class Node:
-    """Told `times` that it was put back; the first `failures` of them fail."""
+    """Counts restore notifications in `times`, and fails the first `failures` of them."""
 
     def __init__(self, failures: int = 0) -> None:
         self._failures = failures
         self.times = 0
         self.done = asyncio.Event()
 
-    async def put_back(self) -> None:
+    async def on_restore(self) -> None:
         self.times += 1
         if self.times <= self._failures:
             raise OSError("no space left on device")
@@ -80,12 +80,12 @@ def _running(work: asyncio.Task[None]) -> Iterator[None]:
         work.cancel()
 
 
-async def test_it_is_noticed_when_the_page_says_so_and_not_when_the_clock_was_set(
+async def test_restore_is_detected_only_when_the_generation_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(saved_state, "_POLL_S", 10 * TIMEOUT_S)
     node, clock = Node(), VmClock()
-    with _running(asyncio.create_task(saved_state.follow(clock, node.put_back))):
+    with _running(asyncio.create_task(saved_state.follow(clock, node.on_restore))):
         async with asyncio.timeout(TIMEOUT_S):
             for _ in range(2):
                 await clock.change(_page(1))
@@ -99,7 +99,7 @@ async def test_it_is_noticed_when_the_page_says_so_and_not_when_the_clock_was_se
 
 @pytest.fixture
 def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A file in place of the device: nobody can wait for it, as on older kernels."""
+    """Replace the device with a regular file, which cannot be polled, as on older kernels."""
     path = tmp_path / "vmclock0"
     monkeypatch.setattr(saved_state, "_PATH", path)
     monkeypatch.setattr(saved_state, "_POLL_S", 0.001)
@@ -107,49 +107,49 @@ def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def looked(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
-    """Set once somebody has looked at the page."""
-    looked, read = asyncio.Event(), os.pread
+def page_read(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Return an event that is set when the page is first read."""
+    page_read, read = asyncio.Event(), os.pread
 
     def looking(*asked: int) -> bytes:
-        looked.set()
+        page_read.set()
         return read(*asked)
 
     monkeypatch.setattr(os, "pread", looking)
-    return looked
+    return page_read
 
 
 @pytest.mark.parametrize("notifies", [False, True])
-async def test_it_is_noticed_where_nobody_can_wait_for_it_and_told_again_until_all_is_done(
-    page: Path, looked: asyncio.Event, *, notifies: bool
+async def test_restore_is_detected_by_polling_and_retried_until_handled(
+    page: Path, page_read: asyncio.Event, *, notifies: bool
 ) -> None:
-    _show(page, _page(1, notifies=notifies))
+    _write_page(page, _page(1, notifies=notifies))
     node = Node(failures=2)
-    with _running(asyncio.create_task(saved_state.watch(node.put_back))):
+    with _running(asyncio.create_task(saved_state.watch(node.on_restore))):
         async with asyncio.timeout(TIMEOUT_S):
-            await looked.wait()
-            _show(page, _page(2, notifies=notifies))
+            await page_read.wait()
+            _write_page(page, _page(2, notifies=notifies))
             await node.done.wait()
     assert node.times == 3
 
 
-async def test_a_machine_without_such_a_clock_is_left_alone(page: Path) -> None:
+async def test_host_without_a_vmclock_is_not_watched(page: Path) -> None:
     node = Node()
-    await saved_state.watch(node.put_back)
-    _show(page, bytes(4096))
-    await saved_state.watch(node.put_back)
+    await saved_state.watch(node.on_restore)
+    _write_page(page, bytes(4096))
+    await saved_state.watch(node.on_restore)
     assert node.times == 0
 
 
-async def test_a_worker_that_was_put_back_uses_its_keys_anew_and_asks_the_managers(
-    tmp_path: Path, page: Path, looked: asyncio.Event
+async def test_restored_worker_replaces_its_keys_and_reconnects(
+    tmp_path: Path, page: Path, page_read: asyncio.Event
 ) -> None:
-    _show(page, _page(1))
+    _write_page(page, _page(1))
     host, manager = Host(tmp_path), StandIn()
     async with running(manager), host.up() as stub:
         await join(stub, manager)
-        await looked.wait()
-        assert (host.kernel.doubted, host.gossip.boots) == (0, 1)
-        _show(page, _page(2))
+        await page_read.wait()
+        assert (host.kernel.rollback, host.gossip.boots) == (0, 1)
+        _write_page(page, _page(2))
         await (await manager.stream()).next("hello")
-        assert (host.kernel.doubted, host.gossip.boots) == (1, 2)
+        assert (host.kernel.rollback, host.gossip.boots) == (1, 2)

@@ -1,4 +1,4 @@
-"""The agent: from assignments and rumours to data path, gossip and tasks, and what it reports of them."""
+"""The agent and both reconcilers, with a fake kernel, gossip and executor."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ ENDPOINT = Endpoint(NET, "u" * 25, ip_address("10.0.1.4"), "02:42:0a:00:01:04", 
 
 
 class Kernel:
-    """Programs whatever it is asked to, but for `failures`, of which each network or task id has one, and the
-    ports of tasks that are `unpublished`."""
+    """A fake data path. It fails only for `failures` (by network or sandbox id) and `unpublished` ports."""
 
     def __init__(self) -> None:
         self.desired: list[Desired] = []
@@ -49,9 +48,9 @@ class Kernel:
         self.unpublished: dict[str, str] = {}
         self.shadowed: dict[str, str] = {}
         self.broken: OSError | None = None
-        self.mended = 0
+        self.repair_count = 0
         self.repairs: dict[str, str] = {}
-        self.doubted = 0
+        self.rollback = 0
 
     async def apply(self, desired: Desired) -> Report:
         if self.broken is not None:
@@ -60,11 +59,11 @@ class Kernel:
         return self._report()
 
     async def reconcile(self) -> Report:
-        self.mended += 1
+        self.repair_count += 1
         return replace(self._report(), repairs=self.repairs)
 
     async def handle_rollback(self, number: int) -> bool:
-        self.doubted, before = max(number, self.doubted), self.doubted
+        self.rollback, before = max(number, self.rollback), self.rollback
         return number > before
 
     def sandbox_namespace(self, task_id: str) -> Path:
@@ -90,9 +89,9 @@ class Gossip:
     epochs: dict[str, Epochs] = field(default_factory=dict)
     peers: dict[str, frozenset[str]] = field(default_factory=dict)
     published: dict[str, list[tuple[Endpoint, bytes]]] = field(default_factory=dict)
-    heard: tuple[Endpoint, ...] = ()
+    remote: tuple[Endpoint, ...] = ()
     boots: int = 1
-    speaking: tuple[str, ...] = (PEER,)
+    alive: tuple[str, ...] = (PEER,)
     seeds: list[tuple[str, str]] = field(default_factory=list)
     key: tuple[bytes, ...] = ()
     vouched: list[tuple[bytes, Mapping[str, bytes]]] = field(default_factory=list)
@@ -125,10 +124,10 @@ class Gossip:
         del self.published[network_id]
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
-        return self.heard if network_id in self.published else ()
+        return self.remote if network_id in self.published else ()
 
     def members(self) -> tuple[Rumor, ...]:
-        return tuple(Rumor(each, "192.0.2.2:7946", 1, State.ALIVE) for each in self.speaking)
+        return tuple(Rumor(each, "192.0.2.2:7946", 1, State.ALIVE) for each in self.alive)
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
         held = self.epochs[scope]
@@ -178,7 +177,7 @@ class Bench:
             endpoints_file=memory,
             notify=self.notices.extend,
             on_key_dropped=lambda: self.dropped.append(1),
-            serve_dns=self._name,
+            serve_dns=self._serve_dns,
         )
         self.agent = Agent(
             self.network,
@@ -186,13 +185,13 @@ class Bench:
             lambda statuses, keys: self.reports.put_nowait((dict(statuses), keys)),
         )
 
-    async def _name(self, views: Mapping[str, View]) -> None:
+    async def _serve_dns(self, views: Mapping[str, View]) -> None:
         self.views = views
 
-    async def rests(self) -> None:
-        """Until the agent has nothing to do at once."""
+    async def settle(self) -> None:
+        """Wait until the agent has no retry pending."""
         async with asyncio.timeout(TIMEOUT_S):
-            while self.agent._retry_s:  # noqa: ASYNC110 - it tells nobody
+            while self.agent._retry_s:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.001)
 
     async def after(
@@ -216,7 +215,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 
 
 def keys(scope: str, *roles: types.EpochRole.ValueType) -> dispatcher.ScopeKeys:
-    """Epochs 1, 2, ... in these roles."""
+    """Return keys with epochs 1, 2, ... in the given roles."""
     epochs = (
         dispatcher.EpochKey(number=n, role=role, secret=bytes([n]) * 32) for n, role in enumerate(roles, 1)
     )
@@ -241,7 +240,7 @@ def task(*networks: str, **fields: object) -> dispatcher.AssignedTask:
 
 
 def assigned(*tasks: dispatcher.AssignedTask, encrypted: bool = True) -> dispatcher.Assignment:
-    """The tasks, and network NET with one peer if any of them is on it."""
+    """Return an assignment with the tasks, and with network NET and one peer if a task uses it."""
     current = types.EPOCH_ROLE_CURRENT
     made = dispatcher.Assignment(
         node_id=WORKER,
@@ -354,31 +353,31 @@ async def test_unsigned_endpoint_is_not_published(bench: Bench) -> None:
     assert bench.gossip.published == {NET: []}
 
 
-async def test_that_a_task_runs_is_told_before_others_are_led_to_it(
+async def test_running_task_is_reported_before_the_kernel_is_programmed(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await bench.after(assigned(task(NET)))
     bench.tasks.becomes(TASK, types.TASK_STATE_PREPARING)
     bench.agent.wake()
-    _, told = await bench.next_report()
-    apply, led = bench.kernel.apply, asyncio.Event()
+    _, expected = await bench.next_report()
+    apply, released = bench.kernel.apply, asyncio.Event()
 
-    async def apply_when_told(desired: Desired) -> Report:
-        await led.wait()
+    async def apply_when_released(desired: Desired) -> Report:
+        await released.wait()
         return await apply(desired)
 
-    monkeypatch.setattr(bench.kernel, "apply", apply_when_told)
+    monkeypatch.setattr(bench.kernel, "apply", apply_when_released)
     bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
     bench.agent.wake()
     statuses, report = await bench.next_report()
     assert statuses[TASK].state == types.TASK_STATE_RUNNING
-    assert report == told
-    assert report is not told, "who gets it may change it"
-    led.set()
+    assert report == expected
+    assert report is not expected, "the receiver may modify the report"
+    released.set()
     await bench.next_report()
 
 
-async def test_gossip_learns_keys_peers_and_our_endpoints(bench: Bench) -> None:
+async def test_gossip_receives_keys_peers_and_local_endpoints(bench: Bench) -> None:
     for _ in range(2):  # the second pass sees that the task runs
         await bench.after(assigned(task(NET)))
     assert bench.gossip.key == (b"k" * 32,)
@@ -389,16 +388,16 @@ async def test_gossip_learns_keys_peers_and_our_endpoints(bench: Bench) -> None:
     assert set(bench.gossip.epochs) == {"gossip", NET}
 
 
-async def test_a_host_that_was_put_back_doubts_its_keys_once(bench: Bench) -> None:
+async def test_restored_host_replaces_its_keys_once(bench: Bench) -> None:
     assignment = assigned(task(NET))
     assignment.put_back = 7
     for _ in range(2):
         await bench.after(assignment)
-    assert (bench.kernel.doubted, bench.gossip.boots) == (7, 2)
+    assert (bench.kernel.rollback, bench.gossip.boots) == (7, 2)
 
 
-async def test_gossip_hears_of_pair_keys_once_so_that_none_comes_back_after_a_newer_one(bench: Bench) -> None:
-    """Peers tell their own; while no manager is there, this node's assignment gets older and older."""
+async def test_unchanged_pair_keys_are_not_passed_to_gossip_again(bench: Bench) -> None:
+    """Without a manager the assignment grows stale, and must not override newer keys learned from peers."""
     for voucher in (b"one", b"one", b"two"):
         assignment = assigned(task(NET))
         assignment.voucher = voucher
@@ -408,21 +407,21 @@ async def test_gossip_hears_of_pair_keys_once_so_that_none_comes_back_after_a_ne
     assert [each for each, _ in bench.gossip.vouched] == [b"one", b"two"]
 
 
-async def test_what_gossip_hears_reaches_the_data_path(bench: Bench) -> None:
+async def test_gossiped_endpoints_reach_the_data_path(bench: Bench) -> None:
     await bench.after(assigned(task(NET)))
-    bench.gossip.heard = (ENDPOINT,)
+    bench.gossip.remote = (ENDPOINT,)
     bench.agent.wake()
     await bench.next_report()
     (remote,) = bench.kernel.desired[-1].networks[0].endpoints
     assert remote == ENDPOINT
 
 
-async def test_traffic_to_a_silent_node_goes_on_until_the_managers_give_it_up(bench: Bench) -> None:
-    bench.gossip.heard = (ENDPOINT,)
+async def test_silent_nodes_endpoints_stay_until_it_is_no_longer_a_peer(bench: Bench) -> None:
+    bench.gossip.remote = (ENDPOINT,)
     await bench.after(assigned(task(NET)))
     bench.agent.wake()
     await bench.next_report()
-    bench.gossip.heard, bench.gossip.speaking = (), ()
+    bench.gossip.remote, bench.gossip.alive = (), ()
     bench.agent.wake()
     await bench.next_report()
     assert bench.kernel.desired[-1].networks[0].endpoints == (ENDPOINT,)
@@ -432,7 +431,7 @@ async def test_traffic_to_a_silent_node_goes_on_until_the_managers_give_it_up(be
     assert not bench.kernel.desired[-1].networks[0].endpoints
 
 
-async def test_a_restarted_agent_goes_by_what_its_predecessor_knew(bench: Bench, tmp_path: Path) -> None:
+async def test_restarted_agent_uses_the_saved_endpoints(bench: Bench, tmp_path: Path) -> None:
     remote_endpoints.save(tmp_path / "endpoints.json", [ENDPOINT])
     restarted = Bench(tmp_path / "endpoints.json")
     job = asyncio.create_task(restarted.agent.run())
@@ -442,7 +441,7 @@ async def test_a_restarted_agent_goes_by_what_its_predecessor_knew(bench: Bench,
 
 
 @pytest.mark.parametrize("where", [NET, TASK])
-async def test_a_task_waits_for_its_network_and_says_why(
+async def test_task_waits_for_its_network_and_reports_the_error(
     bench: Bench, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "_FIRST_RETRY_S", 0.01)
@@ -461,7 +460,7 @@ async def test_a_task_waits_for_its_network_and_says_why(
 
 
 @pytest.mark.parametrize("where", [NET, TASK])
-async def test_a_running_task_that_loses_its_network_says_so_until_it_is_back(
+async def test_running_task_has_a_hint_while_its_network_fails(
     bench: Bench, where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_module, "_FIRST_RETRY_S", 0.01)
@@ -494,9 +493,7 @@ async def test_a_running_task_whose_ports_are_not_published_stays_on_its_network
     assert [endpoint.id for endpoint, _ in bench.gossip.published[NET]] == [TASK]
 
 
-async def test_a_kernel_that_takes_nothing_is_told_of_and_tried_again(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_kernel_error_is_reported_and_retried(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent_module, "_FIRST_RETRY_S", 0.01)
     bench.kernel.broken = OSError(12, "Cannot allocate memory")
     statuses, report = await bench.after(assigned(task(NET)))
@@ -507,11 +504,11 @@ async def test_a_kernel_that_takes_nothing_is_told_of_and_tried_again(
     bench.kernel.broken = None
     while TASK not in bench.tasks.specs:
         await bench.next_report()
-    await bench.rests()
+    await bench.settle()
     assert bench.agent.last_error == ""
 
 
-async def test_while_the_kernel_takes_nothing_all_else_goes_on(bench: Bench) -> None:
+async def test_kernel_error_blocks_nothing_else(bench: Bench) -> None:
     """Tasks that run stay connected, others are stopped, and no new key is acknowledged."""
     other = task(NET, meta=types.Meta(id="o" * 25))
     await bench.after(assigned(task(NET), other))
@@ -529,7 +526,7 @@ async def test_while_the_kernel_takes_nothing_all_else_goes_on(bench: Bench) -> 
         await bench.next_report()
 
 
-async def test_what_nobody_expected_to_fail_is_told_without_its_details(
+async def test_unexpected_exception_is_reported_without_its_text(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(views: Mapping[str, View]) -> None:
@@ -543,10 +540,10 @@ async def test_what_nobody_expected_to_fail_is_told_without_its_details(
     assert (statuses[TASK].state, statuses[TASK].message) == (types.TASK_STATE_PREPARING, reason)
 
 
-async def test_a_stop_that_became_due_during_a_pass_is_due_now(
+async def test_drain_period_that_ends_during_a_pass_triggers_the_next(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever the pass did so long: the next one comes at once, and not when the kernel is listed again."""
+    """After a slow pass, the next one must not wait for the periodic repair."""
     monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
     monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     await bench.after(assigned(task(NET)))
@@ -557,11 +554,11 @@ async def test_a_stop_that_became_due_during_a_pass_is_due_now(
     monkeypatch.setattr(bench.agent, "_report", take_long)
     bench.agent.assign(assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN)))
     async with asyncio.timeout(TIMEOUT_S):
-        while not bench.tasks.stopped:  # noqa: ASYNC110 - the executor tells nobody
+        while not bench.tasks.stopped:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.001)
 
 
-async def test_a_task_whose_successor_runs_has_a_longer_farewell(
+async def test_superseded_task_has_a_longer_drain_period(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tasks_module, "DRAIN_S", 0.001)
@@ -573,13 +570,13 @@ async def test_a_task_whose_successor_runs_has_a_longer_farewell(
         assigned_task.task.desired_state = types.TASK_STATE_SHUTDOWN
     bench.agent.assign(assigned(*both))
     async with asyncio.timeout(TIMEOUT_S):
-        while not bench.tasks.stopped:  # noqa: ASYNC110 - the executor tells nobody
+        while not bench.tasks.stopped:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.001)
     assert bench.tasks.stopped == [other]
 
 
 @pytest.mark.parametrize("superseded", [True, False])
-async def test_a_task_whose_successor_is_not_heard_of_yet_is_still_its_services_target(
+async def test_superseded_task_stays_a_backend_until_its_replacement_is_known(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, superseded: bool
 ) -> None:
     monkeypatch.setattr(tasks_module, "SUPERSEDED_DRAIN_S", 10 * TIMEOUT_S)
@@ -592,17 +589,17 @@ async def test_a_task_whose_successor_is_not_heard_of_yet_is_still_its_services_
     assert bench.views[TASK].find("web") == ((endpoint.ip,) if superseded else ())
 
 
-async def test_a_doubt_that_ended_during_a_pass_ends_now(
+async def test_unconfirmed_period_that_ends_during_a_pass_triggers_the_next(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New connections do not go on to a task that has probably gone until its endpoint is forgotten, too."""
+    """A probably gone endpoint stops getting connections well before it expires from the data path."""
     monkeypatch.setattr(remote_endpoints, "UNCONFIRMED_S", 0.001)
     monkeypatch.setattr(remote_endpoints, "LINGER_S", 10 * TIMEOUT_S)
     monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 10 * TIMEOUT_S)
     service = "s" * 25
     named = assigned(task(NET))
     named.networks[0].services.add(id=service, name="web")
-    bench.gossip.heard = heard = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
+    bench.gossip.remote = remote = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
     await bench.after(named)
     assert bench.views[TASK].find("web") == (ENDPOINT.ip,)
 
@@ -610,36 +607,34 @@ async def test_a_doubt_that_ended_during_a_pass_ends_now(
         time.sleep(0.01)
 
     monkeypatch.setattr(bench.agent, "_report", take_long)
-    bench.gossip.heard = ()
+    bench.gossip.remote = ()
     bench.agent.wake()
     async with asyncio.timeout(TIMEOUT_S):
-        while bench.views[TASK].find("web"):  # noqa: ASYNC110 - nobody tells of it
+        while bench.views[TASK].find("web"):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.001)
-    assert bench.kernel.desired[-1].networks[0].endpoints == heard
+    assert bench.kernel.desired[-1].networks[0].endpoints == remote
 
 
-async def test_a_disk_that_stands_still_holds_up_no_stop(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nor do threads that are all busy, as with images."""
-    goes_on = threading.Event()
-    monkeypatch.setattr(remote_endpoints, "save", lambda *_: goes_on.wait())
-    busy = [asyncio.create_task(asyncio.to_thread(goes_on.wait)) for _ in range(64)]
+async def test_stalled_disk_does_not_delay_a_stop(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does a thread pool that is fully busy, for example with images."""
+    resume = threading.Event()
+    monkeypatch.setattr(remote_endpoints, "save", lambda *_: resume.wait())
+    busy = [asyncio.create_task(asyncio.to_thread(resume.wait)) for _ in range(64)]
     try:
-        bench.gossip.heard = (ENDPOINT,)
+        bench.gossip.remote = (ENDPOINT,)
         await bench.after(assigned(task(NET)))
         bench.agent.assign(assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN)))
         while not bench.tasks.stopped:
             await bench.next_report()
     finally:
-        goes_on.set()
+        resume.set()
         await asyncio.gather(*busy)
 
 
-async def test_a_host_with_another_address_tells_the_others_by_another_gossip(bench: Bench) -> None:
+async def test_new_gossip_after_an_address_change_gets_the_full_state(bench: Bench) -> None:
     for _ in range(2):
         await bench.after(assigned(task(NET)))
-    fresh = Gossip(speaking=())
+    fresh = Gossip(alive=())
     bench.network.move("192.0.2.77", fresh)
     bench.agent.wake()
     await bench.next_report()
@@ -648,8 +643,8 @@ async def test_a_host_with_another_address_tells_the_others_by_another_gossip(be
     assert (fresh.epochs, fresh.published) == (bench.gossip.epochs, bench.gossip.published)
 
 
-async def test_before_any_assignment_nothing_is_touched(bench: Bench) -> None:
-    """After a restart with all managers down: what the predecessor left goes on."""
+async def test_nothing_is_written_before_the_first_assignment(bench: Bench) -> None:
+    """After a restart with all managers down, the previous process's state must stay in place."""
     bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
     bench.agent.wake()
     for _ in range(5):
@@ -659,20 +654,20 @@ async def test_before_any_assignment_nothing_is_touched(bench: Bench) -> None:
     assert bench.reports.empty()
 
 
-async def test_a_task_of_a_predecessor_goes_on_in_its_namespace(bench: Bench) -> None:
+async def test_adopted_task_keeps_its_sandbox_and_is_not_restarted(bench: Bench) -> None:
     bench.tasks.becomes(TASK, types.TASK_STATE_RUNNING)
     await bench.after(assigned(task(NET)))
     assert bench.tasks.specs == {}
     assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
 
 
-async def test_a_task_that_is_not_wanted_is_stopped_and_keeps_its_network_meanwhile(bench: Bench) -> None:
+async def test_stopping_task_keeps_its_sandbox_until_it_exits(bench: Bench) -> None:
     await bench.after(assigned(task(NET)))
     unwanted = assigned(task(NET, desired_state=types.TASK_STATE_SHUTDOWN))
     await bench.after(unwanted)
     ((endpoint, _),) = bench.gossip.published[NET]
     assert not endpoint.serving
-    assert bench.tasks.stopped == [], "others hear first that it takes no more connections"
+    assert bench.tasks.stopped == [], "the task drains first"
     await bench.next_report()
     assert bench.tasks.stopped == [TASK]
     assert [each.id for each in bench.kernel.desired[-1].sandboxes] == [TASK]
@@ -690,7 +685,7 @@ async def test_a_task_that_was_never_started_is_reported_as_stopped(bench: Bench
     assert bench.tasks.specs == {}
 
 
-async def test_what_is_no_longer_assigned_is_gone_with_its_keys(bench: Bench) -> None:
+async def test_unassigned_task_network_and_keys_are_removed(bench: Bench) -> None:
     await bench.after(assigned(task(NET)))
     assert bench.dropped == []
     statuses, report = await bench.after(assigned())
@@ -713,17 +708,17 @@ async def test_an_ended_task_is_not_started_again(bench: Bench) -> None:
     assert bench.tasks.specs == {}
 
 
-async def test_the_kernel_is_mended_now_and_then(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_kernel_is_repaired_periodically(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(network_module, "REPAIR_PERIOD_S", 0.01)
     await bench.after(assigned(task(NET)))
-    while not bench.kernel.mended:
+    while not bench.kernel.repair_count:
         await bench.next_report()
     assert bench.notices == []
     bench.kernel.repairs = {NET: "SA put back: 1"}
     while not bench.notices:
         await bench.next_report()
-    told = dispatcher.NodeNotice(action="repair", network_id=NET, reason="SA put back: 1")
-    assert bench.notices[0] == told
+    expected = dispatcher.NodeNotice(action="repair", network_id=NET, reason="SA put back: 1")
+    assert bench.notices[0] == expected
 
 
 async def test_operators_are_warned_once_of_a_subnet_that_the_host_has_a_route_to(bench: Bench) -> None:
@@ -741,20 +736,20 @@ async def test_operators_are_warned_once_of_a_subnet_that_the_host_has_a_route_t
     assert "do not reach" not in notice.reason, "`status` would take it for a path between nodes"
 
 
-async def test_the_kernel_is_mended_at_once_when_somebody_has_flushed_it(bench: Bench) -> None:
+async def test_kernel_is_repaired_immediately_on_request(bench: Bench) -> None:
     await bench.after(assigned(task(NET)))
-    assert bench.kernel.mended == 0
+    assert bench.kernel.repair_count == 0
     bench.kernel.repairs = {NET: "SA put back: 1"}
     bench.agent.repair()
     await bench.next_report()
-    assert bench.kernel.mended == len(bench.notices) == 1
+    assert bench.kernel.repair_count == len(bench.notices) == 1
 
 
-async def test_what_was_flushed_during_the_first_pass_is_mended_at_once(bench: Bench) -> None:
-    """IPsec programs start when the worker does, as the host boots."""
+async def test_repair_requested_before_the_first_pass_runs_in_it(bench: Bench) -> None:
+    """At boot, IPsec daemons start and flush XFRM at the same time as the worker."""
     bench.agent.repair()
     await bench.after(assigned(task(NET)))
-    assert bench.kernel.mended == 1
+    assert bench.kernel.repair_count == 1
 
 
 @pytest.mark.parametrize(
@@ -778,8 +773,8 @@ def test_an_epoch_is_acknowledged_once_kernel_and_gossip_have_it(
     assert (tuple(scope.installed), scope.sending) == reported
 
 
-async def test_keys_that_make_no_sense_concern_only_their_network(bench: Bench) -> None:
-    """The keys that it had go on, nobody is told what is in the new ones, and other tasks start."""
+async def test_invalid_keys_affect_only_their_network(bench: Bench) -> None:
+    """The old keys stay in use, the error reveals no key material, and other tasks start."""
     await bench.after(assigned(task(NET)))
     bad = assigned(task(NET), task(meta=types.Meta(id="o" * 25)))
     bad.keys[-1].CopyFrom(keys(NET, types.EPOCH_ROLE_CURRENT, types.EPOCH_ROLE_CURRENT))
@@ -792,22 +787,22 @@ async def test_keys_that_make_no_sense_concern_only_their_network(bench: Bench) 
     assert bench.gossip.epochs[NET].numbers() == (1,)
 
 
-async def test_a_task_looks_up_what_runs_on_its_networks(bench: Bench) -> None:
-    """Of this node and of others; a task of a node that fell silent only while there is no other."""
+async def test_task_resolves_local_and_remote_endpoints(bench: Bench) -> None:
+    """An endpoint of a silent node is used only while there is no other."""
     service = "s" * 25
     named = assigned(task(NET))
     named.networks[0].network.name = "net"
     named.networks[0].services.add(id=service, name="web", addresses=["10.0.1.2"])
     named.networks[0].services.add(id=TASK, name="own")
     there = replace(ENDPOINT, id="u" * 16 + service[-9:])
-    bench.gossip.heard = (there,)
+    bench.gossip.remote = (there,)
     await bench.after(named)
     view = bench.views[TASK]
     assert view.hostname == "web.1"
     assert view.find("web") == (ip_address("10.0.1.2"),)
     assert view.find("tasks.web") == (there.ip,)
     assert view.find("own") == (), "it does not run yet"
-    bench.gossip.heard, bench.gossip.speaking = (), ()
+    bench.gossip.remote, bench.gossip.alive = (), ()
     await bench.after(named)
     assert bench.views[TASK].find("tasks.web") == (there.ip,)
     assert bench.views[TASK].find("own") == (ip_address("10.0.1.3"),)
@@ -819,7 +814,7 @@ async def test_the_ingress_network_admits_the_mesh_to_published_ports(bench: Ben
     assignment.networks[0].network.ingress = True
     assignment.networks[0].services.add(id=web, ports=[types.PublishedPort(published=8080, target=80)])
     assignment.networks[0].services.add(id=mesh)
-    bench.gossip.heard = (
+    bench.gossip.remote = (
         replace(ENDPOINT, id="u" * 16 + mesh[-9:], serving=False),
         replace(ENDPOINT, id="v" * 16 + web[-9:], ip=ip_address("10.0.1.5"), mac="02:42:0a:00:01:05"),
     )
@@ -829,14 +824,14 @@ async def test_the_ingress_network_admits_the_mesh_to_published_ports(bench: Ben
     assert desired.sandboxes[0].ingress_ports == {("tcp", 80)}
 
 
-async def test_the_meshs_task_answers_for_those_that_publish(bench: Bench) -> None:
-    """It is on the mesh's network with them, where nobody has a name."""
+async def test_mesh_task_forwards_published_ports(bench: Bench) -> None:
+    """The ingress network contributes no DNS names."""
     service = "s" * 25
     mesh = assigned(task(NET, spec=types.ServiceSpec(mesh=True)))
     mesh.networks[0].network.ingress = True
     published = types.PublishedPort(published=8080, target=80, protocol=types.PORT_PROTOCOL_UDP)
     mesh.networks[0].services.add(id=service, name="web", ports=[published])
-    bench.gossip.heard = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
+    bench.gossip.remote = (replace(ENDPOINT, id="u" * 16 + service[-9:]),)
     await bench.after(mesh)
     (desired,) = bench.kernel.desired[-1].sandboxes
     assert desired.ports == (MeshPort("udp", 8080, 80, ("10.0.1.4",)),)

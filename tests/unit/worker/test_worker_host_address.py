@@ -1,4 +1,4 @@
-"""A worker whose host gets another address: what was found goes along, what was named is told of."""
+"""Host address changes: a detected address is replaced, and the loss of a configured one is reported."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ OLD, NEW, SHARED, ELSEWHERE = "192.0.2.21", "192.0.2.77", "192.0.2.100", "198.51
 
 
 class Host:
-    """`has` is what the kernel would say, and `default` what a new worker would find."""
+    """A fake host. `has` holds its addresses, and `default` is the address that detection returns."""
 
     def __init__(self, config: Config) -> None:
         self.has = {OLD: "eth0", SHARED: "eth0", ELSEWHERE: "eth1"}
         self.default = ""
         self.moves: asyncio.Queue[Config] = asyncio.Queue()
-        self.troubles: asyncio.Queue[str] = asyncio.Queue()
+        self.errors: asyncio.Queue[str] = asyncio.Queue()
         self.read = asyncio.Event()
-        self.home = AddressWatch(config, self.moves.put, self.troubles.put_nowait)
+        self.watch = AddressWatch(config, self.moves.put, self.errors.put_nowait)
 
     def read_addresses(self) -> dict[str, str]:
         self.read.set()
@@ -40,20 +40,20 @@ class Host:
         return self.default
 
     async def change(self, *gone: str, **come: str) -> None:
-        """The kernel tells of it, and it has been looked at. `come`: interface=address."""
+        """Remove the `gone` addresses, add the `come` ones (interface=address), and wait for the watch."""
         for lost in gone:
             del self.has[lost]
         self.has |= {address: link for link, address in come.items()}
         self.read.clear()
-        self.home.check()
+        self.watch.check()
         async with asyncio.timeout(TIMEOUT_S):
             await self.read.wait()
 
-    async def trouble(self, holds: Callable[[str], object]) -> str:
+    async def await_error(self, holds: Callable[[str], object]) -> str:
         async with asyncio.timeout(TIMEOUT_S):
-            while not holds(said := await self.troubles.get()):
+            while not holds(error := await self.errors.get()):
                 pass
-        return said
+        return error
 
 
 def config_of(tmp_path: Path, *more: str) -> Config:
@@ -65,29 +65,29 @@ def config_of(tmp_path: Path, *more: str) -> Config:
 async def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
     monkeypatch.setattr(command, "detect", lambda: OLD)
     host = Host(config_of(tmp_path))
-    async for started in _at_home(host, monkeypatch):
+    async for started in _watching(host, monkeypatch):
         yield started
 
 
 @pytest.fixture
 async def named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
-    async for started in _at_home(Host(config_of(tmp_path, "--advertise-addr", OLD)), monkeypatch):
+    async for started in _watching(Host(config_of(tmp_path, "--advertise-addr", OLD)), monkeypatch):
         yield started
 
 
-async def _at_home(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+async def _watching(host: Host, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
     monkeypatch.setattr(host_address, "read_addresses", host.read_addresses)
     monkeypatch.setattr(host_address, "detect", host.detect)
-    job = asyncio.create_task(host.home.run())
-    await host.trouble(lambda said: not said)
+    job = asyncio.create_task(host.watch.run())
+    await host.await_error(lambda error: not error)
     yield host
     job.cancel()
     await asyncio.gather(job, return_exceptions=True)
 
 
-async def test_another_address_of_the_interface_is_taken_at_once(host: Host) -> None:
+async def test_new_address_on_the_same_interface_is_used_immediately(host: Host) -> None:
     await host.change(OLD)
-    assert host.moves.empty(), "what is shared between hosts was there before, and may go any time"
+    assert host.moves.empty(), "an existing address may be a floating one"
     await host.change(eth0=NEW)
     async with asyncio.timeout(TIMEOUT_S):
         moved = await host.moves.get()
@@ -95,38 +95,42 @@ async def test_another_address_of_the_interface_is_taken_at_once(host: Host) -> 
     assert (moved.gossip_advertise, moved.gossip_listen) == (f"{NEW}:7946", "0.0.0.0:7946")
 
 
-async def test_an_address_that_comes_back_has_changed_nothing(host: Host) -> None:
+async def test_address_that_returns_changes_nothing(host: Host) -> None:
     await host.change(OLD)
     await host.change(eth0=OLD)
-    assert await host.trouble(lambda said: True) == ""
+    assert await host.await_error(lambda error: True) == ""
     assert host.moves.empty()
 
 
-async def test_without_one_there_the_worker_goes_by_what_a_new_one_would_find(
+async def test_address_is_detected_again_after_the_timeout(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host_address, "TIMEOUT_S", 0)
     await host.change(OLD)
-    assert OLD in await host.trouble(bool)
+    assert OLD in await host.await_error(bool)
     host.default = ELSEWHERE
-    host.home.check()
+    host.watch.check()
     async with asyncio.timeout(TIMEOUT_S):
         assert (await host.moves.get()).advertise == ELSEWHERE
-    await host.trouble(lambda said: not said)
+    await host.await_error(lambda error: not error)
 
 
-async def test_a_named_address_is_kept_and_missed(named: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_configured_address_is_reported_not_replaced(
+    named: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(host_address, "TIMEOUT_S", 0)
     named.default = NEW
     await named.change(OLD, eth0=NEW)
-    said = await named.trouble(bool)
-    assert said.startswith(f"no interface here has {OLD}, the address that other nodes send to: ")
+    error = await named.await_error(bool)
+    assert error.startswith(f"no interface here has {OLD}, the address that other nodes send to: ")
     await named.change(eth0=OLD)
-    await named.trouble(lambda said: not said)
+    await named.await_error(lambda error: not error)
     assert named.moves.empty()
 
 
-def test_what_is_named_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configured_addresses_survive_an_address_change(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(command, "detect", lambda: OLD)
     own = config_of(tmp_path / "1", "--data-path-addr", ELSEWHERE).at(NEW)
     assert (own.gossip_advertise, own.data_path, own.data_path_advertise) == (
@@ -138,7 +142,7 @@ def test_what_is_named_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert (behind.data_path, behind.data_path_advertise) == (NEW, "203.0.113.7")
 
 
-def test_a_bridge_of_containers_alone_leads_to_no_other_host() -> None:
+def test_bridge_with_only_containers_is_a_guest_bridge() -> None:
     def link(index: int, name: str, kind: str = "", master: int = 0) -> Link:
         return Link(index, name, kind, up=True, mac="", mtu=1500, master=master, peer=0)
 

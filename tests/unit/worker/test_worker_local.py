@@ -1,4 +1,4 @@
-"""The worker as its unix socket shows it: joining, leaving, restarting, and what it refuses."""
+"""The worker through its Unix socket: joining, leaving, restarting and refusals."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class QuietGossip(Gossip):
 
 
 class Host:
-    """A worker's process, which can be started again on the same directories."""
+    """A worker process that can be restarted on the same directories."""
 
     def __init__(self, folder: Path) -> None:
         for name in ("state", "run"):
@@ -177,15 +177,15 @@ async def info(stub: local_pb2_grpc.LocalAsyncStub) -> local_pb2.LocalInfo:
 
 
 async def join(stub: local_pb2_grpc.LocalAsyncStub, manager: StandIn) -> local_pb2.JoinResponse:
-    """Joins, and gets a first assignment."""
+    """Join the swarm and send the first assignment."""
     request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
     call = asyncio.ensure_future(stub.Join(request))
     (await manager.stream()).assign(assignment(manager))
     return await call
 
 
-async def test_a_join_that_failed_keeps_nothing_alive(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as its token. gRPC keeps a server's last call until the next one comes."""
+async def test_failed_join_retains_no_references(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The token must be freed, although gRPC keeps a server's last call until the next one."""
     held = weakref.WeakSet()
 
     async def fail(*_: object) -> None:
@@ -198,10 +198,8 @@ async def test_a_join_that_failed_keeps_nothing_alive(host: Host, monkeypatch: p
         await until(lambda: gc.collect() >= 0 and not held)
 
 
-async def test_what_managers_refuse_a_node_with_for_good_is_the_joins_answer(
-    host: Host, manager: StandIn
-) -> None:
-    """And not that time was over: trying again cannot help. Started otherwise, the node is accepted."""
+async def test_permanent_refusal_is_returned_by_join(host: Host, manager: StandIn) -> None:
+    """Join reports the refusal rather than a timeout. After a restart, the node can be accepted."""
     reason = "data path address 192.0.2.1 is of another IP version than fd00::1 of node w2"
     async with host.up() as stub:
         request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
@@ -209,11 +207,11 @@ async def test_what_managers_refuse_a_node_with_for_good_is_the_joins_answer(
         (await manager.stream()).close(InvalidArgument(reason, hint="Use --data-path-addr."))
         async with refused(InvalidArgument, reason):
             await call
-        said = await info(stub)
-        assert (said.state, said.error) == ("pending", reason)
+        state = await info(stub)
+        assert (state.state, state.error) == ("pending", reason)
 
     async def accept() -> None:
-        while True:  # the first ones may be the last worker's tries
+        while True:  # the first streams may be the previous worker's retries
             (await manager.stream()).assign(assignment(manager))
 
     async with host.up() as stub:
@@ -224,7 +222,7 @@ async def test_what_managers_refuse_a_node_with_for_good_is_the_joins_answer(
         accepting.cancel()
 
 
-async def test_a_kernel_that_refuses_a_worker_is_the_joins_answer(
+async def test_kernel_error_is_returned_by_join(
     host: Host, manager: StandIn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def refuse(self: QuietKernel) -> Capability:
@@ -240,7 +238,7 @@ async def test_a_kernel_that_refuses_a_worker_is_the_joins_answer(
 
 
 async def first(stream: Any) -> Any:
-    """The first message of an answer that is a stream."""
+    """Return the first message of a streaming response."""
     return await anext(aiter(stream))
 
 
@@ -257,23 +255,23 @@ async def refused(kind: type[SwarmnetError], text: str) -> AsyncIterator[None]:
 
 async def test_a_new_worker_is_inactive_and_only_root_may_ask(host: Host) -> None:
     async with host.up() as stub:
-        said = await info(stub)
-        assert (said.role, said.state, said.node_id) == (types.ROLE_WORKER, "inactive", "")
-        assert said.version
+        state = await info(stub)
+        assert (state.role, state.state, state.node_id) == (types.ROLE_WORKER, "inactive", "")
+        assert state.version
         assert stat.S_IMODE(host.config.socket.stat().st_mode) == 0o600
 
 
-async def test_joining_makes_it_active(host: Host, manager: StandIn) -> None:
+async def test_join_activates_the_worker(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         joined = await join(stub, manager)
         assert (joined.node_id, joined.cluster_id) == (WORKER, CLUSTER)
-        said = await info(stub)
-        assert (said.state, said.node_id, said.manager_id) == ("active", WORKER, "manager 0")
-        assert list(said.managers) == [manager.address]
-        assert said.refused == {"dropped_forged": 2, "refused_connections": 1}
+        state = await info(stub)
+        assert (state.state, state.node_id, state.manager_id) == ("active", WORKER, "manager 0")
+        assert list(state.managers) == [manager.address]
+        assert state.refused == {"dropped_forged": 2, "refused_connections": 1}
 
 
-async def test_what_a_worker_says_of_itself(host: Host, manager: StandIn) -> None:
+async def test_hello_describes_the_worker(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
         call = asyncio.ensure_future(stub.Join(request))
@@ -287,7 +285,7 @@ async def test_what_a_worker_says_of_itself(host: Host, manager: StandIn) -> Non
         await call
 
 
-async def test_a_restarted_worker_goes_on_by_itself(host: Host, manager: StandIn) -> None:
+async def test_restarted_worker_resumes_its_membership(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         await join(stub, manager)
     assert host.kernel.calls == ["start", "close"]
@@ -301,8 +299,8 @@ async def test_a_restarted_worker_goes_on_by_itself(host: Host, manager: StandIn
         assert (await info(stub)).state == "active"
 
 
-async def test_a_restarted_worker_answers_its_tasks_before_all_else(host: Host, manager: StandIn) -> None:
-    """They have had no names since the last one ended."""
+async def test_restarted_worker_resumes_dns_first(host: Host, manager: StandIn) -> None:
+    """Tasks have had no DNS since the previous worker stopped."""
     async with host.up() as stub:
         await join(stub, manager)
     save(host.config.names, {"t1": View("web.1", (), (), forwards=True)})
@@ -310,7 +308,7 @@ async def test_a_restarted_worker_answers_its_tasks_before_all_else(host: Host, 
         assert host.kernel.calls[:2] == ["inside t1", "start"]
 
 
-async def test_leaving_takes_everything_away(host: Host, manager: StandIn) -> None:
+async def test_leave_removes_all_state(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
         call = asyncio.ensure_future(stub.Join(request))
@@ -328,7 +326,7 @@ async def test_leaving_takes_everything_away(host: Host, manager: StandIn) -> No
         assert (await info(stub)).state == "inactive"
 
 
-async def test_a_removed_worker_forgets_everything_and_says_why(host: Host, manager: StandIn) -> None:
+async def test_removed_worker_erases_its_state_and_reports_the_reason(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
         call = asyncio.ensure_future(stub.Join(request))
@@ -337,15 +335,15 @@ async def test_a_removed_worker_forgets_everything_and_says_why(host: Host, mana
         await call
         stream.remove("an operator removed it")
         async with asyncio.timeout(TIMEOUT_S):
-            while (said := await info(stub)).state != "error":  # noqa: ASYNC110 - seen from outside
+            while (state := await info(stub)).state != "error":  # noqa: ASYNC110 - seen from outside
                 await asyncio.sleep(0.01)
-        assert said.error.startswith("removed from the swarm: an operator removed it; run `swarmnet")
+        assert state.error.startswith("removed from the swarm: an operator removed it; run `swarmnet")
         assert host.kernel.calls == ["start", "remove_all", "close"]
         assert not host.kernel.kept_ledger
         assert not (host.config.state_dir / "certificates/node.key").exists()
 
 
-async def test_leftovers_of_a_leave_that_was_cut_short_are_taken_away(host: Host) -> None:
+async def test_interrupted_leave_is_completed_at_startup(host: Host) -> None:
     (host.config.state_dir / "tasks/t1").mkdir(parents=True)
     (host.config.state_dir / "leaving").touch()
     async with host.up():
@@ -354,23 +352,26 @@ async def test_leftovers_of_a_leave_that_was_cut_short_are_taken_away(host: Host
         assert not (host.config.state_dir / "leaving").exists()
 
 
-async def test_a_worker_without_its_certificate_has_no_tasks_and_says_why(
+async def test_worker_without_its_certificate_stops_its_tasks_and_reports_it(
     host: Host, manager: StandIn
 ) -> None:
-    """Others have its tasks by then. To join anew is not refused."""
+    """Its tasks have been rescheduled by then. It may join again."""
     async with host.up() as stub:
         await join(stub, manager)
     shutil.rmtree(host.config.state_dir / "certificates")
     (host.config.state_dir / "tasks/t1").mkdir(parents=True)
     async with host.up() as stub:
-        said = await info(stub)
-        assert (said.state, said.error.partition(",")[0]) == ("error", "this worker's certificate is missing")
+        state = await info(stub)
+        assert (state.state, state.error.partition(",")[0]) == (
+            "error",
+            "this worker's certificate is missing",
+        )
         assert list((host.config.state_dir / "tasks").iterdir()) == []
         await join(stub, manager)
         assert (await info(stub)).error == ""
 
 
-async def test_a_host_of_no_swarm_is_prepared_for_one_and_left_as_it_was(host: Host) -> None:
+async def test_inactive_worker_prepares_the_data_path_and_removes_it_on_exit(host: Host) -> None:
     async with host.up():
         assert host.kernel.calls == ["start"]
     assert host.kernel.calls == ["start", "remove_all", "close"]
@@ -435,7 +436,7 @@ Request: TypeAlias = "Callable[[local_pb2_grpc.LocalAsyncStub, StandIn], Awaitab
         ),
     ],
 )
-async def test_what_an_inactive_worker_refuses(
+async def test_inactive_worker_refuses_requests(
     host: Host, manager: StandIn, kind: type[SwarmnetError], text: str, request_of: Request
 ) -> None:
     async with host.up() as stub:
@@ -444,7 +445,7 @@ async def test_what_an_inactive_worker_refuses(
         assert (await info(stub)).state == "inactive"
 
 
-async def test_what_a_worker_in_a_swarm_refuses(host: Host, manager: StandIn) -> None:
+async def test_active_worker_refuses_join_and_unattachable_networks(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         await join(stub, manager)
         text = (
@@ -457,7 +458,7 @@ async def test_what_a_worker_in_a_swarm_refuses(host: Host, manager: StandIn) ->
             await first(stub.Attach(local_pb2.AttachRequest(network="net", image="host", command=["sh"])))
 
 
-async def test_the_control_api_is_not_here_and_the_answer_says_where(host: Host) -> None:
+async def test_control_api_is_refused_with_not_a_manager(host: Host) -> None:
     async with host.up(), grpc.aio.insecure_channel(f"unix:{host.config.socket}") as channel:
         stub = control_pb2_grpc.ControlStub(channel)
         async with refused(NotAManager, NOT_A_MANAGER):

@@ -1,4 +1,4 @@
-"""The swarmnet-worker command: what it is started with, and how it refuses to start."""
+"""The options of the swarmnet-worker command, and its startup errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def parsed(tmp_path: Path, *more: str) -> list[str]:
     return ["--state-dir", str(tmp_path / "state"), "--run-dir", str(tmp_path / "run"), *more]
 
 
-def test_one_address_is_enough_for_everything(tmp_path: Path) -> None:
+def test_advertise_address_is_the_default_for_all_addresses(tmp_path: Path) -> None:
     arguments = command.parser().parse_args(parsed(tmp_path, "--advertise-addr", "192.0.2.7"))
     config = config_of(arguments)
     assert (config.advertise, config.data_path) == ("192.0.2.7", "192.0.2.7")
@@ -37,7 +37,7 @@ def test_data_path_and_gossip_may_have_addresses_of_their_own(tmp_path: Path) ->
     assert (config.data_path_advertise, config.data_path_udp) == ("198.51.100.7", False)
 
 
-def test_behind_a_nat_others_are_told_another_data_path_address(tmp_path: Path) -> None:
+def test_data_path_address_can_be_advertised_through_nat(tmp_path: Path) -> None:
     more = (
         "--advertise-addr",
         "192.0.2.7",
@@ -64,11 +64,12 @@ def test_behind_a_nat_others_are_told_another_data_path_address(tmp_path: Path) 
         (("--gossip-addr", "x:y"), "invalid address 'x:y'"),
     ],
 )
-def test_what_cannot_work_ends_with_one_error(
+def test_invalid_options_exit_with_one_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, more: tuple[str, ...], text: str
 ) -> None:
-    monkeypatch.setattr("swarmnet.host.daemon.logs.configure", lambda *_: None)  # they are this process's,
-    monkeypatch.setattr("os.umask", lambda _: 0)  # and other tests run in it
+    # logging and umask are process-wide,
+    monkeypatch.setattr("swarmnet.host.daemon.logs.configure", lambda *_: None)
+    monkeypatch.setattr("os.umask", lambda _: 0)  # and other tests share this process
     with pytest.raises(SystemExit) as caught:
         command.main(parsed(tmp_path, "--advertise-addr", "192.0.2.7", *more))
     assert str(caught.value.code).startswith(f"swarmnet-worker: {text}")

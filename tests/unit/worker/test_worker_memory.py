@@ -1,4 +1,4 @@
-"""A worker's process overwrites what it frees."""
+"""A worker process wipes the memory that it frees."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.host.runtime.memory import wiping_environment
 from swarmnet.worker import memory
 
-_LOOK = """
+_READ_FREED = """
 import ctypes
 text = b"to be found " * int("5")
 address = id(text) + bytes.__basicsize__ - 1
@@ -49,14 +49,14 @@ wait()
 """
 
 
-def test_a_wiping_process_needs_no_other_environment() -> None:
+def test_wiping_environment_is_idempotent() -> None:
     wiping = wiping_environment({"PATH": "/bin"})
     assert wiping is not None
     assert wiping["PATH"] == "/bin"
     assert wiping_environment(wiping) is None
 
 
-def test_a_process_is_started_again_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_reexecutes_with_the_same_arguments(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[tuple[str, list[str], dict[str, str]]] = []
     monkeypatch.setattr(os, "execve", lambda *how: started.append(how))
     monkeypatch.setenv("PYTHONMALLOC", "")
@@ -67,19 +67,19 @@ def test_a_process_is_started_again_as_it_was(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("wiping", [False, True])
-def test_what_was_freed_cannot_be_read_any_more(wiping: bool) -> None:
+def test_freed_memory_is_unreadable_only_with_wiping(wiping: bool) -> None:
     assert bytes.__basicsize__ == ctypes.sizeof(ctypes.c_ssize_t) * 4 + 1
     environment = {"PATH": os.environ["PATH"]}
     if wiping:
         environment = wiping_environment(environment) or {}
     process = subprocess.run(
-        [sys.executable, "-c", _LOOK], env=environment, capture_output=True, text=True, check=True
+        [sys.executable, "-c", _READ_FREED], env=environment, capture_output=True, text=True, check=True
     )
     assert process.stdout == f"{not wiping}\n"
 
 
-def test_nothing_is_left_of_a_key_that_was_dropped() -> None:
-    """Neither on the heap nor on the stack."""
+def test_dropped_key_leaves_no_trace_in_memory() -> None:
+    """The search covers the heap and the stack."""
     secret = secrets.token_bytes(32)
     pieces = Known({("net", 1): secret}, ("w1", "w2")).pieces("net")
     environment = wiping_environment(dict(os.environ))
@@ -91,8 +91,8 @@ def test_nothing_is_left_of_a_key_that_was_dropped() -> None:
         assert into is not None
         assert out is not None
 
-        def found_after(said: bytes) -> set[str]:
-            into.write(said)
+        def found_after(data: bytes) -> set[str]:
+            into.write(data)
             assert out.read(1)
             return found(forensics.memory(process.pid), pieces)
 
@@ -112,7 +112,7 @@ def test_a_crash_leaves_no_core(first: str, tmp_path: Path) -> None:
     assert os.WCOREDUMP(status) is not bool(first)
 
 
-async def test_what_is_dropped_together_is_swept_once_and_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sweeps_are_coalesced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "SWEEP_AFTER_S", 0.01)
     swept: asyncio.Queue[int] = asyncio.Queue()
     sweeper = memory.Sweeper(lambda: swept.put_nowait(1))

@@ -1,4 +1,4 @@
-"""What a name means in a task: of which service, on which network, and which of its tasks are asked."""
+"""DNS name resolution and backend selection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def found(view: View | Zone, name: str) -> list[str] | None:
 ONE, TWO, IDLE, OTHER = endpoint(WEB, 3), endpoint(WEB, 4), endpoint(WEB, 5, serving=False), endpoint(DB, 6)
 
 
-def test_a_service_is_its_virtual_address_and_its_tasks_are_theirs() -> None:
+def test_service_name_resolves_to_virtual_ip_and_tasks_name_to_backends() -> None:
     here = zone(EndpointGroup(WEB, "Web", virtual=(VIRTUAL,)), endpoints=(TWO, ONE, IDLE, OTHER))
     assert found(here, "web") == found(here, "web.front") == ["10.0.1.2"]
     assert found(here, "tasks.web") == found(here, "tasks.web.front") == ["10.0.1.3", "10.0.1.4"]
@@ -39,7 +39,7 @@ def test_a_service_is_its_virtual_address_and_its_tasks_are_theirs() -> None:
     assert found(here, "web.back") is None
 
 
-def test_without_a_virtual_address_a_service_is_its_tasks() -> None:
+def test_service_without_virtual_ip_resolves_to_backends() -> None:
     here = zone(EndpointGroup(WEB, "web"), EndpointGroup(DB, "db"), endpoints=(ONE, TWO, IDLE))
     assert found(here, "web") == ["10.0.1.3", "10.0.1.4"]
     assert found(here, "db") == [], "it is known, and has no address now"
@@ -53,14 +53,14 @@ def test_services_share_an_alias() -> None:
     assert found(here, "web") == ["10.0.1.3"]
 
 
-def test_tasks_of_silent_nodes_are_asked_only_if_there_are_no_others() -> None:
+def test_unconfirmed_endpoints_are_used_only_without_confirmed_ones() -> None:
     mark = WEB[-9:]
     assert select_backends([ONE], [TWO])[mark] == (ONE.ip,)
     assert select_backends([IDLE], [TWO])[mark] == (TWO.ip,)
     assert select_backends([IDLE], []) == {}
 
 
-def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> None:
+def test_superseded_endpoint_is_the_last_resort_and_only_if_confirmed() -> None:
     mark, old = WEB[-9:], replace(IDLE, superseded=True)
     assert select_backends([old, OTHER], [])[mark] == (old.ip,)
     assert select_backends([old, ONE], [])[mark] == (ONE.ip,)
@@ -68,7 +68,7 @@ def test_a_superseded_task_is_asked_last_and_only_while_its_node_speaks() -> Non
     assert select_backends([], [old]) == {}
 
 
-def test_a_task_sees_its_own_networks_the_first_one_first() -> None:
+def test_view_searches_its_networks_in_order() -> None:
     front, back = (
         zone(EndpointGroup(WEB, "web"), endpoints=(ONE,)),
         zone(EndpointGroup(DB, "db"), network="back"),
@@ -82,7 +82,7 @@ def test_a_task_sees_its_own_networks_the_first_one_first() -> None:
     assert found(View("x", (), (front, back)), "db") == []
 
 
-def test_addresses_have_names_that_lead_back() -> None:
+def test_reverse_lookup() -> None:
     here = zone(EndpointGroup(WEB, "web", virtual=(VIRTUAL,)), endpoints=(ONE, IDLE, OTHER))
     view = View("web.1", (ONE.ip,), (here,))
     assert view.name_of(VIRTUAL) == "web.front"

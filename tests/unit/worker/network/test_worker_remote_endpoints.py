@@ -1,4 +1,4 @@
-"""Endpoints of other nodes outlive the silence of those nodes, and nothing else."""
+"""Retention and expiry of other nodes' endpoints."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ def endpoint(ip: str, node: str = HERE, task: str = "t1") -> Endpoint:
 ONE, TWO = endpoint("10.0.1.3"), endpoint("10.0.1.4", THERE, "t2")
 
 
-def test_what_is_heard_is_believed() -> None:
+def test_gossiped_endpoints_are_used() -> None:
     remote_endpoints = RemoteEndpoints()
     assert remote_endpoints.update(NET, (ONE, TWO), BOTH, BOTH, 1) == (ONE, TWO)
     assert remote_endpoints.next_deadline(20) is None
 
 
-def test_a_silent_nodes_endpoints_are_believed_while_it_is_a_peer() -> None:
+def test_silent_nodes_endpoints_are_retained_while_it_is_a_peer() -> None:
     remote_endpoints = RemoteEndpoints([ONE, TWO])
     for now in (1, 100, 10_000):
         assert set(remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), now)) == {ONE, TWO}
     assert remote_endpoints.update(NET, (TWO,), frozenset({THERE}), frozenset({THERE}), 10_001) == (TWO,)
 
 
-def test_a_node_that_speaks_is_believed_after_a_while_that_it_has_them_no_more() -> None:
+def test_endpoint_that_a_live_node_omits_expires_after_the_linger_time() -> None:
     remote_endpoints = RemoteEndpoints([ONE])
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10) == (ONE,)
     assert remote_endpoints.next_deadline(10) == 10 + UNCONFIRMED_S
@@ -44,7 +44,7 @@ def test_a_node_that_speaks_is_believed_after_a_while_that_it_has_them_no_more()
     assert remote_endpoints.update(NET, (), BOTH, BOTH, 10 + LINGER_S) == ()
 
 
-def test_silence_in_between_starts_the_while_anew() -> None:
+def test_silence_restarts_the_linger_time() -> None:
     remote_endpoints = RemoteEndpoints([ONE])
     remote_endpoints.update(NET, (), BOTH, BOTH, 10)
     remote_endpoints.update(NET, (), BOTH, frozenset(), 12)
@@ -53,7 +53,7 @@ def test_silence_in_between_starts_the_while_anew() -> None:
     assert remote_endpoints.next_deadline(20) is None
 
 
-def test_a_silent_nodes_address_is_not_taken_by_who_had_it_before(tmp_path: Path) -> None:
+def test_older_assignment_of_an_address_does_not_replace_a_retained_one(tmp_path: Path) -> None:
     holder, former = replace(ONE, number=5), replace(ONE, node_id=THERE, id="t9", number=4)
     save(tmp_path / "endpoints", [holder])
     remote_endpoints = load(tmp_path / "endpoints")
@@ -63,16 +63,16 @@ def test_a_silent_nodes_address_is_not_taken_by_who_had_it_before(tmp_path: Path
 
 
 @pytest.mark.parametrize("claim", [endpoint("10.0.1.3", THERE, "t9"), replace(ONE, node_id=THERE)])
-def test_who_has_the_address_now_takes_it_at_once(claim: Endpoint) -> None:
+def test_new_holder_of_an_address_replaces_a_retained_endpoint(claim: Endpoint) -> None:
     assert RemoteEndpoints([ONE]).update(NET, (claim,), BOTH, frozenset({THERE}), 1) == (claim,)
 
 
-def test_new_connections_go_there_only_while_it_is_in_doubt() -> None:
+def test_retained_endpoint_gets_connections_only_while_unconfirmed() -> None:
     remote_endpoints = RemoteEndpoints([ONE, TWO])
     remote_endpoints.update(NET, (TWO,), BOTH, frozenset({THERE}), 10)
     assert remote_endpoints.unconfirmed(NET, 10_000) == (ONE,), "its node is silent"
     remote_endpoints.update(NET, (TWO,), BOTH, BOTH, 20)
-    assert remote_endpoints.unconfirmed(NET, 20) == (ONE,), "its node may not have told yet"
+    assert remote_endpoints.unconfirmed(NET, 20) == (ONE,), "its node may not have announced it yet"
     assert remote_endpoints.unconfirmed(NET, 20 + UNCONFIRMED_S) == ()
 
 
@@ -82,7 +82,7 @@ def test_a_network_that_is_left_is_forgotten() -> None:
     assert remote_endpoints.update(NET, (), BOTH, frozenset(), 1) == ()
 
 
-def test_they_survive_the_process_and_a_damaged_file_is_as_none(tmp_path: Path) -> None:
+def test_endpoints_are_saved_and_a_damaged_file_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "endpoints.json"
     assert load(path).all_endpoints() == ()
     save(path, [ONE, TWO])

@@ -1,4 +1,4 @@
-"""Hops that a node tries: each end that a connection or a question for a name can have."""
+"""The possible results of a hop check, for DNS lookups and TCP connections."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from swarmnet.worker.session import hops
 T = TypeVar("T")
 
 
-class Here:
+class Sandboxes:
     async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         if task_id == "gone":
             raise FileNotFoundError(2, "No such file or directory")
@@ -25,7 +25,7 @@ class Here:
 
 
 class Resolver(asyncio.DatagramProtocol):
-    """Knows `web`."""
+    """A DNS server that resolves only `web`."""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -50,12 +50,12 @@ async def resolver(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[None]:
 async def tried(**fields: object) -> tuple[str, bool]:
     hop = health.Hop(task_id="t1")
     hop.MergeFrom(health.Hop(**fields))  # type: ignore[arg-type]
-    (answer,) = (await hops.try_hops(Here(), health.HopsQuestion(hops=[hop]))).hops
+    (answer,) = (await hops.try_hops(Sandboxes(), health.HopsQuestion(hops=[hop]))).hops
     return answer.error, answer.refused
 
 
 @pytest.mark.parametrize(
-    ("name", "right", "said"),
+    ("name", "right", "error"),
     [
         ("web", ["10.0.0.2"], ""),
         ("web", [], ""),
@@ -64,11 +64,11 @@ async def tried(**fields: object) -> tuple[str, bool]:
     ],
 )
 @pytest.mark.usefixtures("resolver")
-async def test_names(name: str, right: list[str], said: str) -> None:
-    assert await tried(kind=health.HOP_KIND_NAME, to=name, addresses=right) == (said, False)
+async def test_dns_lookup_results(name: str, right: list[str], error: str) -> None:
+    assert await tried(kind=health.HOP_KIND_NAME, to=name, addresses=right) == (error, False)
 
 
-async def test_connections() -> None:
+async def test_connection_results() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         there = {"kind": health.HOP_KIND_TASK, "addresses": ["127.0.0.1"], "port": server.getsockname()[1]}
         assert await tried(**there) == ("", False)

@@ -1,4 +1,4 @@
-"""What a worker tells of its host, read from files as the kernel writes them."""
+"""The host health report, parsed from procfs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_cpus_that_wait_for_a_disk_are_idle_and_guests_are_not_counted_twice(tmp
     assert (use.memory_bytes, use.memory_total_bytes) == (2000 * 1024, 8000 * 1024)
 
 
-async def test_it_tells_how_full_the_host_and_its_disk_are(tmp_path: Path) -> None:
+async def test_report_includes_memory_cpu_and_disk_use(tmp_path: Path) -> None:
     report: health.NodeHealth = await read_health(tmp_path, [])
     assert 0 < report.use.memory_bytes < report.use.memory_total_bytes
     assert report.use.busy.seconds > 0

@@ -1,4 +1,4 @@
-"""What a worker answers when the managers ask: something, whatever happens."""
+"""A worker answers every node query, even if its handler fails."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from swarmnet.worker.session import node_queries
 
 
 @pytest.mark.parametrize(
-    ("error", "said"),
+    ("error", "message"),
     [
         (FailedPrecondition("the task does not run"), "the task does not run"),
         (OSError(28, "No space left on device"), "[Errno 28] No space left on device"),
@@ -30,17 +30,17 @@ from swarmnet.worker.session import node_queries
         ),
     ],
 )
-async def test_whatever_fails_is_the_answer(error: Exception, said: str) -> None:
+async def test_handler_error_becomes_the_answer(error: Exception, message: str) -> None:
     async def fail(*_: object) -> Any:
         raise error
 
-    others = node_queries.QueryHandlers(*[fail] * 9)
+    handlers = node_queries.QueryHandlers(*[fail] * 9)
     kernel: Any = None
     question = dispatcher.Question(id=7, execution=dispatcher.ExecutionQuestion(task_id="t"))
-    assert await node_queries.answer(question, kernel, others) == dispatcher.Answer(id=7, error=said)
+    assert await node_queries.answer(question, kernel, handlers) == dispatcher.Answer(id=7, error=message)
 
 
-async def test_what_never_ends_leaves_room_for_other_questions(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stuck_query_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*_: object) -> Any:
         await asyncio.Event().wait()
 
@@ -70,15 +70,15 @@ class Kernel:
         return (NetworkTunnels("net", 7, guarded=True, tunnels=tuple(tunnels)),)
 
 
-async def test_sums_are_what_the_tunnels_come_to() -> None:
-    others: Any = None
+async def test_summary_matches_the_tunnels() -> None:
+    handlers: Any = None
     questions = [
         dispatcher.Question(encryption=encryption.EncryptionQuestion(summed=summed))
         for summed in (True, False)
     ]
     kernel: Any = Kernel()
     sums, tunnels = [
-        (await node_queries.answer(each, kernel, others)).encryption.networks[0] for each in questions
+        (await node_queries.answer(each, kernel, handlers)).encryption.networks[0] for each in questions
     ]
     assert (len(sums.tunnels), len(tunnels.tunnels)) == (0, 6)
     assert sums.sums == sums_of(tunnels.tunnels)

@@ -1,4 +1,4 @@
-"""Who publishes a port and does not listen on it is told of, and no longer once it listens."""
+"""Hints about tasks that do not listen on their published ports."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def published(
 
 
 @pytest.mark.parametrize(
-    ("ports", "listening", "said"),
+    ("ports", "listening", "hint"),
     [
         ([80], [], "nothing listens on port 80, which it publishes"),
         ([80], [("tcp", 80, True)], "port 80, which it publishes, listens on 127.0.0.1 only, not on 0.0.0.0"),
@@ -34,12 +34,12 @@ def published(
         ([1, 3, 5, 7, 9], [], "nothing listens on ports 1, 3, 5 and 2 more, which it publishes"),
     ],
 )
-def test_what_is_said(ports: list[int], listening: list[tuple[str, int, bool]], said: str) -> None:
-    assert listener_hint(published(*ports), {Listener(*each) for each in listening}) == said
+def test_hint_text(ports: list[int], listening: list[tuple[str, int, bool]], hint: str) -> None:
+    assert listener_hint(published(*ports), {Listener(*each) for each in listening}) == hint
 
 
 def assignment(host: list[types.PublishedPort], mesh: list[types.PublishedPort]) -> dispatcher.Assignment:
-    """Of a task whose own spec is from before the mesh's ports were changed."""
+    """Return an assignment with one task whose spec predates a change of the routing mesh's ports."""
     made = dispatcher.Assignment()
     task = made.tasks.add().task
     task.meta.id, task.service_id = "t1", "s1"
@@ -50,23 +50,23 @@ def assignment(host: list[types.PublishedPort], mesh: list[types.PublishedPort])
     return made
 
 
-def test_a_task_has_the_ports_that_are_published_now() -> None:
+def test_mesh_ports_come_from_the_service() -> None:
     (host,), (mesh,) = published(53), published(80)
     host.mode = types.PUBLISH_MODE_HOST
     assert published_ports(assignment([host], [mesh])) == {"t1": (host, mesh)}
     assert published_ports(assignment([], [])) == {}
 
 
-class Desk:
-    """All tasks are in this process's own namespace."""
+class Bench:
+    """A PortWatch whose tasks all share this process's network namespace."""
 
     def __init__(self) -> None:
-        self.told = 0
+        self.changes = 0
         self.state = types.TASK_STATE_RUNNING
         self.watch = PortWatch(self, self.statuses, self.changed)
 
     def changed(self) -> None:
-        self.told += 1
+        self.changes += 1
 
     def statuses(self) -> dict[str, dispatcher.TaskStatus]:
         return {"t1": dispatcher.TaskStatus(task_id="t1", state=self.state)}
@@ -79,35 +79,35 @@ class Desk:
 
 
 @pytest.fixture
-def near() -> Iterator[socket.socket]:
+def loopback_server() -> Iterator[socket.socket]:
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server
 
 
-async def test_a_task_that_begins_to_listen(near: socket.socket) -> None:
-    port = near.getsockname()[1]
-    desk = Desk()
-    desk.watch.assigned(assignment(host=[], mesh=published(port)))
-    await desk.watch.check(0)
-    await desk.watch.check(START_S - 1)
-    assert (desk.hint(), desk.told) == ("", 0)
+async def test_hint_follows_the_tasks_listeners(loopback_server: socket.socket) -> None:
+    port = loopback_server.getsockname()[1]
+    bench = Bench()
+    bench.watch.assigned(assignment(host=[], mesh=published(port)))
+    await bench.watch.check(0)
+    await bench.watch.check(START_S - 1)
+    assert (bench.hint(), bench.changes) == ("", 0)
     for now in (START_S, START_S + 5):
-        await desk.watch.check(now)
-        assert (desk.hint()[-35:], desk.told) == ("listens on 127.0.0.1 only, not on 0.0.0.0"[-35:], 1)
-    near.close()
+        await bench.watch.check(now)
+        assert (bench.hint()[-35:], bench.changes) == ("listens on 127.0.0.1 only, not on 0.0.0.0"[-35:], 1)
+    loopback_server.close()
     with socket.create_server(("", port)):
-        await desk.watch.check(START_S + 10)
-        assert (desk.hint(), desk.told) == ("", 2)
-    await desk.watch.check(START_S + 15)
-    assert not desk.hint(), "who listens is looked at rarely"
-    await desk.watch.check(START_S + 10 + RECHECK_S)
-    assert desk.hint().startswith("nothing listens")
-    desk.state = types.TASK_STATE_FAILED
-    assert not desk.hint()
+        await bench.watch.check(START_S + 10)
+        assert (bench.hint(), bench.changes) == ("", 2)
+    await bench.watch.check(START_S + 15)
+    assert not bench.hint(), "a listening task is rechecked only rarely"
+    await bench.watch.check(START_S + 10 + RECHECK_S)
+    assert bench.hint().startswith("nothing listens")
+    bench.state = types.TASK_STATE_FAILED
+    assert not bench.hint()
 
 
-def test_the_kernel_tells_who_waits_and_not_who_is_connected(near: socket.socket) -> None:
-    port = near.getsockname()[1]
+def test_listeners_exclude_connected_sockets(loopback_server: socket.socket) -> None:
+    port = loopback_server.getsockname()[1]
     with (
         socket.create_connection(("127.0.0.1", port)) as client,
         socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp,
@@ -118,8 +118,8 @@ def test_the_kernel_tells_who_waits_and_not_who_is_connected(near: socket.socket
         assert open_ports == {Listener("tcp", port, True), Listener("udp", udp.getsockname()[1], False)}
 
 
-def test_a_kernel_that_cannot_tell_who_listens_does_not_say_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As without its module tcp_diag."""
+def test_missing_socket_diagnostics_raise_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This happens without the tcp_diag module."""
     monkeypatch.setitem(_KINDS, "tcp", (253, 1 << 10))
     with pytest.raises(OSError, match="No such file"):
         listeners(["tcp"])

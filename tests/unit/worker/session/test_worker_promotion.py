@@ -1,4 +1,4 @@
-"""A worker whose node changes its role: what it hands to its host's manager daemon, and takes from it."""
+"""Role changes on a worker: handing its identity to the local manager daemon, and taking one over."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from swarmnet.worker.session import promotion as promotion_module
 
 
 class ManagerDaemon(local_pb2_grpc.LocalServicer):
-    """On the worker's host: it offers a key, and keeps what identity it is given."""
+    """A fake local manager daemon that offers a key and records the identity that it receives."""
 
     def __init__(self) -> None:
         self.state = "inactive"
@@ -79,13 +79,13 @@ class ManagerDaemon(local_pb2_grpc.LocalServicer):
         try:
             yield
         finally:
-            await server.stop(grace=0)  # which takes the socket away
+            await server.stop(grace=0)  # also removes the socket
 
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promotion_module, "_RETRY_S", 0.01)
-    monkeypatch.setattr(promotion_module, "LOOK_S", 0.01)
+    monkeypatch.setattr(promotion_module, "POLL_S", 0.01)
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ async def manager() -> AsyncIterator[StandIn]:
 
 
 async def joined(stub: local_pb2_grpc.LocalAsyncStub, manager: StandIn) -> Stream:
-    """The session of a worker that has just joined."""
+    """Join the worker to the swarm and return its stream."""
     request = local_pb2.JoinRequest(token=manager.token.text(), addresses=[manager.bootstrap])
     call = asyncio.ensure_future(stub.Join(request))
     stream = await manager.stream()
@@ -121,32 +121,28 @@ async def next_capabilities(stream: Stream) -> types.NodeCapabilities:
                 return message.capabilities
 
 
-async def told(stream: Stream, reason: str) -> types.NodeCapabilities:
-    """Waits for that reason why no manager daemon could take over. A slow one does not answer at first."""
+async def await_reason(stream: Stream, reason: str) -> types.NodeCapabilities:
+    """Wait for capabilities with that `manager_reason`, skipping others such as an initial timeout."""
     while (said := await next_capabilities(stream)).manager_reason != reason:
         pass
     return said
 
 
-async def test_it_tells_whether_a_manager_daemon_could_take_over_and_when_that_changes(
-    host: Host, manager: StandIn
-) -> None:
+async def test_worker_reports_readiness_of_the_local_manager_daemon(host: Host, manager: StandIn) -> None:
     daemon = ManagerDaemon()
     async with host.up() as stub:
         stream = await joined(stub, manager)
-        await told(stream, "no swarmnet-manager runs on its host")
+        await await_reason(stream, "no swarmnet-manager runs on its host")
         async with daemon.up(host.config.manager_socket):
-            assert (await told(stream, "")).manager
+            assert (await await_reason(stream, "")).manager
             daemon.state = "active"
-            await told(stream, "the swarmnet-manager on its host is active in a swarm")
-        await told(stream, "no swarmnet-manager runs on its host")
+            await await_reason(stream, "the swarmnet-manager on its host is active in a swarm")
+        await await_reason(stream, "no swarmnet-manager runs on its host")
         host.config.manager_socket.touch()
-        assert not (await told(stream, "the swarmnet-manager on its host does not answer")).manager
+        assert not (await await_reason(stream, "the swarmnet-manager on its host does not answer")).manager
 
 
-async def test_its_identity_goes_to_the_manager_daemon_when_the_managers_say_so(
-    host: Host, manager: StandIn
-) -> None:
+async def test_identity_is_handed_over_when_the_managers_request_it(host: Host, manager: StandIn) -> None:
     daemon = ManagerDaemon()
     async with host.up() as stub, daemon.up(host.config.manager_socket):
         stream = await joined(stub, manager)
@@ -158,7 +154,7 @@ async def test_its_identity_goes_to_the_manager_daemon_when_the_managers_say_so(
         assert daemon.managers == [manager.address]
         (request,) = manager.renewals
         assert (request.role, request.bootstrap_address) == (types.ROLE_MANAGER, "192.0.2.1:2378")
-        assert (await info(stub)).state == "active"  # until the managers say that it is none any more
+        assert (await info(stub)).state == "active"  # until the managers end its membership
 
         promoted = dispatcher.Removed(reason="this node is a manager now", promoted=True)
         stream.answers.put_nowait(dispatcher.ManagerMessage(removed=promoted))
@@ -167,14 +163,14 @@ async def test_its_identity_goes_to_the_manager_daemon_when_the_managers_say_so(
                 await asyncio.sleep(0.01)
         assert (said.error, said.node_id) == ("", "")
         async with asyncio.timeout(TIMEOUT_S):
-            while host.kernel.calls[-2:] != ["remove_all", "close"]:  # noqa: ASYNC110 - nobody tells of it
+            while host.kernel.calls[-2:] != ["remove_all", "close"]:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.01)
         assert host.kernel.kept_ledger  # once demoted, it has the same id, and so the same keys
     async with host.up() as stub:
         assert (await info(stub)).state == "inactive"
 
 
-async def test_it_tries_again_until_the_managers_give_the_certificate(host: Host, manager: StandIn) -> None:
+async def test_handover_is_retried_until_the_certificate_is_issued(host: Host, manager: StandIn) -> None:
     daemon = ManagerDaemon()
     manager.renewal_error = PermissionDenied("node is not to be a manager")
     async with host.up() as stub, daemon.up(host.config.manager_socket):
@@ -189,7 +185,7 @@ async def test_it_tries_again_until_the_managers_give_the_certificate(host: Host
             await daemon.taken.get()
 
 
-async def test_a_wish_that_was_taken_back_is_not_carried_out(host: Host, manager: StandIn) -> None:
+async def test_withdrawn_promotion_is_not_carried_out(host: Host, manager: StandIn) -> None:
     daemon = ManagerDaemon()
     manager.renewal_error = PermissionDenied("node is not to be a manager")
     async with host.up() as stub, daemon.up(host.config.manager_socket):
@@ -198,23 +194,21 @@ async def test_a_wish_that_was_taken_back_is_not_carried_out(host: Host, manager
         async with asyncio.timeout(TIMEOUT_S):
             await daemon.prepared.wait()
         stream.assign(assignment(manager))
-        daemon.state = "active"  # which it tells: by then it has seen the assignment too
+        daemon.state = "active"  # once this is reported, the worker has also seen the assignment
         while (await next_capabilities(stream)).manager:
             pass
         manager.renewal_error = None
         daemon.state = "inactive"
         assert (await next_capabilities(stream)).manager
-        daemon.state = "active"  # seen at the next look, which comes after whatever the last one led to
+        daemon.state = "active"  # seen at the next poll, after any handover that the last one started
         assert not (await next_capabilities(stream)).manager
         assert daemon.taken.empty()
 
 
-async def test_it_takes_over_from_a_demoted_manager_also_after_a_restart(
-    host: Host, manager: StandIn
-) -> None:
+async def test_takeover_from_a_demoted_manager_survives_a_restart(host: Host, manager: StandIn) -> None:
     async with host.up() as stub:
         offered = await stub.PrepareTakeOver(local_pb2.PrepareTakeOverRequest())
-        await stub.TakeOver(taking(manager, offered.csr_pem))
+        await stub.TakeOver(take_over_request(manager, offered.csr_pem))
         stream = await manager.stream()
         stream.assign(assignment(manager))
         await stream.next("hello")
@@ -223,7 +217,7 @@ async def test_it_takes_over_from_a_demoted_manager_also_after_a_restart(
         async with refused(FailedPrecondition, IN_A_SWARM):
             await stub.PrepareTakeOver(local_pb2.PrepareTakeOverRequest())
         async with refused(FailedPrecondition, IN_A_SWARM):
-            await stub.TakeOver(taking(manager, offered.csr_pem))
+            await stub.TakeOver(take_over_request(manager, offered.csr_pem))
     async with host.up() as stub:
         await (await manager.stream()).next("hello")
         assert (await info(stub)).node_id == WORKER
@@ -235,7 +229,9 @@ IN_A_SWARM = (
 )
 
 
-def taking(manager: StandIn, csr_pem: str, role: CallerRole = CallerRole.WORKER) -> local_pb2.TakeOverRequest:
+def take_over_request(
+    manager: StandIn, csr_pem: str, role: CallerRole = CallerRole.WORKER
+) -> local_pb2.TakeOverRequest:
     return local_pb2.TakeOverRequest(
         certificate_pem=manager.certified(csr_pem, role),
         root_certificate_pem=manager.root.root_pem.decode(),
@@ -243,18 +239,18 @@ def taking(manager: StandIn, csr_pem: str, role: CallerRole = CallerRole.WORKER)
     )
 
 
-async def test_it_takes_over_only_what_fits(host: Host, manager: StandIn) -> None:
+async def test_takeover_rejects_a_mismatched_certificate(host: Host, manager: StandIn) -> None:
     mismatch = "the certificate is not a worker certificate for the offered key"
     async with host.up() as stub:
         async with refused(FailedPrecondition, "no key was offered"):
-            await stub.TakeOver(taking(manager, make_request().pem.decode()))
+            await stub.TakeOver(take_over_request(manager, make_request().pem.decode()))
         offered = await stub.PrepareTakeOver(local_pb2.PrepareTakeOverRequest())
-        stranger = taking(manager, offered.csr_pem)
-        stranger.root_certificate_pem = StandIn().root.root_pem.decode()
+        foreign = take_over_request(manager, offered.csr_pem)
+        foreign.root_certificate_pem = StandIn().root.root_pem.decode()
         for bad in (
-            taking(manager, make_request().pem.decode()),
-            taking(manager, offered.csr_pem, CallerRole.MANAGER),
-            stranger,
+            take_over_request(manager, make_request().pem.decode()),
+            take_over_request(manager, offered.csr_pem, CallerRole.MANAGER),
+            foreign,
             local_pb2.TakeOverRequest(certificate_pem="junk", root_certificate_pem="junk"),
         ):
             async with refused(InvalidArgument, mismatch):

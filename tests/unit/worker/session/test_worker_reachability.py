@@ -1,4 +1,4 @@
-"""Which tasks try to reach which, and what is answered on the loopback."""
+"""Reachability pings on the loopback: which pairs are tested, and their results."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from swarmnet.worker.session.reachability import Reachability
 T = TypeVar("T")
 
 
-class Here:
-    """All tasks are in this process's own namespace, but for one that has gone."""
+class Sandboxes:
+    """Runs every task in this process's namespace, except the missing task `gone`."""
 
     async def run_in_sandbox(self, task_id: str, work: Callable[[], T]) -> T:
         if task_id == "gone":
@@ -29,16 +29,16 @@ class Here:
         return work()
 
 
-def wish(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
+def desired(network_id: str, task_id: str, *others: tuple[str, str]) -> Desired:
     attachment = LocalEndpoint(network_id, ("127.0.0.1/8",), "02:42:7f:00:00:01")
     endpoints = tuple(remote(ip, node) for node, ip in others)
     network = DesiredNetwork(network_id, 1, 4096, 4789, False, (), (), Epochs(network_id, ()), endpoints)
     return Desired("w1", 1, "192.0.2.1", (network,), (DesiredSandbox(task_id, (attachment,)),))
 
 
-async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_packets() -> None:
-    reachability = Reachability(Here())
-    reachability.update(wish("net", "task", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3")))
+async def test_one_task_of_each_other_node_is_pinged() -> None:
+    reachability = Reachability(Sandboxes())
+    reachability.update(desired("net", "task", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"), ("w3", "127.0.0.3")))
     reaches = (await reachability.test([])).reaches
     assert [(each.peer_node_id, each.destination) for each in reaches] == [
         ("w2", "127.0.0.2"),
@@ -49,11 +49,11 @@ async def test_one_task_of_each_other_node_is_tried_with_small_and_with_large_pa
     assert not (await reachability.test(["another"])).reaches
 
 
-async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
-    plain = wish("ingress", "gone", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"))
+async def test_only_mesh_tasks_are_pinged_on_the_ingress_network() -> None:
+    plain = desired("ingress", "gone", ("w2", "127.0.0.2"), ("w2", "127.0.0.9"))
     (network,), (task,) = plain.networks, plain.sandboxes
     ingress = replace(network, mesh=frozenset({network.endpoints[1].mac}))
-    reachability = Reachability(Here())
+    reachability = Reachability(Sandboxes())
     reachability.update(
         replace(plain, networks=(ingress,), sandboxes=(task, replace(task, id="mesh", is_mesh=True)))
     )
@@ -61,8 +61,8 @@ async def test_on_the_ingress_network_the_tasks_of_the_mesh_are_tried() -> None:
     assert (only.destination, only.answered) == ("127.0.0.9", True)
 
 
-async def test_a_task_that_has_gone_and_ip_versions_that_do_not_meet() -> None:
-    reachability = Reachability(Here())
-    reachability.update(wish("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
+async def test_missing_task_is_unanswered_and_other_ip_versions_are_skipped() -> None:
+    reachability = Reachability(Sandboxes())
+    reachability.update(desired("net", "gone", ("w2", "127.0.0.2"), ("w3", "fd00::3")))
     (only,) = (await reachability.test(["net"])).reaches
     assert (only.peer_node_id, only.answered) == ("w2", False)

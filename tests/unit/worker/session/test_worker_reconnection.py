@@ -1,4 +1,4 @@
-"""A worker is told by an operator where its managers are: only managers of its swarm are believed."""
+"""`swarm reconnect` accepts only addresses of this swarm's managers."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from swarmnet.host.node.channel import node_channel
 from swarmnet.worker.session.reconnection import MAX_ADDRESSES, probe_managers
 
 
-async def test_only_managers_of_this_swarm_are_taken() -> None:
-    manager, stranger = StandIn(), StandIn()
+async def test_only_managers_of_this_swarm_are_accepted() -> None:
+    manager, foreign = StandIn(), StandIn()
     identity = manager.worker()
 
     def connect(address: str) -> grpc.aio.Channel:
@@ -21,12 +21,12 @@ async def test_only_managers_of_this_swarm_are_taken() -> None:
     async def explain(address: str, error: Unavailable) -> SwarmnetError:
         return Unavailable(f"explained: {address}")
 
-    async with running(manager, stranger):
-        asked = [stranger.address, manager.address, manager.address]
+    async with running(manager, foreign):
+        asked = [foreign.address, manager.address, manager.address]
         assert await probe_managers(asked, connect, explain) == [manager.address]
-        for wrong in (stranger.address, manager.bootstrap):
+        for wrong in (foreign.address, manager.bootstrap):
             with pytest.raises(Unavailable, match=f"explained: {wrong}"):
                 await probe_managers([wrong], connect, explain)
-    for nonsense in ([], ["a b"], ["a:0"], ["a"] * (MAX_ADDRESSES + 1)):
+    for invalid in ([], ["a b"], ["a:0"], ["a"] * (MAX_ADDRESSES + 1)):
         with pytest.raises(InvalidArgument):
-            await probe_managers(nonsense, connect, explain)
+            await probe_managers(invalid, connect, explain)

@@ -97,7 +97,7 @@ async def test_hello_comes_first_then_reports_as_they_change(manager: StandIn, t
         assert worker.session.manager_id == "manager 0"
 
 
-async def test_keys_come_sealed_for_this_session_alone(manager: StandIn, tmp_path: Path) -> None:
+async def test_keys_are_sealed_for_one_session(manager: StandIn, tmp_path: Path) -> None:
     scope = dispatcher.ScopeKeys(scope="gossip", epochs=[dispatcher.EpochKey(number=1, secret=b"s" * 32)])
     keys = dispatcher.Keys(scopes=[scope]).SerializeToString()
     worker = Worker(tmp_path, manager)
@@ -110,7 +110,7 @@ async def test_keys_come_sealed_for_this_session_alone(manager: StandIn, tmp_pat
         sealed = chain.seal(keys)
         stream.assign(assignment(manager, sealed_keys=sealed))
         assert list((await worker.got.get()).keys) == [scope]
-        stream.assign(assignment(manager, sealed_keys=sealed))  # told again: whoever does that is no manager
+        stream.assign(assignment(manager, sealed_keys=sealed))  # a replay, which no manager would send
         await stream.ended()
         assert worker.got.empty()
         again = await manager.stream()
@@ -120,7 +120,7 @@ async def test_keys_come_sealed_for_this_session_alone(manager: StandIn, tmp_pat
         assert "cannot decrypt keys of assignment 0" in worker.session.last_error
 
 
-async def test_what_the_manager_asks_is_answered(manager: StandIn, tmp_path: Path) -> None:
+async def test_node_query_is_answered(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running():
         stream = await manager.stream()
@@ -130,21 +130,21 @@ async def test_what_the_manager_asks_is_answered(manager: StandIn, tmp_path: Pat
         assert await stream.next("answer") == dispatcher.Answer(id=7, error="asked for net")
 
 
-async def test_what_a_node_noticed_waits_until_somebody_can_be_told(manager: StandIn, tmp_path: Path) -> None:
+async def test_notices_are_queued_until_a_session_is_accepted(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     worker.session.notice(dispatcher.NodeNotice(action="repair", reason=f"{n}") for n in range(100))
     async with worker.running():
         stream = await manager.stream()
         await stream.next("hello")
         stream.assign(assignment(manager))
-        told = (await stream.next("notices")).notices
-        assert [each.reason for each in told] == [f"{n}" for n in range(36, 100)]
+        sent = (await stream.next("notices")).notices
+        assert [each.reason for each in sent] == [f"{n}" for n in range(36, 100)]
         worker.session.notice([dispatcher.NodeNotice(action="path", reason="last")])
         assert [each.reason for each in (await stream.next("notices")).notices] == ["last"]
 
 
-async def test_a_stream_that_ended_takes_nothing_of_the_next_one(manager: StandIn, tmp_path: Path) -> None:
-    """gRPC goes on asking the old stream for messages when it was the manager that ended it."""
+async def test_ended_stream_does_not_consume_messages_of_the_next(manager: StandIn, tmp_path: Path) -> None:
+    """gRPC keeps pulling messages from a stream that the manager has ended."""
     worker = Worker(tmp_path, manager)
     async with worker.running():
         for number in range(3):
@@ -158,21 +158,19 @@ async def test_a_stream_that_ended_takes_nothing_of_the_next_one(manager: StandI
             stream.close()
 
 
-async def test_what_is_looked_up_for_a_stream_that_ended_is_given_up(
-    manager: StandIn, tmp_path: Path
-) -> None:
-    """The next manager numbers its questions anew: it would take the answer for one of its own."""
+async def test_queries_are_cancelled_when_their_stream_ends(manager: StandIn, tmp_path: Path) -> None:
+    """The next manager restarts its query ids, and would mistake a late answer for its own."""
     worker = Worker(tmp_path, manager)
-    given_up = asyncio.Event()
+    cancelled = asyncio.Event()
 
-    async def think(question: dispatcher.Question) -> dispatcher.Answer:
+    async def block(question: dispatcher.Question) -> dispatcher.Answer:
         try:
             await asyncio.Event().wait()
         finally:
-            given_up.set()
+            cancelled.set()
         return dispatcher.Answer(id=question.id)
 
-    worker.session._answer = think
+    worker.session._answer = block
     async with worker.running():
         stream = await manager.stream()
         stream.assign(assignment(manager))
@@ -181,13 +179,11 @@ async def test_what_is_looked_up_for_a_stream_that_ended_is_given_up(
         await stream.next("hello")
         stream.close()
         async with asyncio.timeout(TIMEOUT_S):
-            await given_up.wait()
+            await cancelled.wait()
 
 
-async def test_however_long_no_manager_answers_the_worker_goes_on_trying(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """More often than a float can be doubled."""
+async def test_reconnect_backoff_never_overflows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker retries more often than a float can be doubled."""
     monkeypatch.setattr(session_module, "LONGEST_PAUSE_S", 0)
     enough, tries = asyncio.Event(), 0
 
@@ -208,7 +204,7 @@ async def test_however_long_no_manager_answers_the_worker_goes_on_trying(
 
 @pytest.fixture
 def limits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Queue[tuple[float, asyncio.Timeout]]:
-    """The time that each stream is given at first, and its limit, which only the test lets run out."""
+    """Capture each stream's initial timeout and its Timeout object, which only the test expires."""
     made, timeout = asyncio.Queue[tuple[float, asyncio.Timeout]](), asyncio.timeout
 
     def noted(wait_s: float) -> asyncio.Timeout:
@@ -221,10 +217,10 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Queue[tuple[float, asynci
     return made
 
 
-async def test_who_got_no_answer_waits_longer_until_there_is_one(
+async def test_answer_timeout_doubles_until_an_assignment_arrives(
     manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
 ) -> None:
-    """Else a crowd would keep busy managers from answering any of it, for ever."""
+    """Otherwise a reconnect storm could keep busy managers from ever answering."""
     worker, waits = Worker(tmp_path, manager), []
     async with worker.running(), asyncio.timeout(TIMEOUT_S):
         for _ in range(6):
@@ -242,7 +238,7 @@ async def test_who_got_no_answer_waits_longer_until_there_is_one(
     assert waits == [10, 20, 40, 80, 160, 160, 10]
 
 
-async def test_after_a_round_without_any_manager_the_next_one_has_time_to_start(
+async def test_answer_timeout_grows_after_a_round_without_a_listening_manager(
     manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
 ) -> None:
     worker = Worker(tmp_path, manager)
@@ -257,7 +253,7 @@ async def test_after_a_round_without_any_manager_the_next_one_has_time_to_start(
         assert (await limits.get())[0] == 20
 
 
-async def test_a_stream_that_a_manager_has_taken_waits_for_its_turn_and_not_for_ever(
+async def test_accepted_stream_waits_a_bounded_time_for_its_assignment(
     manager: StandIn, tmp_path: Path, limits: asyncio.Queue[tuple[float, asyncio.Timeout]]
 ) -> None:
     manager.says_taken = True
@@ -274,15 +270,15 @@ async def test_a_stream_that_a_manager_has_taken_waits_for_its_turn_and_not_for_
         assert limit.when() is None
 
 
-async def test_more_questions_than_a_node_takes_are_refused(manager: StandIn, tmp_path: Path) -> None:
+async def test_queries_over_the_limit_are_refused(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
-    for_ever = asyncio.Event()
+    release = asyncio.Event()
 
-    async def think(question: dispatcher.Question) -> dispatcher.Answer:
-        await for_ever.wait()
+    async def block(question: dispatcher.Question) -> dispatcher.Answer:
+        await release.wait()
         return dispatcher.Answer(id=question.id)
 
-    worker.session._answer = think
+    worker.session._answer = block
     async with worker.running():
         stream = await manager.stream()
         await stream.next("hello")
@@ -291,13 +287,13 @@ async def test_more_questions_than_a_node_takes_are_refused(manager: StandIn, tm
             stream.ask(dispatcher.Question(id=number))
         refused = await stream.next("answer")
         assert (refused.id, refused.error) == (MAX_NODE_QUERIES, "this node has too many queries in progress")
-        for_ever.set()
+        release.set()
         assert {(await stream.next("answer")).id for _ in range(MAX_NODE_QUERIES)} == set(
             range(MAX_NODE_QUERIES)
         )
 
 
-async def test_a_worker_without_news_sends_heartbeats(manager: StandIn, tmp_path: Path) -> None:
+async def test_idle_worker_sends_heartbeats(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running():
         stream = await manager.stream()
@@ -311,7 +307,7 @@ async def test_a_worker_without_news_sends_heartbeats(manager: StandIn, tmp_path
 
 
 async def test_heartbeats_come_however_often_the_worker_is_woken(manager: StandIn, tmp_path: Path) -> None:
-    """Peers' tasks come and go all the time, and none of it is news to the managers."""
+    """Remote endpoints change constantly without changing the report."""
     worker = Worker(tmp_path, manager)
     async with worker.running():
         stream = await manager.stream()
@@ -332,7 +328,7 @@ async def test_heartbeats_come_however_often_the_worker_is_woken(manager: StandI
         waking.cancel()
 
 
-async def test_when_its_manager_dies_the_next_hears_everything_again(tmp_path: Path) -> None:
+async def test_next_manager_receives_the_full_state(tmp_path: Path) -> None:
     first = StandIn()
     second = StandIn(first.root)
     async with running(first, second):
@@ -353,7 +349,7 @@ async def test_when_its_manager_dies_the_next_hears_everything_again(tmp_path: P
 
 
 async def _first_stream(*managers: StandIn) -> Stream:
-    """Whichever manager the worker chooses."""
+    """Return the first stream that the worker opens to any of the managers."""
     waiting = [asyncio.create_task(each.stream()) for each in managers]
     done, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
     for task in others:
@@ -361,22 +357,20 @@ async def _first_stream(*managers: StandIn) -> Stream:
     return done.pop().result()
 
 
-async def test_managers_whose_hosts_are_silent_hold_up_nobody(
+async def test_silent_managers_do_not_delay_the_connection(
     manager: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reachability, "PROBE_TIMEOUT_S", 10 * TIMEOUT_S)
     worker = Worker(tmp_path, manager)
     with silent_address() as one, silent_address() as other:
-        dark = [dispatcher.ManagerAddress(node_id=each, address=each) for each in (one, other)]
-        order = [*dark, *assignment(manager).managers]
+        silent = [dispatcher.ManagerAddress(node_id=each, address=each) for each in (one, other)]
+        order = [*silent, *assignment(manager).managers]
         monkeypatch.setattr(worker.managers, "order", lambda last: order)
         async with worker.running():
             await (await manager.stream()).next("hello")
 
 
-async def test_a_round_leaves_out_no_manager_and_asks_none_twice(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_round_tries_every_manager_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "LONGEST_PAUSE_S", 0)
     rounds, count = 10, 4
     asked: list[str] = []
@@ -399,7 +393,7 @@ async def test_a_round_leaves_out_no_manager_and_asks_none_twice(
     assert [set(asked[n : n + count]) for n in range(0, rounds * count, count)] == rounds * [addresses]
 
 
-async def test_where_nobody_listens_no_channel_is_made(tmp_path: Path) -> None:
+async def test_no_channel_is_opened_to_a_closed_port(tmp_path: Path) -> None:
     worker, address, channels = Worker(tmp_path, StandIn()), f"127.0.0.1:{free_port()}", []
 
     def connect(to: str) -> grpc.aio.Channel:
@@ -416,7 +410,7 @@ async def test_where_nobody_listens_no_channel_is_made(tmp_path: Path) -> None:
     assert not channels
 
 
-async def test_a_host_with_another_address_says_hello_again_at_once(manager: StandIn, tmp_path: Path) -> None:
+async def test_renew_reconnects_with_a_new_hello(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running():
         for _ in range(2):
@@ -429,7 +423,7 @@ async def test_a_host_with_another_address_says_hello_again_at_once(manager: Sta
         assert worker.session.last_error == ""
 
 
-async def test_a_refusal_is_tried_again(manager: StandIn, tmp_path: Path) -> None:
+async def test_refused_session_is_retried(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running():
         for _ in range(3):
@@ -441,7 +435,7 @@ async def test_a_refusal_is_tried_again(manager: StandIn, tmp_path: Path) -> Non
         assert worker.session.last_error == ""
 
 
-async def test_a_managers_word_counts_more_than_others_that_are_not_reached(
+async def test_managers_refusal_takes_precedence_over_connection_errors(
     manager: StandIn, tmp_path: Path
 ) -> None:
     worker = Worker(tmp_path, manager)
@@ -455,10 +449,8 @@ async def test_a_managers_word_counts_more_than_others_that_are_not_reached(
             stream.close(refusal)
 
 
-async def test_what_another_swarm_has_where_a_manager_was_before_is_no_reason(
-    manager: StandIn, tmp_path: Path
-) -> None:
-    """It would have who reads it leave a swarm that only has no leader for a moment."""
+async def test_foreign_manager_at_a_former_address_is_not_reported(manager: StandIn, tmp_path: Path) -> None:
+    """That error would advise leaving a swarm that merely has no leader for a moment."""
     before = "127.0.0.1:1"
 
     async def explain(address: str, error: Unavailable) -> SwarmnetError:
@@ -475,7 +467,7 @@ async def test_what_another_swarm_has_where_a_manager_was_before_is_no_reason(
             stream.close(NoLeader())
 
 
-async def test_a_removed_node_is_told_why(manager: StandIn, tmp_path: Path) -> None:
+async def test_removal_returns_the_reason(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running() as job:
         (await manager.stream()).remove("it was removed")
@@ -484,7 +476,7 @@ async def test_a_removed_node_is_told_why(manager: StandIn, tmp_path: Path) -> N
         assert removed.reason == "it was removed"
 
 
-async def test_leave_is_said_before_the_stream_ends(manager: StandIn, tmp_path: Path) -> None:
+async def test_leave_is_sent_before_the_stream_ends(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     async with worker.running():
         stream = await manager.stream()
@@ -497,9 +489,7 @@ async def test_leave_is_said_before_the_stream_ends(manager: StandIn, tmp_path: 
         assert await leaving
 
 
-async def test_leaving_without_a_manager_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leave_without_a_manager_returns_false(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session_module, "_LEAVE_TIMEOUT_S", 0.2)
     gone = StandIn()
     async with running(gone):
@@ -509,12 +499,12 @@ async def test_leaving_without_a_manager_is_not_waited_for(
         assert not await worker.session.leave()
 
 
-async def test_a_manager_of_another_swarm_is_not_believed(manager: StandIn, tmp_path: Path) -> None:
+async def test_manager_of_another_swarm_is_rejected(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, StandIn(), manager)
     worker.managers.replace(assignment(manager).managers)
     async with worker.running():
         async with asyncio.timeout(TIMEOUT_S):
-            while not worker.session.last_error:  # noqa: ASYNC110 - a refused handshake tells nobody
+            while not worker.session.last_error:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.01)
         assert manager.streams.empty()
         assert "certificate" in worker.session.last_error.lower()
@@ -539,7 +529,7 @@ def test_managers_are_found_again_after_a_restart(tmp_path: Path) -> None:
     assert again.addresses == ("a:2377",)
 
 
-def test_a_worker_whose_addresses_are_damaged_is_told_them_again_and_joins_no_second_time(
+def test_damaged_address_file_suggests_reconnect_not_join(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "managers.json").write_text("{")
@@ -549,7 +539,7 @@ def test_a_worker_whose_addresses_are_damaged_is_told_them_again_and_joins_no_se
     assert "join" not in refused.value.hint
 
 
-def test_where_managers_were_is_remembered(tmp_path: Path) -> None:
+def test_former_manager_addresses_are_kept(tmp_path: Path) -> None:
     managers = KnownManagers(tmp_path, random.Random(3))
     for number in range(2 * MAX_EARLIER):
         managers.replace([dispatcher.ManagerAddress(node_id="a", address=f"a{number}:2377")])
@@ -564,12 +554,12 @@ def test_where_managers_were_is_remembered(tmp_path: Path) -> None:
     assert again.addresses == (f"a{last}:2377",)
 
 
-async def test_a_worker_whose_managers_all_moved_is_told_one(manager: StandIn, tmp_path: Path) -> None:
+async def test_worker_reconnects_at_an_address_from_the_operator(manager: StandIn, tmp_path: Path) -> None:
     worker = Worker(tmp_path, manager)
     worker.managers.replace_addresses(["127.0.0.1:1", "127.0.0.1:2"])
     async with worker.running():
         async with asyncio.timeout(TIMEOUT_S):
-            while not worker.session.last_error:  # noqa: ASYNC110 - a refused connection tells nobody
+            while not worker.session.last_error:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.01)
         assert "swarmnet swarm reconnect ADDRESS" in worker.session.last_error
         worker.managers.remember([manager.address])

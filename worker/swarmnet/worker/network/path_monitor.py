@@ -116,9 +116,9 @@ class PathMtuMonitor:
 def describe_path_change(
     previous_mtu: int, path_mtu: int, interface_mtu: int, address: str, *, encap: bool
 ) -> str:
-    """What to report of the path to `address`, whose MTU is now `path_mtu`; empty if nothing changed.
+    """Return the message for operators about a changed path MTU to `address`, or "" if nothing changed.
 
-    `previous_mtu`: the result of the last measurement; 0: not known.
+    `previous_mtu` is the last measurement, or 0 if there is none.
     """
     if (
         not path_mtu
@@ -130,8 +130,9 @@ def describe_path_change(
         return f"packets of {interface_mtu} bytes reach {address} again"
     try:
         fits = endpoint_mtu(path_mtu, encrypted=True, ip_version=ip_address(address).version, encap=encap)
-        remedy = f"mend the path, or create networks with --opt mtu={fits} or less"
+        remedy = f"fix the path, or create networks with --opt mtu={fits} or less"
     except FailedPrecondition:
-        remedy = "mend the path: it is too narrow for any network"
+        remedy = "fix the path: it is too narrow for any network"
+    # `swarmnet doctor` matches "do not reach".
     lost = f"packets of {interface_mtu} bytes do not reach {address}, of {path_mtu} they do"
-    return f"{lost}: larger ones of tasks are lost; {remedy}"
+    return f"{lost}: tasks' larger packets are lost; {remedy}"

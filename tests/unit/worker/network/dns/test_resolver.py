@@ -1,4 +1,4 @@
-"""The resolvers of tasks, on sockets of the loopback: answers, the way outside, and the next process."""
+"""The embedded DNS resolver on loopback sockets: answers, forwarding and restarts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.timeouts import TIMEOUT_S
 from swarmnet.api.v1 import dispatcher_pb2 as dispatcher
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.core.network.dns_names import View, Zone
-from swarmnet.host.resolv_conf import task_resolv_conf
+from swarmnet.host.system.resolv_conf import task_resolv_conf
 from swarmnet.worker.assignment import split_assignment
 from swarmnet.worker.network.dns import resolver
 from swarmnet.worker.network.dns.naming import build_view
@@ -83,14 +83,14 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
     await host.resolvers.close()
 
 
-async def test_a_name_follows_what_it_stands_for(host: Host) -> None:
+async def test_answers_follow_view_changes(host: Host) -> None:
     await host.resolvers.serve({TASK: view(), "gone": view()})
     assert [await host.address("web") for _ in range(2)] == ["10.0.1.2"] * 2
     await host.resolvers.serve({TASK: view(OTHER)})
     assert await host.address("web") == "10.0.1.3"
 
 
-async def test_the_next_process_answers_as_the_last_one_did(host: Host) -> None:
+async def test_restarted_resolver_serves_the_saved_views(host: Host) -> None:
     await host.resolvers.serve({TASK: view()})
     await host.resolvers.close()
     host.resolvers = host.process()
@@ -100,8 +100,8 @@ async def test_the_next_process_answers_as_the_last_one_did(host: Host) -> None:
     await host.process().resume()
 
 
-async def test_nobody_waits_for_the_disk(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is kept for the next process is what was served last, be it nothing."""
+async def test_slow_disk_does_not_block_serving(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The saved views are the last ones served, even if there are none."""
     disk = threading.Event()
 
     def slow(path: Path, views: Mapping[str, View]) -> None:
@@ -124,7 +124,7 @@ async def test_nobody_waits_for_the_disk(host: Host, monkeypatch: pytest.MonkeyP
     assert load(host.folder / "names.json") == {}
 
 
-async def test_a_service_brings_names_along(host: Host) -> None:
+async def test_extra_hosts_are_resolved(host: Host) -> None:
     spec = types.ServiceSpec(dns=types.DnsConfig(hosts=["DB.example:192.0.2.1"]))
     task = dispatcher.AssignedTask(task=types.Task(meta=types.Meta(id=TASK), spec=spec))
     _, tasks = split_assignment(dispatcher.Assignment(tasks=[task]))
@@ -132,8 +132,8 @@ async def test_a_service_brings_names_along(host: Host) -> None:
     assert await host.address("db.example") == "192.0.2.1"
 
 
-async def test_other_names_are_asked_of_the_hosts_resolvers(host: Host) -> None:
-    """One that does not answer is followed by the next; if none does, the task hears of it."""
+async def test_unknown_names_are_forwarded_upstream(host: Host) -> None:
+    """A silent server is skipped, and the client gets SERVFAIL if none answers."""
     await host.resolvers.serve({TASK: view()})
     assert (await host.ask("example.org")).rcode() == dns.rcode.SERVFAIL
     (host.folder / "resolv.conf").write_text("nameserver 127.77.0.1\nnameserver 127.77.0.2\n")
@@ -147,21 +147,20 @@ async def test_other_names_are_asked_of_the_hosts_resolvers(host: Host) -> None:
 
 async def _answer_once(server: socket.socket) -> None:
     loop = asyncio.get_running_loop()
-    raw, asker = await loop.sock_recvfrom(server, 4096)
+    raw, client = await loop.sock_recvfrom(server, 4096)
     response = dns.message.make_response(dns.message.from_wire(raw))
     response.id ^= 1
-    await loop.sock_sendto(server, response.to_wire(), asker)  # a guess: it does not count
+    await loop.sock_sendto(server, response.to_wire(), client)  # wrong id: must be ignored
     response.id ^= 1
     response.set_rcode(dns.rcode.NXDOMAIN)
-    await loop.sock_sendto(server, response.to_wire(), asker)
+    await loop.sock_sendto(server, response.to_wire(), client)
 
 
 @pytest.mark.parametrize(
     "refusal", [dns.rcode.SERVFAIL, dns.rcode.NOTIMP, dns.rcode.REFUSED, dns.rcode.NOERROR]
 )
-async def test_a_resolver_that_refuses_is_followed_by_the_next(host: Host, refusal: dns.rcode.Rcode) -> None:
-    """By UDP and by TCP; should nobody know better, the refusal is what the task is told. Without an error it
-    is that of a server which asks nobody, and sends one to others."""
+async def test_refusing_upstream_server_is_skipped(host: Host, refusal: dns.rcode.Rcode) -> None:
+    """Over UDP and TCP. The refusal is returned if no server does better. NOERROR here is a referral."""
     first, second = "127.77.0.1", "127.77.0.2"
     outside = UpstreamResolvers(host.folder / "resolv.conf")
     query = dns.message.make_query("example.org", "A")
@@ -176,7 +175,7 @@ async def test_a_resolver_that_refuses_is_followed_by_the_next(host: Host, refus
 
 @asynccontextmanager
 async def _server(address: str, rcode: dns.rcode.Rcode) -> AsyncIterator[list[bytes]]:
-    """Answers everybody with this; what it was asked."""
+    """Run a DNS server that answers every query with `rcode`, and yield the list of its queries."""
     asked: list[bytes] = []
 
     def answer(raw: bytes) -> bytes:
@@ -204,7 +203,7 @@ async def _server(address: str, rcode: dns.rcode.Rcode) -> AsyncIterator[list[by
             yield asked
 
 
-async def test_questions_by_tcp_share_a_connection(host: Host) -> None:
+async def test_tcp_queries_share_a_connection(host: Host) -> None:
     await host.resolvers.serve({TASK: view()})
     reader, writer = await asyncio.open_connection("127.0.0.1", host.port)
     for _ in range(2):
@@ -213,14 +212,14 @@ async def test_questions_by_tcp_share_a_connection(host: Host) -> None:
     writer.close()
 
 
-async def test_a_flood_is_answered_in_turns(host: Host) -> None:
-    """Who asks without a pause waits, and so does nobody else."""
+async def test_query_flood_is_answered_completely(host: Host) -> None:
+    """The rate limit delays queries but drops none."""
     await host.resolvers.serve({TASK: view()})
     answers = await asyncio.gather(*(host.address("web") for _ in range(50)))
     assert set(answers) == {"10.0.1.2"}
 
 
-def test_a_tasks_resolv_conf_keeps_what_the_host_searches() -> None:
+def test_task_resolv_conf_keeps_the_host_search_list() -> None:
     hosts = (
         "# made by hand\nnameserver 192.0.2.1\nsearch example.org\noptions edns0\n\nnameserver 192.0.2.2\n"
     )

@@ -1,4 +1,4 @@
-"""Answers to DNS messages, the hostile ones too."""
+"""DNS responses to valid and malformed queries."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def texts(response: dns.message.Message) -> list[str]:
         ("localhost", "AAAA", dns.rcode.NOERROR, []),
     ],
 )
-def test_names_of_the_swarm(name: str, kind: str, rcode: dns.rcode.Rcode, records: list[str]) -> None:
+def test_swarm_names_are_answered(name: str, kind: str, rcode: dns.rcode.Rcode, records: list[str]) -> None:
     response = ask(name, kind)
     assert (response.rcode(), texts(response)) == (rcode, records)
 
 
 @pytest.mark.parametrize("name", ["example.org", "db", "8.8.8.8.in-addr.arpa"])
-def test_other_names_are_for_outside_unless_the_task_has_no_way_there(name: str) -> None:
+def test_unknown_names_are_forwarded_unless_the_view_forbids_it(name: str) -> None:
     query = dns.message.make_query(name, "PTR").to_wire()
     with pytest.raises(ForwardQuery):
         answer(query, VIEW, RNG)
@@ -68,7 +68,7 @@ def test_other_names_are_for_outside_unless_the_task_has_no_way_there(name: str)
     assert ask(name, view=inside).rcode() == dns.rcode.NXDOMAIN
 
 
-def test_a_long_answer_is_whole_by_tcp_and_of_some_use_by_udp() -> None:
+def test_long_answer_is_complete_over_tcp_and_truncated_over_udp() -> None:
     wanted = {str(each) for each in TASKS}
     plain, wider, whole = ask("tasks.web"), ask("tasks.web", payload=1232), ask("tasks.web", tcp=True)
     assert plain.flags & wider.flags & dns.flags.TC
@@ -78,7 +78,7 @@ def test_a_long_answer_is_whole_by_tcp_and_of_some_use_by_udp() -> None:
     assert texts(whole) != texts(ask("tasks.web", tcp=True)), "the first one is not always the same"
 
 
-def test_what_is_no_question_is_refused_or_ignored() -> None:
+def test_invalid_queries_are_refused_or_ignored() -> None:
     query = dns.message.make_query("web", "A")
     assert answer(query.to_wire()[:11], VIEW, RNG) == b""
     assert answer(dns.message.make_response(query).to_wire(), VIEW, RNG) == b""

@@ -1,4 +1,4 @@
-"""Tasks' questions wait in sockets that the supervisor holds while the worker is started again."""
+"""DNS sockets survive a worker restart in systemd's file descriptor store."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarmnet.worker.network.dns.resolver import Sockets
 
 
 class Systemd:
-    """Holds what it is given, and gives it to the next process."""
+    """A fake file descriptor store."""
 
     def __init__(self, path: Path) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -23,13 +23,13 @@ class Systemd:
         self.held: dict[str, list[int]] = {}
 
     def listen(self) -> None:
-        """To all that has been said."""
+        """Process all pending notifications."""
         while True:
             try:
-                said, descriptors, *_ = socket.recv_fds(self._socket, 4096, 8)
+                message, descriptors, *_ = socket.recv_fds(self._socket, 4096, 8)
             except BlockingIOError:
                 return
-            lines = dict(line.split("=") for line in said.decode().splitlines())
+            lines = dict(line.split("=") for line in message.decode().splitlines())
             if "FDSTORE" in lines:
                 self.held[lines["FDNAME"]] = descriptors
             elif "FDSTOREREMOVE" in lines:
@@ -37,7 +37,7 @@ class Systemd:
                     os.close(descriptor)
 
     def start(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The next process has them from the first number on."""
+        """Pass the stored descriptors on, as systemd does for a new process."""
         self.listen()
         names = [name for name, descriptors in self.held.items() for _ in descriptors]
         numbers = [os.dup(each) for descriptors in self.held.values() for each in descriptors]
@@ -87,7 +87,7 @@ async def gone(task_id: str, work: Callable[[], Sockets]) -> Sockets:
     raise FileNotFoundError(task_id)
 
 
-async def test_what_was_asked_meanwhile_the_next_worker_reads(
+async def test_next_worker_reads_queries_sent_during_the_restart(
     systemd: Systemd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = QuerySockets(inside)
@@ -96,8 +96,8 @@ async def test_what_was_asked_meanwhile_the_next_worker_reads(
     udp.close()
     tcp.close()
     systemd.listen()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
-        asker.sendto(b"who?", address)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.sendto(b"who?", address)
     systemd.start(monkeypatch)
     udp, tcp = await QuerySockets(gone).sockets("t1", listen)
     assert udp.recv(9) == b"who?"
@@ -107,10 +107,10 @@ async def test_what_was_asked_meanwhile_the_next_worker_reads(
     tcp.close()
 
 
-async def test_sockets_of_tasks_that_ended_are_held_no_longer(
+async def test_sockets_of_removed_sandboxes_are_released(
     systemd: Systemd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether this worker opened them or the last one."""
+    """This applies to sockets that this worker opened and to inherited ones."""
     first = QuerySockets(inside)
     for task_id in ("t1", "t2", "t3"):
         for sock in await first.sockets(task_id, listen):
@@ -125,9 +125,7 @@ async def test_sockets_of_tasks_that_ended_are_held_no_longer(
     second.keep_only(())
 
 
-async def test_half_of_a_pair_is_no_use_and_stops_no_worker(
-    systemd: Systemd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_incomplete_socket_pair_is_replaced(systemd: Systemd, monkeypatch: pytest.MonkeyPatch) -> None:
     for sock in await QuerySockets(inside).sockets("t1", listen):
         sock.close()
     systemd.listen()
@@ -139,8 +137,8 @@ async def test_half_of_a_pair_is_no_use_and_stops_no_worker(
     tcp.close()
 
 
-def test_descriptors_of_another_process_are_not_taken() -> None:
-    """As when a shell that systemd started starts this one."""
+def test_descriptors_for_another_pid_are_ignored() -> None:
+    """This happens when systemd starts a shell that starts the worker."""
     environment = {"LISTEN_PID": "1", "LISTEN_FDS": "1", "LISTEN_FDNAMES": "x"}
     assert supervisor.inherited_descriptors(environment) == {}
     assert environment == {}

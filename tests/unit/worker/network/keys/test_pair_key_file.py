@@ -18,7 +18,7 @@ def key_file(root: Path) -> PairKeyFile:
     return PairKeyFile(root / "run", root / "state")
 
 
-def test_the_key_is_kept_and_nobody_else_reads_it(tmp_path: Path) -> None:
+def test_key_is_saved_with_private_permissions(tmp_path: Path) -> None:
     made = key_file(tmp_path).load()
     assert key_file(tmp_path).load().public == made.public
     (file,) = (path for path in tmp_path.rglob("*") if path.is_file())
@@ -27,7 +27,7 @@ def test_the_key_is_kept_and_nobody_else_reads_it(tmp_path: Path) -> None:
     assert file.parent.stat().st_mode & 0o777 == 0o700
 
 
-def test_each_boot_of_the_host_has_another_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_boot_gets_a_new_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     boot = tmp_path / "boot_id"
     monkeypatch.setattr(pair_key_file, "BOOT_ID", boot)
     keys = []
@@ -36,7 +36,7 @@ def test_each_boot_of_the_host_has_another_key(tmp_path: Path, monkeypatch: pyte
         UUID(int=1),
         UUID(int=2),
         UUID(int=1),
-    ):  # the last one: the disk was put back
+    ):  # the last one: the disk was restored from a snapshot
         boot.write_text(f"{boot_id}\n")
         keys.append(key_file(tmp_path).load().public)
     assert keys[0] == keys[1]
@@ -61,9 +61,7 @@ def test_an_upgrade_moves_the_key_off_the_disk_and_keeps_it_until_the_next_boot(
     assert key_file(tmp_path).load().public != made.public
 
 
-def test_a_host_that_boots_with_a_full_disk_has_a_key_all_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_key_is_created_even_if_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(path: Path, data: bytes) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -72,7 +70,7 @@ def test_a_host_that_boots_with_a_full_disk_has_a_key_all_the_same(
 
 
 @pytest.mark.parametrize("damaged", [b"", b"short", bytes(33), None])
-def test_one_that_is_lost_or_damaged_is_made_anew(tmp_path: Path, damaged: bytes | None) -> None:
+def test_lost_or_damaged_key_is_replaced(tmp_path: Path, damaged: bytes | None) -> None:
     made = key_file(tmp_path).load()
     path = tmp_path / "run/pair.key"
     if damaged is None:
@@ -84,7 +82,7 @@ def test_one_that_is_lost_or_damaged_is_made_anew(tmp_path: Path, damaged: bytes
     assert key_file(tmp_path).load().public == again.public
 
 
-def test_who_leaves_the_swarm_leaves_no_key(tmp_path: Path) -> None:
+def test_erase_leaves_no_key_file(tmp_path: Path) -> None:
     file = key_file(tmp_path)
     file.erase()
     file.load()

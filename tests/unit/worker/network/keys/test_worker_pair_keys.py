@@ -1,4 +1,4 @@
-"""What a worker makes of the managers' words on pair keys."""
+"""The use of pair keys in ESP key derivation, as selected by the assignment."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KEYS = {name: PairKey(SecretBytes(name.encode().ljust(32))) for name in ("w1", "
 
 
 def assignment(derivation: int, *unpaired: str) -> dispatcher.Assignment:
-    """For w1, whose peers are w2, w3 and w4; the last has no pair key."""
+    """Return an assignment for w1, whose peers are w2, w3 and w4. w4 has no pair key."""
     key = dispatcher.EpochKey(
         number=1, role=types.EPOCH_ROLE_CURRENT, secret=bytes(32), derivation=derivation, unpaired=unpaired
     )
@@ -48,14 +48,14 @@ def assignment(derivation: int, *unpaired: str) -> dispatcher.Assignment:
     )
 
 
-def with_pair_secret(told: dispatcher.Assignment) -> set[str]:
-    """Peers whose SAs, both ways, have the pair secret in their keys; the others' have not."""
-    network, _ = split_assignment(told)
+def with_pair_secret(assigned: dispatcher.Assignment) -> set[str]:
+    """Return the peers whose SAs use the pair secret in both directions, checking that no others do."""
+    network, _ = split_assignment(assigned)
     keys = network.keys
     assert network.key_errors == {}
     networks = desired_networks(network, keys, {"net": ()}, {"net": Zone("net", (), {}, {})})
-    wish = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
-    made, peers = {sa.fingerprint for sa in layout(wish, 1500).sas.values()}, set()
+    desired = Desired("w1", 1, "192.0.2.1", networks, pair_key=KEYS["w1"])
+    made, peers = {sa.fingerprint for sa in layout(desired, 1500).sas.values()}, set()
     secret = keys["net"].live[0].secret
     for peer in ("w2", "w3", "w4"):
         shared = KEYS["w1"].secret_with(KEYS[peer].public) if peer in KEYS else None
@@ -73,14 +73,14 @@ def with_pair_secret(told: dispatcher.Assignment) -> set[str]:
     return peers
 
 
-def test_the_epoch_and_both_nodes_have_to_be_ready() -> None:
+def test_pair_secret_needs_support_from_the_epoch_and_both_nodes() -> None:
     assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS)) == {"w2", "w3"}
     assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w3")) == {"w2"}
     assert with_pair_secret(assignment(types.KEY_DERIVATION_PAIRS, "w1")) == set()
     assert with_pair_secret(assignment(types.KEY_DERIVATION_EPOCH)) == set()
 
 
-def test_a_derivation_of_a_later_release_is_no_key_at_all() -> None:
+def test_unknown_key_derivation_is_rejected() -> None:
     keys, errors = parse_scopes(assignment(2).keys)
     assert keys == {}
     assert "invalid keys" in errors["net"]

@@ -1,4 +1,4 @@
-"""Consul's servers that answer and are of no use, and certificates that Python has become strict about."""
+"""Failover between Consul servers, and TLS roots that Python 3.13 would reject."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from swarmnet.worker.network.kvstore.stores.store import ABSENT
 
 
 @asynccontextmanager
-async def servers(status: int, said: str) -> AsyncIterator[tuple[Consul, Consul, list[str]]]:
-    """A client of one that says that and of a good one, a client of the first, and what that was asked."""
+async def servers(status: int, body: str) -> AsyncIterator[tuple[Consul, Consul, list[str]]]:
+    """Yield a client of a failing and a healthy server, a client of the failing one, and its requests."""
     asked: list[str] = []
 
     async def answer(request: web.Request) -> web.Response:
         asked.append(request.path)
-        return web.Response(status=status, text=said)
+        return web.Response(status=status, text=body)
 
-    useless = web.Application()
-    useless.router.add_route("*", "/{any:.*}", answer)
-    async with TestServer(useless) as bad, TestServer(application()) as good:
-        places = [f"{each.host}:{each.port}" for each in (bad, good)]
+    failing = web.Application()
+    failing.router.add_route("*", "/{any:.*}", answer)
+    async with TestServer(failing) as bad, TestServer(application()) as good:
+        addresses = [f"{each.host}:{each.port}" for each in (bad, good)]
         both, alone = (
-            Consul(parse(f"consul://{','.join(places)}", ())),
-            Consul(parse(f"consul://{places[0]}", ())),
+            Consul(parse(f"consul://{','.join(addresses)}", ())),
+            Consul(parse(f"consul://{addresses[0]}", ())),
         )
         try:
             yield both, alone, asked
@@ -45,19 +45,19 @@ async def servers(status: int, said: str) -> AsyncIterator[tuple[Consul, Consul,
 
 
 @pytest.mark.parametrize(
-    ("status", "said"), [(500, "No known Consul servers"), (503, "later"), (429, "busy")]
+    ("status", "body"), [(500, "No known Consul servers"), (503, "later"), (429, "busy")]
 )
-async def test_a_server_that_is_of_no_use_is_left_for_the_next(status: int, said: str) -> None:
-    async with servers(status, said) as (store, alone, asked):
+async def test_client_fails_over_after_a_server_error(status: int, body: str) -> None:
+    async with servers(status, body) as (store, alone, asked):
         assert await store.get("a") is None
         assert await store.put("a", b"1", expect=ABSENT) is not None
         assert len(asked) == 1
 
-        with pytest.raises(Unavailable, match=f"{status} {said}"):
+        with pytest.raises(Unavailable, match=f"{status} {body}"):
             await alone.get("a")
 
 
-async def test_of_a_change_that_it_was_sent_the_outcome_is_unknown() -> None:
+async def test_write_to_a_failing_server_has_an_unknown_outcome() -> None:
     async with servers(500, "leadership lost while committing log") as (store, _, asked):
         with pytest.raises(OutcomeUnknown, match="500 leadership lost"):
             await store.put("a", b"1", expect=ABSENT)
@@ -66,7 +66,7 @@ async def test_of_a_change_that_it_was_sent_the_outcome_is_unknown() -> None:
         assert await store.put("a", b"1", expect=ABSENT) is not None
 
 
-async def test_a_root_without_key_usage_is_taken_by_every_python(
+async def test_root_without_key_usage_is_accepted_on_every_python(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ordinary = ssl.create_default_context

@@ -1,4 +1,4 @@
-"""Hosts that share networks through a key-value store: what is given out, and what store faults do to it."""
+"""Store mode on an in-memory store: allocation, key rotation and store faults."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ from swarmnet.core.network.kvstore.cache import HOSTS, KEYS, NETWORKS, ROOT
 from swarmnet.core.network.kvstore.claims import ENDPOINTS, NAMES
 from swarmnet.core.secret import SecretBytes
 from swarmnet.worker.network.kvstore import keyring, local_endpoints, presence, reaper, registry
+from swarmnet.worker.network.kvstore.assignment import network_assignment
 from swarmnet.worker.network.kvstore.stores.store import Entry
+from swarmnet.worker.orchestrator.store_processes import ExitWatch
 
 Hosts = Callable[..., Coroutine[Any, Any, Host]]
 
@@ -70,7 +72,7 @@ async def networks(host: Host) -> dict[str, types.Network]:
     return {each.name: each for each in (await host.service.list_networks(control.ListRequest())).networks}
 
 
-async def test_networks_made_at_once_on_several_hosts_share_nothing(hosts: Hosts) -> None:
+async def test_concurrently_created_networks_get_distinct_numbers_and_subnets(hosts: Hosts) -> None:
     several = [await hosts(number) for number in range(1, 4)]
     await asyncio.gather(*(create(host, f"n{i}-{at}") for i in range(8) for at, host in enumerate(several)))
     made = list((await networks(several[0])).values())
@@ -80,13 +82,13 @@ async def test_networks_made_at_once_on_several_hosts_share_nothing(hosts: Hosts
     assert {each.scope for each in made} == {"global"}
 
 
-async def test_a_name_is_taken_once(hosts: Hosts) -> None:
+async def test_network_name_is_unique(hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     results = await asyncio.gather(create(a, "blue"), create(b, "blue"), return_exceptions=True)
     assert [type(each) for each in results].count(AlreadyExists) == 1
 
 
-async def test_an_endpoints_name_is_taken_once_and_free_again_when_it_ends(hosts: Hosts) -> None:
+async def test_endpoint_name_is_unique_until_released(hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     blue = await create(a, "blue")
     await create(a, "red")
@@ -101,14 +103,36 @@ async def test_an_endpoints_name_is_taken_once_and_free_again_when_it_ends(hosts
     await b.run("blue", "web")
 
 
-async def test_addresses_taken_at_once_on_several_hosts_differ(hosts: Hosts) -> None:
+async def test_assignment_has_a_sandbox_for_a_connected_process_until_it_exits(hosts: Hosts) -> None:
+    a, b = await hosts(1), await hosts(2)
+    network_id = await create(a, "blue")
+    await b.run("blue", "db")
+    await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
+    process = await asyncio.create_subprocess_exec("cat", stdin=asyncio.subprocess.PIPE)
+    connected = await a.service.connect(local.ConnectRequest(network="blue", pid=process.pid, name="web"))
+    endpoints = a.endpoints.by_id.values()
+    assignment = network_assignment(a.registry.cache, a.presence.host, endpoints, a.keyring.of)
+    (sandbox,) = assignment.sandboxes
+    assert (sandbox.id, sandbox.hostname, sandbox.serving) == (connected.task_id, "web", True)
+    assert sandbox.endpoints[0].addresses == (connected.address,)
+    assert {each.name for each in assignment.networks[network_id].groups} == {"web", "db"}
+    assert assignment.networks[network_id].peer_ids == {b.registry.host_id}
+
+    exits = ExitWatch(a.endpoints.remove)
+    exits.watch({sandbox.id: process.pid})
+    await process.communicate(b"\n")
+    await b.until(lambda: b.registry.cache.claims_of(a.registry.host_id) == a.endpoints.by_id == {})
+    exits.watch({})
+
+
+async def test_concurrently_claimed_addresses_differ(hosts: Hosts) -> None:
     several = [await hosts(number) for number in range(1, 4)]
     await create(several[0], "blue")
     given = await asyncio.gather(*(host.run("blue") for _ in range(20) for host in several))
     assert len(set(given)) == 60
 
 
-async def test_a_full_network_says_so_and_a_released_address_is_given_again(hosts: Hosts) -> None:
+async def test_full_network_is_reported_and_released_address_is_reused(hosts: Hosts) -> None:
     host = await hosts(1)
     await create(host, "small", subnet="10.9.0.0/29")
     addresses = [await host.run("small") for _ in range(5)]
@@ -130,7 +154,7 @@ async def test_a_full_network_says_so_and_a_released_address_is_given_again(host
     assert await host.run("small") == addresses[2]
 
 
-async def test_a_network_in_use_stays_and_one_that_leaves_takes_nobody_in(hosts: Hosts) -> None:
+async def test_network_in_use_is_not_removed_and_leaving_network_is_not_joined(hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue")
     await b.run("blue", "web")
@@ -151,9 +175,7 @@ async def test_encryption_is_refused_at_creation_with_the_reason(hosts: Hosts) -
     assert not await networks(host)
 
 
-async def test_while_the_store_is_away_all_stays_and_nothing_changes(
-    store: MemoryStore, hosts: Hosts
-) -> None:
+async def test_store_outage_keeps_the_cache_and_refuses_changes(store: MemoryStore, hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     await b.run("blue", "web")
@@ -170,7 +192,7 @@ async def test_while_the_store_is_away_all_stays_and_nothing_changes(
     await create(a, "red")
 
 
-async def test_what_a_slow_store_did_without_saying_so_is_found_again_or_taken_back(
+async def test_write_with_unknown_outcome_is_found_on_retry_or_undone(
     store: MemoryStore, hosts: Hosts
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
@@ -205,9 +227,7 @@ async def test_a_request_id_repeats_only_the_same_network(
     assert any(KEYS in key for key in store.rows) is bool(first)
 
 
-async def test_a_store_that_comes_back_empty_is_given_everything_again(
-    store: MemoryStore, hosts: Hosts
-) -> None:
+async def test_emptied_store_is_restored_from_the_cache(store: MemoryStore, hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     await create(a, "blue")
     taken = {await a.run("blue"), await b.run("blue")}
@@ -222,7 +242,7 @@ async def test_a_store_that_comes_back_empty_is_given_everything_again(
     await a.until(lambda: a.registry.cache.is_present(b.registry.host_id))
 
 
-async def test_a_store_set_up_anew_by_others_is_left_alone(store: MemoryStore, hosts: Hosts) -> None:
+async def test_store_of_another_cluster_is_not_modified(store: MemoryStore, hosts: Hosts) -> None:
     host = await hosts(1)
     await create(host, "blue")
     store.away = True
@@ -237,9 +257,7 @@ async def test_a_store_set_up_anew_by_others_is_left_alone(store: MemoryStore, h
     assert [each.name for each in host.registry.cache.networks.networks] == ["blue"]
 
 
-async def test_a_lease_that_ran_out_hides_a_host_until_it_is_back_with_its_addresses(
-    store: MemoryStore, hosts: Hosts
-) -> None:
+async def test_expired_lease_hides_a_host_but_keeps_its_addresses(store: MemoryStore, hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     network_id = await create(a, "blue")
     address = await b.run("blue", "web")
@@ -257,7 +275,7 @@ async def test_a_lease_that_ran_out_hides_a_host_until_it_is_back_with_its_addre
     await a.until(lambda: a.registry.cache.remote_endpoints(network_id, a.registry.host_id))
 
 
-async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_again_if_it_returns(
+async def test_dead_host_is_reaped_and_reclaims_what_is_still_free(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache, "SILENT_S", 0.05)
@@ -270,11 +288,11 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
     assert not any("/endpoints/" in key or "/names/" in key for key in store.rows)
     assert await a.run("small", "web") == lost
 
-    with capture_logs() as told:
+    with capture_logs() as seen:
         again = await hosts(2)
         mine = {each.name: each for each in again.endpoints.by_id.values()}
         await again.until(lambda: again.endpoints.ending)
-    assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= told[-1].items()
+    assert {"task": mine["web"].task.meta.id, "log_level": "error"}.items() <= seen[-1].items()
     await a.until(
         lambda: "db" in {each.name for each in a.registry.cache.endpoints_of_host(again.registry.host_id)}
     )
@@ -282,7 +300,7 @@ async def test_what_a_dead_host_had_is_free_and_what_is_left_of_it_is_its_own_ag
     assert again.endpoints.ending == {mine["web"].task.meta.id}
 
 
-async def test_a_host_that_returns_while_it_is_taken_out_stays(
+async def test_host_that_returns_during_reaping_is_kept(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await hosts(1), await hosts(2)
@@ -304,17 +322,17 @@ async def test_a_host_that_returns_while_it_is_taken_out_stays(
     assert f"here/{ROOT}{HOSTS}{host.index}" in store.rows
 
 
-async def test_a_claim_that_is_anothers_by_now_is_not_released(store: MemoryStore, hosts: Hosts) -> None:
+async def test_claim_taken_by_another_host_is_not_released(store: MemoryStore, hosts: Hosts) -> None:
     host = await hosts(1)
     await create(host, "blue")
     await host.run("blue")
     (key,) = (key for key in host.registry.cache.rows if key.startswith(ENDPOINTS))
-    others = store.rows[f"here/{ROOT}{key}"] = Entry(b"another's", 1000)  # and no watch has told
+    others = store.rows[f"here/{ROOT}{key}"] = Entry(b"another's", 1000)  # not yet delivered by the watch
     await host.registry.release(key)
     assert store.rows[f"here/{ROOT}{key}"] == others
 
 
-async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
+async def test_forced_disconnect_ends_the_endpoint_when_its_host_returns(
     store: MemoryStore, hosts: Hosts
 ) -> None:
     a, b = await hosts(1), await hosts(2)
@@ -333,7 +351,7 @@ async def test_an_address_given_away_by_force_ends_the_task_that_had_it(
     await again.until(lambda: task_id in again.endpoints.ending)
 
 
-async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
+async def test_endpoint_survives_stale_claims_from_a_restored_store(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local_endpoints, "YIELD_S", 3600)
@@ -357,7 +375,7 @@ async def test_a_task_outlives_the_claims_that_a_restored_store_brings_back(
     assert not b.endpoints.ending
 
 
-async def test_watching_goes_on_when_changes_are_no_longer_kept(store: MemoryStore, hosts: Hosts) -> None:
+async def test_watch_resumes_after_compaction(store: MemoryStore, hosts: Hosts) -> None:
     a, b = await hosts(1), await hosts(2)
     store.compact()
     await create(a, "blue")
@@ -365,7 +383,7 @@ async def test_watching_goes_on_when_changes_are_no_longer_kept(store: MemorySto
 
 
 def acknowledge(host: Host, network_id: str) -> None:
-    """As an agent whose kernel has all that it was given."""
+    """Acknowledge all of the network's epochs, as an agent would."""
     for keys in host.keyring.of([network_id]):
         current = next(each.number for each in keys.epochs if each.role == types.EPOCH_ROLE_CURRENT)
         installed = [each.number for each in keys.epochs]
@@ -406,16 +424,16 @@ async def test_keys_are_sealed_in_the_store_and_rotate_when_all_hosts_have_them(
 
     await a.until(done)
     assert live(a, network_id)[2] != first[1]
-    told = (await anext(watch)).key_scope
-    assert (told.meta.id, told.phase) == (network_id, types.ROTATION_PHASE_STABLE)
-    assert told.meta.version > view.scope.meta.version  # so that `key rotate` never shows an earlier step
+    seen = (await anext(watch)).key_scope
+    assert (seen.meta.id, seen.phase) == (network_id, types.ROTATION_PHASE_STABLE)
+    assert seen.meta.version > view.scope.meta.version  # so that `key rotate` never shows an earlier step
     await watch.aclose()
 
 
-async def test_a_store_that_comes_back_from_a_backup_brings_no_earlier_key_back(
+async def test_restored_store_does_not_roll_back_keys(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """How far that key was used, nobody remembers any more."""
+    """The sequence numbers used with the old key are no longer known."""
     monkeypatch.setattr(keyring, "_TERMS", Terms(period_s=3600, deadline_s=60, grace_s=0.01))
     host = await hosts(1, SecretBytes(bytes(32)))
     network_id = await create(host, "secret", "encrypted")
@@ -438,7 +456,7 @@ async def test_a_store_that_comes_back_from_a_backup_brings_no_earlier_key_back(
     assert live(other, network_id) == secret
 
 
-async def test_nobody_is_left_behind_in_a_rotation_because_of_a_clock(
+async def test_wall_clock_jump_does_not_expire_the_rotation_deadline(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
@@ -453,7 +471,7 @@ async def test_nobody_is_left_behind_in_a_rotation_because_of_a_clock(
     assert view.scope.phase == types.ROTATION_PHASE_PREPARE
 
 
-async def test_a_host_whose_clock_is_ahead_drops_no_keys_of_a_network_that_is_being_made(
+async def test_wall_clock_jump_does_not_drop_keys_of_a_new_network(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
@@ -464,7 +482,7 @@ async def test_a_host_whose_clock_is_ahead_drops_no_keys_of_a_network_that_is_be
     assert "about to be" in host.registry.cache.keys
 
 
-async def test_keys_that_nobody_can_open_keep_no_others_from_rotating(
+async def test_undecryptable_keys_do_not_block_other_rotations(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keyring, "_LONGEST_WAIT_S", 0.01)
@@ -478,15 +496,15 @@ async def test_keys_that_nobody_can_open_keep_no_others_from_rotating(
     await a.until(lambda: list(live(a, network_id)) == [2])
 
 
-async def test_what_makes_no_sense_in_the_store_harms_no_host(store: MemoryStore, hosts: Hosts) -> None:
-    nonsense = b"\xff"
+async def test_invalid_store_entries_are_ignored(store: MemoryStore, hosts: Hosts) -> None:
+    garbage = b"\xff"
     for key in (f"{HOSTS}1", f"{HOSTS}x"):
-        await store.put(f"here/{ROOT}{key}", nonsense, expect=0)
+        await store.put(f"here/{ROOT}{key}", garbage, expect=0)
     host = await hosts(1)
     assert host.presence.host.index == 2
     network_id = await create(host, "blue")
     address = (await host.run("blue", "web")).partition("/")[0]
-    store.rows[f"here/{ROOT}{ENDPOINTS}{network_id}/{address}"] = Entry(nonsense, 1000)
+    store.rows[f"here/{ROOT}{ENDPOINTS}{network_id}/{address}"] = Entry(garbage, 1000)
     store.compact()
     await host.until(lambda: host.registry.cache.invalid >= {f"{ENDPOINTS}{network_id}/{address}"})
     await host.endpoints._follow()
@@ -494,7 +512,7 @@ async def test_what_makes_no_sense_in_the_store_harms_no_host(store: MemoryStore
     assert (len(host.endpoints.by_id), host.endpoints.ending) == (1, set())
 
 
-async def test_a_host_with_a_full_disk_goes_on_and_takes_no_new_endpoint(
+async def test_host_with_a_full_disk_keeps_running_but_refuses_new_endpoints(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> None:
@@ -512,13 +530,13 @@ async def test_a_host_with_a_full_disk_goes_on_and_takes_no_new_endpoint(
     assert b"blue" in (a.registry._cache_file.read_bytes())
 
 
-async def test_a_memory_that_a_power_cut_has_damaged_is_made_anew(hosts: Hosts, tmp_path: Path) -> None:
+async def test_damaged_cache_file_is_replaced(hosts: Hosts, tmp_path: Path) -> None:
     (tmp_path / "1").mkdir()
     (tmp_path / "1" / "memory").write_bytes(bytes(100))
     assert (await hosts(1)).registry.host_id
 
 
-async def test_keys_that_were_sealed_by_others_are_refused_and_nothing_is_sent(hosts: Hosts) -> None:
+async def test_keys_sealed_with_another_key_file_are_not_used(hosts: Hosts) -> None:
     a = await hosts(1, SecretBytes(bytes(32)))
     network_id = await create(a, "secret", "encrypted")
     b = await hosts(2, SecretBytes(bytes(range(32))))
@@ -526,12 +544,12 @@ async def test_keys_that_were_sealed_by_others_are_refused_and_nothing_is_sent(h
     assert "sealed with other --cluster-store-keys" in b.keyring.last_error
 
 
-async def test_a_network_that_could_not_be_made_leaves_no_keys(
+async def test_failed_network_creation_leaves_no_keys(
     store: MemoryStore, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = await hosts(1, SecretBytes(bytes(32)))
-    with monkeypatch.context() as impatient:
-        impatient.setattr(keyring, "_ORPHAN_S", -1)
+    with monkeypatch.context() as patch:
+        patch.setattr(keyring, "_ORPHAN_S", -1)
         await host.keyring.create_keys("given up before it was made")
         await host.until(lambda: not any("/keys/" in key for key in store.rows))
     await create(host, "secret", "encrypted")

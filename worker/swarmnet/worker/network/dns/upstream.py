@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmnet.host.resolv_conf import read_resolv_conf
+from swarmnet.host.system.resolv_conf import read_resolv_conf
 
 _PORT: Final = 53
 _TIMEOUT_S: Final = 2.0

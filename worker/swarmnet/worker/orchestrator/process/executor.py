@@ -25,8 +25,8 @@ from swarmnet.api.v1.volumes_pb2 import Volume
 from swarmnet.core.errors import FailedPrecondition, SwarmnetError
 from swarmnet.core.limits import STOP_GRACE_PERIOD_S
 from swarmnet.core.orchestrator.task_display import task_name
-from swarmnet.host.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.host.system import disk, libc
+from swarmnet.host.system.resolv_conf import read_resolv_conf, task_resolv_conf
 from swarmnet.worker.config import RESOLV_CONF
 from swarmnet.worker.jobs import Jobs
 from swarmnet.worker.orchestrator import long_waits
