@@ -20,7 +20,7 @@ from tests.unit.sample_swarm import NOW_S
 
 from swarmnet.api.v1 import types_pb2 as types
 from swarmnet.cli.dashboard import server
-from swarmnet.cli.dashboard.gauges import KEPT, History, read
+from swarmnet.cli.dashboard.gauges import MAX_SAMPLES, History, read
 from swarmnet.cli.dashboard.restarts import Restarts
 from swarmnet.cli.dashboard.snapshot import Snapshot
 from swarmnet.cli.dashboard.stream import Stream
@@ -92,9 +92,9 @@ def past(swarm: Snapshot) -> History:
     """Ten minutes with an attack that came to nothing."""
     history = History()
     forged = 0
-    for i in range(KEPT):
+    for i in range(MAX_SAMPLES):
         forged += (i * 7919) % 23 if 60 < i < 85 else 0
-        history.add(NOW_S - 4 * (KEPT - i), {**read(swarm, 0), "Forged, dropped": {"": {"": forged}}})
+        history.add(NOW_S - 4 * (MAX_SAMPLES - i), {**read(swarm, 0), "Forged, dropped": {"": {"": forged}}})
     return history
 
 

@@ -139,7 +139,7 @@ def key_exchange(swarm: Swarm) -> Finding:
 def _paths(swarm: Swarm) -> Iterator[Finding]:
     """Yield a finding if the latest path MTU event between two nodes reports that large packets are lost."""
     last = {tuple(each.nodes): each.reason for each in swarm.events if each.action == "path"}
-    # Workers of every release use this phrase (core/network/datapath/paths.py).
+    # Workers of every release use this phrase (worker/network/path_monitor.py).
     narrow = [f"{swarm.hostname(nodes[0])}: {why}" for nodes, why in last.items() if "do not reach" in why]
     if narrow:
         more = f", and {len(narrow) - 1} more" if narrow[1:] else ""
