@@ -88,7 +88,7 @@ class Target:
 
     def ask(self, scope: str) -> int:
         """The ticket of a sync that it has begun with n002."""
-        self.core._exchange.ask(scope, "n002")
+        self.core._exchange.start(scope, "n002")
         (request,) = self.core.take().syncs
         assert self.core.sync_begun(request.ticket, CHALLENGE) is not None
         return request.ticket

@@ -253,7 +253,7 @@ def test_who_floods_with_endpoints_that_others_did_not_sign_is_not_read_for_a_wh
     for number in range(60):
         ((_, told),) = messages.delta_frames(Delta("n001", row.known, row.known + 1 + number, ()))
         forged = messages.with_signature(told[FRAME_HEAD_BYTES:], bytes(64))
-        network.hear((forged,), 0.0, "n002")
+        network.apply_deltas((forged,), 0.0, "n002")
     assert len(verified) == 20
     assert network.counters["dropped_not_the_owners"] == 60
 
@@ -269,7 +269,7 @@ def test_a_third_member_cannot_read_what_two_say() -> None:
     boot, secret = forger.member("n000").boot, forger.cluster.gossip.live[0].secret
     for payload in heard:
         pairing = Sealer("n000", boot, pair_key=pair_key("n002")).pairing
-        pairing.meet("n001", pair_key("n001").public)
+        pairing.set_peer_key("n001", pair_key("n001").public)
         cipher = pairing.inbound(payload[0] >> 4, secret, "n001")
         with pytest.raises(InvalidTag):
             cipher.decrypt(payload[16:28], payload[28:], payload[:28] + receiver("n000", boot))

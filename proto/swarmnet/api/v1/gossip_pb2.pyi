@@ -26,75 +26,77 @@ class _MemberState:
 class _MemberStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberState.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     MEMBER_STATE_UNSPECIFIED: _MemberState.ValueType  # 0
-    """refused"""
+    """rejected"""
     MEMBER_STATE_ALIVE: _MemberState.ValueType  # 1
     MEMBER_STATE_SUSPECT: _MemberState.ValueType  # 2
-    """a probe failed; it has some seconds to refute"""
+    """a probe failed; the member has a few seconds to refute"""
     MEMBER_STATE_DEAD: _MemberState.ValueType  # 3
     MEMBER_STATE_LEFT: _MemberState.ValueType  # 4
-    """it said so itself"""
+    """the member announced that it leaves"""
 
 class MemberState(_MemberState, metaclass=_MemberStateEnumTypeWrapper):
-    """What workers tell each other without a manager: who is there (scope "gossip", all workers), and which endpoints
-    there are (scope = a network's id, only the workers on it). All of it travels sealed:
+    """Gossip between workers, which needs no manager. It carries membership (scope "gossip", all workers) and
+    endpoints (scope = a network's id, only the workers on that network). Every message is encrypted:
 
-      kind        u8   the form in the upper half: 1 common, 2 paired; 1 datagram, 2 sync request, 3 sync reply in the lower
-      epoch       u8   of the scope's key, its lowest 8 bits: at most three are live
-      scope tag   6 B  the start of SHA-256("swarmnet/1 scope" + scope)
-      sender      8 B  the start of SHA-256("swarmnet/1 sender" + node id)
+      kind        u8   high 4 bits, the form: 1 common, 2 paired; low 4 bits: 1 datagram, 2 sync request, 3 sync reply
+      epoch       u8   the low 8 bits of the scope's key epoch; at most three epochs are live
+      scope tag   6 B  the first bytes of SHA-256("swarmnet/1 scope" + scope)
+      sender      8 B  the first bytes of SHA-256("swarmnet/1 sender" + node id)
       boot        u32  random, new at each start of the sender   } together
-      counter     u64  of the sender since then, from 1          } the nonce
+      counter     u64  the sender's messages, from 1             } the nonce
       ciphertext and 16-byte tag
 
-    In the paired form the key is gossip_pair_key(epoch, sender, receiver) of core/network/keys/derivation.py, which only these two can derive,
-    and the cipher AES-256-GCM-SIV (RFC 8452). In the common form, the only one of release 0.1.0, it is gossip_key(epoch,
-    sender), which every member can derive, and AES-256-GCM. The epochs of the scope "gossip" say who is paired, for all
-    scopes (KeyDerivation); once all live ones do, nothing in the common form is heard from these, and no rumor about them
-    without its signature.
+    The paired form uses AES-256-GCM-SIV (RFC 8452) with gossip_pair_key(epoch, sender, receiver) from
+    core/network/keys/derivation.py, which only those two nodes can derive. The common form, the only one in
+    release 0.1.0, uses AES-256-GCM with gossip_key(epoch, sender), which every member can derive. The epochs
+    of the scope "gossip" determine the paired nodes for all scopes (KeyDerivation). Once all live epochs pair
+    a node, its messages in the common form and unsigned rumors about it are rejected.
 
-    Authenticated with it are the 28 bytes above and, unsent, for whom the message is: the receiver's 8 bytes and its boot.
-    So what was recorded is nothing to a receiver that has restarted, nor to any other. Datagrams are heard from known members
-    at their known boot only.
+    The associated data is the 28-byte header followed by the receiver's 8-byte hash and boot id, which are not
+    sent. A recorded message is therefore useless against another or a restarted receiver. Datagrams are
+    accepted only from known members with their known boot id.
 
-    A sync goes over TCP on the same port, numbers big-endian:
+    A sync uses TCP on the same port. Numbers are big-endian:
 
       listener   16 random bytes, the challenge
-      caller     u32 length, then u8 length and id of the caller, and the sealed request; authenticated with it, unsent,
-                 the listener's 8 bytes and the challenge. In the paired form the caller's voucher is behind the 28 bytes
-      listener   u32 length, the sealed reply; authenticated with it, unsent, the caller's 8 bytes, its boot, the challenge
+      caller     u32 length, u8 length and id of the caller, the sealed request. The unsent associated data is the
+                 listener's hash and the challenge. In the paired form, the caller's voucher follows the header.
+      listener   u32 length, the sealed reply. The unsent associated data is the caller's hash, its boot id and
+                 the challenge.
 
-    The body of a datagram is frames, one behind the other: u8 kind, u16 length, content. The first four are for the scope
-    "gossip" and at most one of them is in a datagram; so is at most one vector. Rumors and deltas are passed on as they came.
+    A datagram's body is a sequence of frames: u8 kind, u16 length, content. Kinds 1 to 4 belong to the scope
+    "gossip". A datagram has at most one of them, and at most one vector. Rumors and deltas are relayed
+    unchanged.
 
-      1 ping          u32 sequence; what the sender has: u32 digest of the members that are there, u32 start of the tag of
-                      one network that both are on, u32 digest of its table; 0: none
-      2 ack           u32 sequence, u32 digest of the members that are there
-      3 nack          u32 sequence: "I am well, the target did not answer me"
-      4 ping request  u32 sequence, id: ping that one for me, and pass on its ack
+      1 ping          u32 sequence, u32 digest of the sender's reachable members, u32 first bytes of the tag of a
+                      shared network, u32 digest of that network's table; 0 means none
+      2 ack           u32 sequence, u32 digest of the sender's reachable members
+      3 nack          u32 sequence: the relay is healthy, but the target did not answer it
+      4 ping request  u32 sequence, id: ping this member for the sender and relay the ack
       5 rumor         Rumor
       6 delta         TableDelta
       7 vector        Vector
 
-    The body of a sync is u32 length and a ClusterSync or NetworkSync, then frames: rumors or deltas.
+    A sync's body is a u32 length and a ClusterSync or NetworkSync, followed by rumor or delta frames.
 
-    An id in bytes is 0 and its 16 bytes if it has the form of ids.py, and its ASCII otherwise.
-    How long all of this may be stands in core/network/gossip/limits.py.
+    An id with the format of ids.py is encoded as a zero byte and its 16 bytes, and any other id as ASCII. The
+    size limits are in core/network/gossip/limits.py.
     """
 
 MEMBER_STATE_UNSPECIFIED: MemberState.ValueType  # 0
-"""refused"""
+"""rejected"""
 MEMBER_STATE_ALIVE: MemberState.ValueType  # 1
 MEMBER_STATE_SUSPECT: MemberState.ValueType  # 2
-"""a probe failed; it has some seconds to refute"""
+"""a probe failed; the member has a few seconds to refute"""
 MEMBER_STATE_DEAD: MemberState.ValueType  # 3
 MEMBER_STATE_LEFT: MemberState.ValueType  # 4
-"""it said so itself"""
+"""the member announced that it leaves"""
 Global___MemberState: _TypeAlias = MemberState  # noqa: Y015
 
 @_typing.final
 class Rumor(_message.Message):
-    """About one member. Only the member itself raises its incarnation; of two rumors the one with the higher
-    incarnation holds, at the same incarnation the one further down the list of states.
+    """A SWIM membership update. Only the member itself raises its incarnation. The rumor with the higher
+    incarnation wins, and at the same incarnation the one with the higher state.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -110,18 +112,19 @@ class Rumor(_message.Message):
     SIGNATURE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.bytes
     address: _builtins.str
-    """IP:port of its gossip"""
+    """the member's gossip IP:port"""
     incarnation: _builtins.int
     state: Global___MemberState.ValueType
     suspected_by: _builtins.bytes
     """the member whose probe failed; only with SUSPECT"""
     boot: _builtins.int
+    """random, new at each start of the member"""
     meta: _builtins.bytes
-    """what the member says of itself to whom it may concern"""
+    """the member's metadata"""
     voucher: _builtins.bytes
-    """the managers' of its keys, 128 bytes (core/network/keys/vouchers.py)"""
+    """its public keys signed by the managers, 128 bytes (core/network/keys/vouchers.py)"""
     signature: _builtins.bytes
-    """its own, of id, address, incarnation, boot, meta (core/network/gossip/signatures.py)"""
+    """the member's, over id, address, incarnation, boot, meta (core/network/gossip/signatures.py)"""
     def __init__(
         self,
         *,
@@ -145,8 +148,8 @@ Global___Rumor: _TypeAlias = Rumor  # noqa: Y015
 
 @_typing.final
 class ClusterSync(_message.Message):
-    """Who asks sends itself and the digest; if that is not the asked one's, it is answered with all, and then sends what
-    is missing there.
+    """The head of a membership sync. The caller sends its own rumor and its digest. If the listener's digest
+    differs, it replies with all its members, and the caller then sends those that the listener lacks.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -154,9 +157,9 @@ class ClusterSync(_message.Message):
     TICKET_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     ticket: _builtins.int
-    """the reply repeats the request's"""
+    """the reply echoes the request's ticket"""
     members: _builtins.int
-    """digest of the members that are there"""
+    """digest of the reachable members"""
     def __init__(
         self,
         *,
@@ -173,7 +176,7 @@ Global___ClusterSync: _TypeAlias = ClusterSync  # noqa: Y015
 
 @_typing.final
 class TableEntry(_message.Message):
-    """An endpoint as its owner put it at `before` less than the delta's `until`, or that there is none any more."""
+    """An endpoint or its tombstone, written by the owner at the time `until - before`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -186,19 +189,20 @@ class TableEntry(_message.Message):
     IDLE_FIELD_NUMBER: _builtins.int
     SUPERSEDED_FIELD_NUMBER: _builtins.int
     task_id: _builtins.bytes
+    """the endpoint's id"""
     before: _builtins.int
     deleted: _builtins.bool
-    """then neither ip, mac nor signature"""
+    """a tombstone, without ip, mac or signature"""
     ip: _builtins.bytes
     """4 or 16 bytes"""
     mac: _builtins.bytes
-    """6 bytes; none: mac_of(ip)"""
+    """6 bytes; empty means mac_of(ip)"""
     signature: _builtins.bytes
-    """of the managers, core/network/endpoints.py"""
+    """by the managers (core/network/endpoints.py)"""
     idle: _builtins.bool
-    """the task takes no new connections: it is starting, or about to stop"""
+    """takes no new connections: its owner is starting or about to stop"""
     superseded: _builtins.bool
-    """idle for a successor, but running: a target for who knows no other"""
+    """idle because it is being replaced; used only if no other backend is known"""
     def __init__(
         self,
         *,
@@ -221,8 +225,9 @@ Global___TableEntry: _TypeAlias = TableEntry  # noqa: Y015
 
 @_typing.final
 class TableDelta(_message.Message):
-    """All that an owner changed after `until - span` and up to `until` and that still holds. Times are the owner's Lamport
-    clock, started from its wall clock in ms. A delta that reaches back to 0 is the whole of what the owner has.
+    """The changes that an owner made after `until - span`, up to `until`, and that are still current. Times come
+    from the owner's Lamport clock, which starts at its wall-clock time in ms. A delta that starts at 0 is the
+    owner's full row.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -237,9 +242,9 @@ class TableDelta(_message.Message):
     until: _builtins.int
     span: _builtins.int
     rest: _builtins.int
-    """in the first piece of a whole: the last one ends so much after `until`"""
+    """in the first piece of a full row: the last piece ends at `until + rest`"""
     signature: _builtins.bytes
-    """the owner's, of all before it (core/network/gossip/signatures.py); last, so that it can be cut off"""
+    """the owner's, over all preceding bytes (core/network/gossip/signatures.py); must be last"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableEntry]: ...
     def __init__(
@@ -262,7 +267,7 @@ Global___TableDelta: _TypeAlias = TableDelta  # noqa: Y015
 
 @_typing.final
 class Vector(_message.Message):
-    """Up to which time the sender knows each owner's changes without a gap."""
+    """A version vector: for each owner, the time up to which the sender has all of that owner's changes."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -271,12 +276,12 @@ class Vector(_message.Message):
     ANSWER_FIELD_NUMBER: _builtins.int
     WHOLE_FIELD_NUMBER: _builtins.int
     answer: _builtins.bool
-    """the receiver is to say what it lacks of these"""
+    """asks the receiver to reply with a vector of the rows that it lacks"""
     whole: _builtins.bool
-    """there are no others; else these are the ones that changed last"""
+    """lists all rows; otherwise only the most recently changed ones"""
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """the 8 bytes of each"""
+        """the 8-byte hash of each owner's id"""
 
     @_builtins.property
     def times(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
@@ -298,8 +303,9 @@ Global___Vector: _TypeAlias = Vector  # noqa: Y015
 
 @_typing.final
 class NetworkSync(_message.Message):
-    """Who asks sends its vector. The answer has what is missing there, and the vector of what is missing here: if there is
-    any, it is sent in another request.
+    """The head of a table sync. The caller sends its version vector. The reply has the deltas that the caller
+    lacks and a vector of those that the listener lacks, which the caller then sends in datagrams or another
+    sync.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

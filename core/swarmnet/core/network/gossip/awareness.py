@@ -1,26 +1,29 @@
-"""A node's guess at its own health (Lifeguard): who misses many answers is perhaps itself the slow one."""
+"""Lifeguard's local health awareness: a node that misses many acks may itself be the slow one."""
 
 from __future__ import annotations
 
 
 class Awareness:
-    """0 is healthy. Timeouts are multiplied by 1 + score, so that a slow node accuses others later."""
+    """This node's health score, from 0 (healthy) to `max_score`.
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    Timeouts are multiplied by 1 + score, so that a slow node waits longer before it suspects others.
+    """
+
+    def __init__(self, max_score: int) -> None:
+        self._max_score = max_score
         self.score = 0
-        self._answer_s = 0.0
+        self._rtt_s = 0.0
 
     def add(self, change: int) -> None:
-        self.score = min(max(self.score + change, 0), self._most)
+        self.score = min(max(self.score + change, 0), self._max_score)
 
-    def answered(self, seconds: float) -> None:
-        """So long took an answer. Smoothed as TCP does it (RFC 6298)."""
-        self._answer_s += (seconds - self._answer_s) / 8
+    def record_rtt(self, seconds: float) -> None:
+        """Add a sample to the round-trip time estimate, which is smoothed as in TCP (RFC 6298)."""
+        self._rtt_s += (seconds - self._rtt_s) / 8
 
     def patience(self, seconds: float) -> float:
-        """How long to wait for an answer: that long, or what answers take here, scaled."""
-        return self.scale(max(seconds, 3 * self._answer_s))
+        """Return the ack timeout: the longer of `seconds` and three round trips, scaled by the score."""
+        return self.scale(max(seconds, 3 * self._rtt_s))
 
     def scale(self, seconds: float) -> float:
         return seconds * (1 + self.score)

@@ -1,18 +1,17 @@
-"""News on its way: pushed to a few members when it is made or heard, and again some times, by their number.
+"""Broadcast queues: each update is sent to a few members and retransmitted, more often in larger clusters.
 
-quiet   an item goes at once, and is repeated shortly after
-load    rounds are spread, so items share datagrams; they go to fewer, and what was heard from
-        another one, too, is not repeated
+  idle   an update is sent immediately and retransmitted shortly after
+  busy   rounds are spaced out, so that updates share datagrams; the fanout is smaller, and an update
+         that also arrived from another member is not retransmitted
 
-How fast that goes is set by a token bucket (`Pace`) whose tokens come the slower, the later this node is with
-its own rounds: an overloaded host says more in fewer datagrams, and the whole swarm's load falls by its own
-measure, without anybody's tuning.
+A token bucket (`Pace`) limits the rate of rounds. It refills more slowly when this node runs its rounds late,
+so an overloaded host packs more into fewer datagrams and the swarm's load falls without tuning.
 
-Who is told first follows from a graph that all draw alike, so that nobody is left out by chance. Node p of n,
-in the order of their ids, tells d*p, d*p + 1 ... d*p + d-1 (mod n): everybody has d tellers and is reached in
-ceil(log_d n) hops from anywhere. Random choice would leave out e^-d of all in a round. Where memberships do
-not agree, or only some nodes are under load, it is as good as random; what is lost, or swallowed by a bad
-worker, the repeats bring, which go to anybody.
+The first transmission follows a graph that all nodes compute alike, so that no node is skipped by chance.
+Node p of n, in id order, sends to d*p, d*p + 1 ... d*p + d-1 (mod n). Each node then has d senders and is
+reached in ceil(log_d n) hops from anywhere, whereas random choice would skip e^-d of the nodes in a round. If
+member lists differ, or only some nodes are busy, the graph is as good as random choice. Retransmissions go to
+random members and cover for packet loss and for a malicious worker that withholds updates.
 
 Source: Imase, Itoh, "Design to Minimize Diameter on Building-Block Network" (IEEE Trans. Computers, 1981).
 """
@@ -28,28 +27,30 @@ from swarmnet.core.network.gossip.members import Member
 from swarmnet.core.network.gossip.randomness import Randomness
 from swarmnet.core.network.gossip.timing import Timing
 
-_LEAST_ROUNDS = 2
-_OTHERS_ROUNDS = 3
-"""Under load, until it is clear whether others tell it, too."""
-_FULL = 0.75
-"""Under load, the part of a datagram that has to be filled, unless it is a round's only one."""
+_MIN_ROUNDS = 2
+_DUPLICATE_WAIT_ROUNDS = 3
+"""The number of rounds that a busy node waits for duplicates before it retransmits an update."""
+_MIN_FILL = 0.75
+"""The fraction of a datagram that a busy node must fill, unless it is the round's only datagram."""
 _SLACK_S = 0.005
-"""What is due so soon goes along."""
+"""Updates that are due within this time join the current round."""
 
 
 class _Item:
-    __slots__ = ("due", "frame", "heard", "transmits")
+    __slots__ = ("due", "duplicated", "frame", "transmits")
 
     def __init__(self, frame: bytes, due: float) -> None:
         self.frame = frame
         self.due = due
         self.transmits = 0
-        self.heard = False
+        self.duplicated = False
 
 
 class Body(NamedTuple):
-    """Frames, at most as many bytes as there is room for, to be told to `fanout` members. `first`: some of
-    them have never been told."""
+    """The frames of one datagram, to be sent to `fanout` members.
+
+    `first` is set if any of the frames has never been sent.
+    """
 
     frames: bytes
     first: bool
@@ -57,7 +58,7 @@ class Body(NamedTuple):
 
 
 class _Pack:
-    """Items that share a datagram. `first`: one of them has never been told."""
+    """Queued updates that share a datagram. `first` is set if any of them has never been sent."""
 
     __slots__ = ("bytes", "first", "items")
 
@@ -73,10 +74,9 @@ class _Pack:
 
 
 class Broadcast:
-    """A bounded queue of frames by key: a newer one about the same thing takes the older one's place.
+    """A bounded queue of frames to gossip. A new frame replaces the queued frame with the same key.
 
-    A frame is an encoded message whose repeated field it adds to, so that frames one behind the other are a
-    message.
+    Frames can be concatenated to form a message body.
     """
 
     def __init__(self, timing: Timing, pace: Pace) -> None:
@@ -84,7 +84,7 @@ class Broadcast:
         self._pace = pace
         self._items: dict[Hashable, _Item] = {}
         self.due = inf
-        """When the next round is to be sent."""
+        """The time at which the next round is due."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -94,11 +94,11 @@ class Broadcast:
 
     @property
     def untold(self) -> bool:
-        """Whether something has had no round yet."""
+        """Report whether any queued frame has never been sent."""
         return any(not item.transmits for item in self._items.values())
 
     def put(self, key: Hashable, frame: bytes, now: float) -> None:
-        """Tell everybody, from the next round on: at once, unless too many went just now."""
+        """Queue a frame for the next round, which is due immediately unless the rate limit delays it."""
         self._items.pop(key, None)
         if len(self._items) >= MAX_QUEUED:
             del self._items[next(iter(self._items))]
@@ -106,12 +106,12 @@ class Broadcast:
         self.due = min(self.due, self._pace.ready(now))
 
     def heard(self, key: Hashable) -> None:
-        """Another copy of it came in: others tell it, too."""
+        """Note that the update also arrived from another member, so a busy node need not retransmit it."""
         if (item := self._items.get(key)) is not None:
-            item.heard = True
+            item.duplicated = True
 
     def frames(self, room: int) -> bytes:
-        """What fits into `room` bytes, the least told first, to ride along on a datagram that goes anyway."""
+        """Return frames to piggyback on another datagram: at most `room` bytes, least transmitted first."""
         if not self._items:
             return b""
         taken = []
@@ -122,13 +122,13 @@ class Broadcast:
         return b"".join(taken)
 
     def round(self, room: int, members: int, now: float) -> list[Body]:
-        """Bodies of at most `room` bytes; sets when the next round is due."""
+        """Return this round's datagram bodies, each of at most `room` bytes, and schedule the next round."""
         busy = self._pace.spend(self.due, now)
         rounds = rounds_for(members)
-        fanout = self._timing.busy_fanout if busy else self._timing.fanout + rounds - _LEAST_ROUNDS
+        fanout = self._timing.busy_fanout if busy else self._timing.fanout + rounds - _MIN_ROUNDS
         packs = _packs(self._take_due(busy=busy, now=now), room)[:MAX_ROUND_DATAGRAMS]
-        if busy and len(packs) > 1 and packs[-1].bytes < _FULL * room:
-            packs.pop()  # it shares a datagram with what comes until the next round
+        if busy and len(packs) > 1 and packs[-1].bytes < _MIN_FILL * room:
+            packs.pop()  # wait for the next round to fill the datagram
         for pack in packs:
             for key, item in pack.items:
                 self._count_transmit(key, item, rounds, busy=busy, now=now)
@@ -140,14 +140,14 @@ class Broadcast:
         self.due = inf
 
     def _take_due(self, *, busy: bool, now: float) -> list[tuple[Hashable, _Item]]:
-        """What is to be told; what others tell anyway is dropped under load."""
+        """Return the updates that are due. If `busy`, drop retransmissions that other members duplicate."""
         due = [(key, item) for key, item in self._items.items() if item.due <= now + _SLACK_S]
         if not busy:
             return due
         for key, item in due:
-            if item.transmits and item.heard:
+            if item.transmits and item.duplicated:
                 del self._items[key]
-        return [(key, item) for key, item in due if not (item.transmits and item.heard)]
+        return [(key, item) for key, item in due if not (item.transmits and item.duplicated)]
 
     def _count_transmit(self, key: Hashable, item: _Item, rounds: int, *, busy: bool, now: float) -> None:
         item.transmits += 1
@@ -156,8 +156,8 @@ class Broadcast:
             return
         repeat_s = self._timing.repeat_s[min(item.transmits, len(self._timing.repeat_s)) - 1]
         if busy:
-            repeat_s = max(repeat_s, _OTHERS_ROUNDS * self._pace.period_s)
-        item.due = now + self._pace.spread(repeat_s)
+            repeat_s = max(repeat_s, _DUPLICATE_WAIT_ROUNDS * self._pace.period_s)
+        item.due = now + self._pace.jitter(repeat_s)
 
     def _schedule(self, now: float) -> None:
         due = min((item.due for item in self._items.values()), default=inf)
@@ -174,23 +174,28 @@ def _packs(items: list[tuple[Hashable, _Item]], room: int) -> list[_Pack]:
 
 
 def rounds_for(members: int) -> int:
-    """2 up to some 300 members, 3 up to 100,000: what they miss by chance, the digests find."""
-    return max(_LEAST_ROUNDS, 1 + ceil(log10(members + 1) / 2.5))
+    """Return how often to transmit an update: twice up to about 300 members, three times up to 100,000.
+
+    Anti-entropy repairs whatever these rounds miss.
+    """
+    return max(_MIN_ROUNDS, 1 + ceil(log10(members + 1) / 2.5))
 
 
 class Fanout:
-    """`me` among others."""
+    """Chooser of the members to which node `me` sends an update first."""
 
     def __init__(self, me: str) -> None:
         self._me = me
-        self._of: Sequence[Member] = ()
+        self._members: Sequence[Member] = ()
         self._chosen: dict[int, Sequence[Member]] = {}
 
     def of(self, members: Sequence[Member], degree: int) -> Sequence[Member]:
-        """The `degree` of the members that this node tells. Another list is given whenever there are
-        others."""
-        if members is not self._of:
-            self._of, self._chosen = members, {}
+        """Return the `degree` members that get this node's first transmissions.
+
+        The result is cached by the identity of `members`: pass a new list whenever the membership changes.
+        """
+        if members is not self._members:
+            self._members, self._chosen = members, {}
         if degree not in self._chosen:
             self._chosen[degree] = self._choose(members, degree)
         return self._chosen[degree]
@@ -207,22 +212,25 @@ class Fanout:
 
 
 class Pace:
-    """One for all scopes of a node: they share its processor."""
+    """A token bucket that limits broadcast rounds. All scopes share one, as they share the CPU."""
 
     def __init__(self, timing: Timing, randomness: Randomness) -> None:
         self._timing = timing
         self._randomness = randomness
         self._tokens = float(timing.burst_rounds)
-        self._at = 0.0
+        self._refilled_at = 0.0
         self.period_s = timing.round_period_s
 
     def ready(self, now: float) -> float:
-        """When the next round may go."""
+        """Return the earliest time at which the next round may be sent."""
         self._refill(now)
         return now if self._tokens >= 1 else now + (1 - self._tokens) * self.period_s
 
     def spend(self, due: float, now: float) -> bool:
-        """A round that was due then goes now; True if rounds are being spread."""
+        """Take a token for a round that was scheduled for `due`. Return True if the bucket is now empty.
+
+        A late round lengthens the refill period, and a punctual one shortens it.
+        """
         self._refill(now)
         late = now - due
         if late > self.period_s / 2:
@@ -232,11 +240,11 @@ class Pace:
         self._tokens = max(self._tokens - 1, 0.0)
         return self._tokens < 1
 
-    def spread(self, seconds: float) -> float:
-        """More or less: nodes that heard of it together must not repeat it together."""
+    def jitter(self, seconds: float) -> float:
+        """Return `seconds` with 30% jitter, so that nodes do not retransmit an update in lockstep."""
         return seconds * (0.7 + 0.6 * self._randomness.random())
 
     def _refill(self, now: float) -> None:
-        gained = max(now - self._at, 0.0) / self.period_s
+        gained = max(now - self._refilled_at, 0.0) / self.period_s
         self._tokens = min(self._tokens + gained, float(self._timing.burst_rounds))
-        self._at = max(now, self._at)
+        self._refilled_at = max(now, self._refilled_at)

@@ -1,8 +1,7 @@
-"""Who is heard: the members that are there, each at one boot, with the counters that were seen of it.
+"""Receive state for datagrams: the known senders, their boot ids, replay windows and ciphers.
 
-A channel is a sender in one scope. It comes with the first datagram of a member and goes when there are too
-many: all that it holds can be made again. The windows cannot, so they stay when a member is forgotten and
-when it restarts.
+A channel is one sender in one scope. It is created by the sender's first datagram and may be evicted, because
+its contents can be derived again. Replay windows cannot, so they outlive a member's removal or restart.
 """
 
 from __future__ import annotations
@@ -15,22 +14,22 @@ from swarmnet.core.network.gossip.pairing import Cipher
 from swarmnet.core.network.gossip.wire_ids import HANDLE_BYTES, SCOPE_TAG_BYTES, handle
 from swarmnet.core.network.keys.replay import ReplayWindow
 
-_NOWHERE: Final = -1
+_NO_BOOT: Final = -1
 
 
 class Sender:
-    """A node at the boot at which it is heard; none while it is not known to be there."""
+    """A peer's current boot id, and its replay windows by boot id. `boot` is -1 for a removed member."""
 
     __slots__ = ("_windows", "binding", "boot", "node_id", "window")
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
-        self.boot = _NOWHERE
+        self.boot = _NO_BOOT
         self.binding = b""
         self.window = ReplayWindow()
         self._windows: OrderedDict[int, ReplayWindow] = OrderedDict()
 
-    def at(self, boot: int) -> None:
+    def set_boot(self, boot: int) -> None:
         self.boot = boot
         self.binding = handle(self.node_id) + boot.to_bytes(4, "big")
         self.window = self.window_of(boot)
@@ -46,12 +45,15 @@ class Sender:
         self._windows.clear()
         self.window = self.window_of(self.boot)
 
-    def knows(self, boot: int) -> bool:
+    def has_window(self, boot: int) -> bool:
         return boot in self._windows
 
 
 class Channel:
-    """`ciphers` by the first two bytes of a message: its form, and the lowest 8 bits of the epoch."""
+    """One sender in one scope.
+
+    `ciphers` is keyed by a message's first two bytes: its form and kind, and the low 8 bits of the epoch.
+    """
 
     __slots__ = ("ciphers", "scope", "sender")
 
@@ -62,7 +64,7 @@ class Channel:
 
 
 class Channels:
-    """Channels by scope tag and handle, as a message's header names them."""
+    """A cache of channels, keyed by the scope tag and sender handle in a message's header."""
 
     def __init__(self) -> None:
         self._senders: dict[bytes, Sender] = {}
@@ -74,37 +76,40 @@ class Channels:
         sender = self._senders.get(key)
         if sender is None:
             if len(self._senders) > MAX_MEMBERS:
-                self._let_go()
+                self._evict_removed_sender()
             sender = self._senders[key] = Sender(node_id)
-        sender.at(boot)
+        sender.set_boot(boot)
 
     def part(self, node_id: str) -> None:
         if (sender := self._senders.get(handle(node_id))) is not None:
-            sender.boot = _NOWHERE
+            sender.boot = _NO_BOOT
 
     def make(self, key: bytes, scope: str) -> Channel | None:
-        """None if that is nobody who is known."""
+        """Create the channel for a header's scope tag and handle. Return None if the sender is unknown."""
         sender = self._senders.get(key[SCOPE_TAG_BYTES : SCOPE_TAG_BYTES + HANDLE_BYTES])
-        if sender is None or sender.boot == _NOWHERE:
+        if sender is None or sender.boot == _NO_BOOT:
             return None
         if len(self._channels) >= MAX_CHANNELS:
             del self._channels[next(iter(self._channels))]
         channel = self._channels[key] = Channel(scope, sender)
         return channel
 
-    def usurped(self, node_id: str, boot: int, counter: int) -> bool:
-        """Whether somebody else must have used that sender's key: it has just said `counter`, beyond doubt,
-        and higher ones were seen, above which it would not be heard for long."""
+    def is_key_reused(self, node_id: str, boot: int, counter: int) -> bool:
+        """Report whether another node must have sent datagrams with this sender's key.
+
+        `counter` is known to be the sender's current one. If the replay window is far ahead of it, the
+        sender's own datagrams would be dropped for a long time.
+        """
         sender = self._senders.get(handle(node_id))
-        return sender is not None and sender.knows(boot) and sender.window_of(boot).is_too_old(counter)
+        return sender is not None and sender.has_window(boot) and sender.window_of(boot).is_too_old(counter)
 
     def forget_windows(self) -> None:
-        """Everything that was ever seen is void: this node has another boot, and none of it was for that."""
+        """Reset all replay windows. This is safe only when this node changes its own boot id."""
         for sender in self._senders.values():
             sender.forget_windows()
 
     def drop_ciphers(self, tag: bytes = b"") -> None:
-        """Drops the ciphers of one scope, or of all scopes without a tag."""
+        """Drop the cached ciphers of the scope with this tag, or of all scopes if the tag is empty."""
         for key, channel in self._channels.items():
             if key.startswith(tag):
                 channel.ciphers.clear()
@@ -113,8 +118,8 @@ class Channels:
         for key in [key for key in self._channels if key.startswith(tag)]:
             del self._channels[key]
 
-    def _let_go(self) -> None:
-        gone = next((key for key, sender in self._senders.items() if sender.boot == _NOWHERE), None)
+    def _evict_removed_sender(self) -> None:
+        gone = next((key for key, sender in self._senders.items() if sender.boot == _NO_BOOT), None)
         if gone is not None:
             del self._senders[gone]
             for key in [key for key in self._channels if key.endswith(gone)]:

@@ -1,4 +1,4 @@
-"""Who may be there and is not known to be: seeds, by the managers' word, and members that failed."""
+"""Joining and rejoining the cluster through seeds from the managers and through dead members."""
 
 from __future__ import annotations
 
@@ -11,49 +11,51 @@ from swarmnet.core.network.gossip.timing import Timing
 
 
 class Contacts:
-    """`ask(node id, address)` begins a sync of the members."""
+    """Contacts seeds and dead members. `start_sync(node id, address)` starts a membership sync."""
 
     def __init__(
-        self, swim: Swim, timing: Timing, randomness: Randomness, ask: Callable[[str, str], None]
+        self, swim: Swim, timing: Timing, randomness: Randomness, start_sync: Callable[[str, str], None]
     ) -> None:
         self._swim = swim
         self._timing = timing
         self._randomness = randomness
-        self._ask = ask
+        self._start_sync = start_sync
         self._seeds: dict[str, str] = {}
         self._digest = 0
         self._changed_at = 0.0
         self._started_at = 0.0
 
     def join(self, seeds: Iterable[tuple[str, str]]) -> None:
-        """(id, IP:port) of nodes: some are tried at once, and all again while they are absent."""
+        """Replace the seeds, given as (node id, IP:port), and contact a few of them immediately."""
         self._seeds = {node_id: address for node_id, address in seeds if node_id != self._swim.me.node_id}
         self.try_some()
 
-    def try_some(self, most: int | None = None) -> None:
-        for node_id, address in some(self._randomness, self._absent(), most or self._timing.indirect_probes):
-            self._ask(node_id, address)
+    def try_some(self, limit: int | None = None) -> None:
+        for node_id, address in some(self._randomness, self._absent(), limit or self._timing.indirect_probes):
+            self._start_sync(node_id, address)
 
     def try_again(self) -> float:
-        """Join again while no member is reachable. Returns in how many seconds to call this again."""
+        """Contact more seeds if no member is reachable. Return the seconds until the next call."""
         if self._swim.members.reachable():
             return self._timing.reconnect_period_s
         self.try_some()
         return self._timing.join_retry_s
 
     def settle(self, now: float, agreed_at: float) -> float:
-        """A node that has just started asks another one, once news has ceased, whether that was all. Returns
-        when to call this again; inf if that was all. `agreed_at`: when a sync last showed that another node
-        has the same."""
+        """After startup, sync with a random member whenever the member list has stopped changing.
+
+        `agreed_at` is when a sync last found the same member list on a peer. Return the time of the next
+        call, or inf once the list is confirmed.
+        """
         if self._swim.digest != self._digest:
             self._digest, self._changed_at = self._swim.digest, now
         self._started_at = self._started_at or now
-        calm_at = self._changed_at + self._timing.calm_s
-        if now < calm_at:
-            return calm_at
+        quiet_at = self._changed_at + self._timing.calm_s
+        if now < quiet_at:
+            return quiet_at
         if agreed_at <= self._changed_at:
             for member in some(self._randomness, self._swim.members.reachable(), 1):
-                self._ask(member.node_id, member.address)
+                self._start_sync(member.node_id, member.address)
         elif now - self._started_at > self._timing.settled_s:
             return inf
         return now + self._timing.calm_s

@@ -1,8 +1,9 @@
-"""Who has something else: digests in pings and acks show it, and one of the two tells the other.
+"""Anti-entropy: detect differing state by the digests in pings and acks, and repair it.
 
-members   a young difference: what has changed of late, in one datagram; one that lasts: a sync
-tables    the vector, in one datagram, and the deltas in answer; where it does not fit, or at first: a sync
-returns   with a peer that was gone, the two rows that the two own: at once
+members   a recent difference: send the latest changes in one datagram; a lasting one: sync over TCP
+tables    send the version vector in one datagram and get deltas back; sync over TCP the first time, or
+          if the vector does not fit
+rejoins   when a peer comes back, immediately compare the two rows that it and this node own
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 
 
 class Differences:
-    """`ask(scope, node id)` begins a sync."""
+    """Compares digests with peers and starts repairs. `start_sync(scope, node id)` starts a TCP sync."""
 
     def __init__(
         self,
@@ -30,52 +31,58 @@ class Differences:
         networks: Mapping[str, Network],
         timing: Timing,
         out: Outbox,
-        ask: Callable[[str, str], None],
+        start_sync: Callable[[str, str], None],
     ) -> None:
         self._swim = swim
         self._networks = networks
         self._timing = timing
         self._out = out
-        self._ask = ask
+        self._start_sync = start_sync
         self._agreed_at = 0.0
         self._started_at = 0.0
         self._changed_at = 0.0
         self._digest = 0
-        self._told_at = 0.0
+        self._recent_sent_at = 0.0
 
     def start(self, now: float) -> None:
         self._agreed_at = self._started_at = now
 
-    def ping(self, target: str, sequence: int, speaks: Callable[[str], bool]) -> Ping:
-        """A ping with the digests of the members and of one shared network; the networks take turns."""
-        shared = [n for n in self._networks.values() if target in n.peers and speaks(n.id)]
+    def ping(self, target: str, sequence: int, has_keys: Callable[[str], bool]) -> Ping:
+        """Return a ping with the membership digest and the digest of one shared network, chosen in turn."""
+        shared = [n for n in self._networks.values() if target in n.peers and has_keys(n.id)]
         if shared:
             network = shared[sequence % len(shared)]
             return Ping(sequence, self._swim.digest, network.tag, network.digest)
         return Ping(sequence, self._swim.digest)
 
-    def members(self, member: Member, digest: int, now: float) -> None:
-        """A difference that lasts is settled by a sync; a young one by telling what has changed of late. Who
-        has just started lacks much, and waits for less."""
+    def compare_members(self, member: Member, digest: int, now: float) -> None:
+        """Compare a member's membership digest with this node's, and repair a difference.
+
+        A recent difference is repaired by sending the latest changes, a lasting one by a TCP sync.
+        """
         if not digest:
-            return  # an ack that was passed on
+            return  # a relayed ack has no digest
         mine = self._swim.digest
         if mine != self._digest:
             self._digest, self._changed_at = mine, now
         if digest == mine:
             self._agreed_at = now
-        elif now - self._agreed_at > self._patience_s(now):
+        elif now - self._agreed_at > self._sync_delay_s(now):
             self._agreed_at = now
-            self._ask(GOSSIP_SCOPE, member.node_id)
-        elif now - self._told_at > self._timing.round_period_s:
-            self._told_at = now
+            self._start_sync(GOSSIP_SCOPE, member.node_id)
+        elif now - self._recent_sent_at > self._timing.round_period_s:
+            self._recent_sent_at = now
             self._send_recent(member, now)
 
-    def _patience_s(self, now: float) -> float:
-        """A quarter of the time that it has been there, within bounds, and as long as news keeps coming."""
+    def _sync_delay_s(self, now: float) -> float:
+        """Return how long membership digests may differ before this node starts a TCP sync.
+
+        The delay is a quarter of the uptime, because a new node lacks the most. It grows while updates keep
+        arriving, and is bounded.
+        """
         age_s = now - self._started_at
-        patience_s = max(age_s / 4, self._timing.first_sync_s)
-        return min(patience_s + max(self._changed_at - self._agreed_at, 0.0), self._timing.sync_period_s)
+        delay_s = max(age_s / 4, self._timing.first_sync_s)
+        return min(delay_s + max(self._changed_at - self._agreed_at, 0.0), self._timing.sync_period_s)
 
     def _send_recent(self, member: Member, now: float) -> None:
         frames, room = [], self._out.room
@@ -86,9 +93,11 @@ class Differences:
             frames.append(frame)
         self._out.send(GOSSIP_SCOPE, member, b"".join(frames))
 
-    def table(self, network: Network, member: Member, digest: int, now: float) -> None:
-        """The sender's table has that digest. While news is on its way they differ anyway: then this node
-        asks what it lacks only now and then."""
+    def compare_table(self, network: Network, member: Member, digest: int, now: float) -> None:
+        """Compare a member's table digest with this node's, and request the missing deltas if they differ.
+
+        Digests are expected to differ while updates are queued, so requests are then rate limited.
+        """
         if member.node_id not in network.peers:
             return
         if digest == network.digest:
@@ -103,16 +112,18 @@ class Differences:
             self._out.send(network.id, member, messages.vector_frame(vector))
         else:
             network.agreed_at = now
-            self._ask(network.id, member.node_id)
+            self._start_sync(network.id, member.node_id)
 
     def catch_up(self, network: Network, node_id: str) -> None:
-        """A peer is there again. What either told meanwhile was lost, and a task that ended would get
-        connections until a ping happens to show it."""
+        """Exchange missed updates with a peer that has come back.
+
+        Otherwise a removed endpoint would get connections until a ping happens to reveal the difference.
+        """
         if node_id in network.peers and (member := self._swim.members.get(node_id)) is not None:
             self._out.send(network.id, member, messages.vector_frame(network.vector_between(node_id)))
 
     def answer_vector(self, network: Network, member: Member, vector: pb.Vector, now: float) -> None:
-        """Tell what is lacking there; ask for what is lacking here, if it may be asked."""
+        """Send a peer the deltas that its vector lacks and, if asked, a vector of those this node lacks."""
         if member.node_id not in network.peers or network.disputes(vector, now):
             return
         for body in packed(network.repairs(vector), self._out.room):

@@ -1,4 +1,4 @@
-"""Digests that change with each change instead of being made anew: against mistakes, not forgers."""
+"""Incremental set digests. They detect accidental differences and are not cryptographic."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ _MASK: Final = (1 << 64) - 1
 
 
 def mark(handle_number: int, time: int) -> int:
-    """32 bits of somebody at some time. The digest of a set is the XOR of its marks, in whatever order.
+    """Return a 32-bit hash of a node's handle and a version. A set's digest is the XOR of these hashes.
 
-    The finalizer of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+    This is the finalizer of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
     """
     mixed = (handle_number ^ time * 0x9E3779B97F4A7C15) & _MASK
     mixed = ((mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9) & _MASK

@@ -1,7 +1,7 @@
-"""Datagrams that came before anybody had said who their sender is, or that it has started anew.
+"""A buffer for datagrams that arrive before their sender, or its new boot id, is known.
 
-Where many start at once that is a good part of all that they tell each other. Such a datagram waits for a
-moment: it may as well have come later. It is opened only once its sender is known, like any other.
+This is common when many nodes start together. Holding such a datagram briefly is no different from network
+delay: it is authenticated like any other once its sender is known.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from swarmnet.core.network.gossip.wire_ids import handle
 
 
 class Early:
-    """The oldest goes when there are too many: whatever it said, others say, too."""
+    """A bounded buffer of datagrams from unknown senders. Overflow drops the oldest; gossip is redundant."""
 
     def __init__(self) -> None:
         self._waiting: deque[tuple[float, bytes]] = deque(maxlen=MAX_EARLY_DATAGRAMS)
@@ -23,13 +23,13 @@ class Early:
         self._waiting.append((now, datagram))
 
     def met(self, node_id: str) -> None:
-        """Called when the node has become known."""
+        """Mark the buffered datagrams of a node that has become known as ready for `take`."""
         if self._waiting:
             sender = handle(node_id)
             self._known += [each for _, each in self._waiting if each[8:16] == sender]
 
     def take(self, now: float) -> list[bytes]:
-        """What can be opened now."""
+        """Remove and return the datagrams whose sender has become known."""
         if not self._known:
             return []
         known, self._known = self._known, []

@@ -1,5 +1,6 @@
-"""Rumors from other members. To verify a new one takes 200 us, so the rumors of a sync are applied a few at a
-time, and the event loop does other work in between.
+"""Verification and batching of membership rumors from other members.
+
+Verifying a new rumor takes 200 us, so a sync's rumors are applied in batches between other work.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from swarmnet.core.network.gossip.swim import Swim
 
 
 class IncomingRumors:
-    """`sender`: the member from which a rumor came."""
+    """Verifies received rumors and passes them to SWIM. `sender` is the member that delivered them."""
 
     def __init__(self, statements: Statements, swim: Swim, counters: Counter[str]) -> None:
         self._statements = statements
@@ -23,16 +24,20 @@ class IncomingRumors:
         self._counters = counters
         self._waiting: deque[tuple[Rumor, str]] = deque()
 
-    def hear(self, rumors: Iterable[Rumor], now: float, sender: str) -> None:
+    def apply(self, rumors: Iterable[Rumor], now: float, sender: str) -> None:
         for rumor in rumors:
-            if not self._statements.believes(rumor, sender) or not self._swim.on_rumor(rumor, now, sender):
+            if not self._statements.accepts_rumor(rumor, sender) or not self._swim.on_rumor(
+                rumor, now, sender
+            ):
                 self._counters["dropped_rumor"] += 1
 
-    def sync(self, rumors: Sequence[Rumor], now: float, sender: str) -> bool:
-        """Applies the rumors of a sync; False: there are many, and some wait for `go_on`. What is beyond the
-        limit comes with the next sync."""
+    def apply_sync(self, rumors: Sequence[Rumor], now: float, sender: str) -> bool:
+        """Apply a sync's rumors. Return False if some remain queued for `process_backlog`.
+
+        Rumors beyond the queue's limit are dropped; the next sync brings them again.
+        """
         if len(rumors) <= SYNCED_AT_ONCE:
-            self.hear(rumors, now, sender)
+            self.apply(rumors, now, sender)
             return True
         room = MAX_MEMBERS - len(self._waiting)
         self._waiting.extend((rumor, sender) for rumor in rumors[:room])
@@ -41,14 +46,14 @@ class IncomingRumors:
 
     @property
     def due(self) -> float:
-        """When `go_on` has something to do."""
+        """Return -inf while rumors are queued for `process_backlog`, and inf otherwise."""
         return -inf if self._waiting else inf
 
     def go_on(self, now: float) -> None:
-        """Applies some of the rumors that wait."""
-        news = 0
-        while self._waiting and news < SYNCED_AT_ONCE:
+        """Apply one batch of queued rumors."""
+        new_count = 0
+        while self._waiting and new_count < SYNCED_AT_ONCE:
             rumor, sender = self._waiting.popleft()
             known = self._swim.known(rumor.node_id)
-            news += known is None or rumor.incarnation > known.incarnation
-            self.hear((rumor,), now, sender)
+            new_count += known is None or rumor.incarnation > known.incarnation
+            self.apply((rumor,), now, sender)

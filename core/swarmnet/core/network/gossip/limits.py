@@ -1,8 +1,7 @@
-"""Every limit of gossip, in one place: what a message, a queue and a memory may hold, and what happens
-beyond.
+"""All size limits of gossip: for messages, queues and caches.
 
-A message beyond its limit is dropped and counted. A memory beyond its limit takes nothing new, or lets go of
-what can be had again; each says which.
+An oversized message is dropped and counted. A full cache or table either refuses new items or evicts items
+that can be recreated.
 """
 
 from __future__ import annotations
@@ -11,78 +10,85 @@ from typing import Final
 
 # Messages.
 MAX_DATAGRAM_BYTES: Final = 1400
-"""Fits one packet on a 1500-byte link with room for an outer tunnel. Less where the path carries less."""
+"""The largest datagram. It fits one packet on a 1500-byte link, with room for an outer tunnel."""
 MIN_DATAGRAM_BYTES: Final = 1200
-"""A path that carries less is of no use (RFC 9000, section 14, asks as much of it)."""
+"""The smallest path MTU payload that gossip adapts to. QUIC requires the same (RFC 9000, section 14)."""
 MAX_DELTA_BYTES: Final = 1100
-"""One delta of a table, so that it fits the shortest datagram. An owner's burst is cut into several."""
+"""The largest table delta, chosen to fit the smallest datagram. Larger changes are split."""
 MAX_DECODED: Final = 4096
-"""Rumors and deltas that are kept in both forms: most come several times. The longest unused go."""
+"""The size of the LRU caches of encoded and decoded rumors and deltas, most of which arrive repeatedly."""
 MAX_SYNC_BYTES: Final = 4 * 1024 * 1024
 MAX_ID_BYTES: Final = 64
 MAX_META_BYTES: Final = 256
-"""What a member says of itself: it travels with each rumor of it."""
+"""The size limit of a member's metadata, which is included in every rumor about the member."""
 MAX_REPAIR_DATAGRAMS: Final = 8
-"""Datagrams that answer one vector. What is left waits for the next vector, or for a sync."""
+"""The most datagrams sent in reply to one version vector. The rest waits for another vector or a sync."""
 
 MAX_EARLY_DATAGRAMS: Final = 64
-"""Datagrams kept from senders that are not known yet; the oldest is dropped."""
+"""The most datagrams buffered from unknown senders. Overflow drops the oldest."""
 EARLY_WAIT_S: Final = 1.0
-"""How long such a one waits for its sender to be known."""
+"""The time for which a datagram from an unknown sender stays buffered."""
 
-# Members and their secrets.
+# Members and their keys.
 MAX_MEMBERS: Final = 65_535
-"""There are as many node indices. More members are not accepted."""
+"""The most members accepted, equal to the number of node indices."""
 MAX_CHANNELS: Final = 16_384
-"""Ciphers that are ready, one per sender and scope; the oldest is made again when it is needed."""
+"""The most cached ciphers, one per sender and scope. The oldest is evicted and derived again on demand."""
 MAX_BOOTS: Final = 8
-"""Replay windows of one sender, by its boot; the longest unused goes."""
+"""The most replay windows kept per sender, one per boot id. The least recently used is evicted."""
 MAX_JUMP: Final = 1 << 42
-"""How far ahead (ms) an incarnation or Lamport time may be of the highest known. More than any wrong clock is
-off (1970 is 2^41 ms ago); so small that it takes a million forgeries to push a counter to its end, beyond
-which nothing could be refuted."""
+"""The most, in ms, by which an incarnation or Lamport time may exceed the highest known one.
+
+It exceeds any clock error (1970 is 2^41 ms ago), yet an attacker needs a million forgeries to exhaust a
+counter, after which nothing could be refuted.
+"""
 MAX_PROBES: Final = 4096
-"""Pings without an answer yet; beyond, none is sent."""
+"""The most pings that may await an ack. No more are sent at this limit."""
 MAX_RELAYS: Final = 1024
-"""Pings for others without an answer yet; beyond, their requests are dropped."""
+"""The most pings sent for other members that may await an ack. Further requests are dropped."""
 
 MAX_FALSE_RUMORS: Final = 64
-"""Wrong rumors accepted from one sender in each housekeeping period (Timing.house_period_s). After that,
-messages that need a signature are dropped unread."""
+"""The most rumors with invalid signatures that are checked per sender and Timing.cleanup_period_s.
+
+After that, the sender's rumors that need a signature check are dropped.
+"""
 MAX_FALSE_DELTAS: Final = 1000
-"""Likewise deltas. To verify so many takes a hundredth of a processor. Honest members send some, too, where
-an owner has another key that is not known here yet."""
+"""The most deltas with invalid signatures that are checked per sender and Timing.cleanup_period_s.
+
+Checking this many takes 1% of a CPU. Honest members send some too, when an owner's new key is not known here
+yet.
+"""
 
 # Tables, per network.
 MAX_OWNERS: Final = 8192
 MAX_ENTRIES: Final = 20_000
-"""Tombstones included: what one sync can carry."""
+"""The most entries in a network's table, including tombstones. They all fit in one sync."""
 MAX_ENTRIES_PER_OWNER: Final = 4096
 SYNCED_AT_ONCE: Final = 32
-"""Deltas of a sync that are heard in one go, before anything else has its turn: a few milliseconds."""
+"""The number of a sync's deltas or rumors applied before yielding to other work: a few milliseconds."""
 MAX_ORIGINALS: Final = 32
-"""Deltas of a node's own, beside those of its whole row, until it tells the whole instead."""
+"""The number of incremental deltas after which a node broadcasts its full row instead."""
 MAX_ORIGINALS_OF_ONE: Final = 4096
-"""Originals kept of another owner. An owner that keeps to this limit never has more."""
+"""The most signed deltas kept for another owner. An owner that observes MAX_OWN_DELTAS never has more."""
 MAX_GAPS: Final = 64
-"""Deltas of one owner that came before an earlier one; beyond, the gap waits for a repair."""
+"""The most out-of-order deltas kept per owner. Further ones are left to anti-entropy."""
 MAX_REMEMBERED_SIGNATURES: Final = 50_000
 
 # Queues.
 MAX_QUEUED: Final = 4096
-"""News on its way, per scope; beyond, the oldest goes, and the vectors repair what was missed."""
+"""The most queued broadcasts per scope. Overflow drops the oldest, and anti-entropy repairs the loss."""
 MAX_ROUND_DATAGRAMS: Final = 8
-"""Datagrams in one round of news. What is left is sent in the next round."""
+"""The most datagram bodies in one broadcast round. The rest is sent in the next round."""
 MAX_SYNCS_PER_SCOPE: Final = 4
-"""Syncs under way that this node asked for: each may carry the whole table."""
+"""The most concurrent outgoing syncs per scope. Each may carry the whole table."""
 
-# The sockets.
+# Sockets.
 MAX_BATCH_DATAGRAMS: Final = 64
-"""Read in one go, before anything else has its turn."""
+"""The most datagrams read before yielding to other work."""
 MAX_CONNECTIONS: Final = 32
 MAX_CONNECTIONS_PER_HOST: Final = 16
-"""So that one host cannot take all of them, nor their memory (MAX_SYNC_BYTES each)."""
+"""The most sync connections from one host, so that it cannot take all slots and MAX_SYNC_BYTES for each."""
 RECEIVE_BUFFER_BYTES: Final = 2 * 1024 * 1024
-"""The socket's receive buffer in the kernel: room for a burst of a thousand datagrams."""
+"""The size of the UDP socket's receive buffer: room for a burst of a thousand datagrams."""
 SYNC_TIMEOUT_S: Final = 5.0
-"""The time for a whole sync with its connection. A silent or slow stranger holds a connection no longer."""
+"""The timeout of a whole sync. It also limits how long an unauthenticated client can hold a connection."""

@@ -1,4 +1,4 @@
-"""Who is there, as this node knows it, and which of two rumors holds."""
+"""The SWIM member list and the rumors that update it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from swarmnet.core.network.gossip.wire_ids import handle, handle_number
 
 
 class State(IntEnum):
-    """States of a member. At the same incarnation a later one overrides an earlier one."""
+    """A member's SWIM state. At the same incarnation, a higher value overrides a lower one."""
 
     ALIVE = 1
     SUSPECT = 2
@@ -24,10 +24,13 @@ GONE = (State.DEAD, State.LEFT)
 
 
 class Rumor(NamedTuple):
-    """What somebody says of a member. `address` is IP:port; `suspected_by` is a node id, or empty.
-    `boot`: 32 bits, of the process that the member is now. `meta`: what it says of itself. `voucher`: the
-    managers' of its keys; `signature`: its own, of what it said of itself last (signatures.py); both empty
-    from 0.1.0 workers."""
+    """A SWIM membership update: the state of one member at one incarnation.
+
+    `address` is IP:port. `suspected_by` is a node id, or empty. `boot` is the random 32-bit id of the
+    member's current process, and `meta` is its metadata. `voucher` holds the member's public keys, signed by
+    the managers. `signature` is the member's signature over its latest announcement (signatures.py). 0.1.0
+    workers send neither.
+    """
 
     node_id: str
     address: str
@@ -40,13 +43,16 @@ class Rumor(NamedTuple):
     signature: bytes = b""
 
     def in_state(self, state: State, *, by: str = "") -> Rumor:
-        """A rumor about the same member in another state."""
+        """Return a copy of this rumor with another state, and with `by` as the suspecting node."""
         return self._replace(state=state, suspected_by=by)
 
 
 class Member:
-    """A member other than this node. `since`: when it came into its state; `reachable`: alive, or not yet
-    given up; `to`: for whom messages are sealed."""
+    """A member other than this node.
+
+    `since` is when its state or incarnation last changed. `reachable` means alive or suspect. `to` is its
+    handle and boot id, to which messages for it are bound.
+    """
 
     __slots__ = ("node_id", "reachable", "rumor", "since", "suspicion", "to")
 
@@ -54,10 +60,10 @@ class Member:
         self.node_id = rumor.node_id
         self.since = since
         self.suspicion: Suspicion | None = None
-        self.become(rumor)
+        self.update(rumor)
 
-    def become(self, rumor: Rumor) -> None:
-        """Replace what is known of the member."""
+    def update(self, rumor: Rumor) -> None:
+        """Replace the member's latest rumor and the fields derived from it."""
         self.rumor = rumor
         self.reachable = rumor.state < State.DEAD
         self.to = handle(rumor.node_id) + rumor.boot.to_bytes(4, "big")
@@ -72,14 +78,14 @@ class Member:
 
 
 class Members:
-    """All other members, the dead ones included until they are forgotten."""
+    """All other members, including dead and departed ones until they are forgotten."""
 
     def __init__(self) -> None:
         self._members: dict[str, Member] = {}
         self.get = self._members.get
         self._reachable: list[Member] | None = None
         self.digest = 0
-        """A digest of the ids and incarnations of all living members."""
+        """A digest of the ids and incarnations of all reachable members."""
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self._members.values())
@@ -91,40 +97,45 @@ class Members:
         return node_id in self._members
 
     def put(self, rumor: Rumor, now: float) -> Member:
-        """What is known of a member from now on. A suspicion that runs goes on only at the same
-        incarnation."""
+        """Add or update a member from a rumor, and return the member.
+
+        A running suspicion is kept only if the member stays suspect at the same incarnation.
+        """
         member = self._members.get(rumor.node_id)
         if member is None:
             member = self._members[rumor.node_id] = Member(rumor, now)
             self._reachable = None
-            self._count(member)
+            self._toggle_digest(member)
             return member
-        self._count(member)
+        self._toggle_digest(member)
         if member.reachable != (rumor.state < State.DEAD):
             self._reachable = None
         if (rumor.state, rumor.incarnation) != (member.state, member.rumor.incarnation):
             member.since = now
         if rumor.state is not State.SUSPECT or rumor.incarnation != member.rumor.incarnation:
             member.suspicion = None
-        member.become(rumor)
-        self._count(member)
+        member.update(rumor)
+        self._toggle_digest(member)
         return member
 
     def reachable(self) -> list[Member]:
-        """Not to be changed."""
+        """Return the alive and suspect members. The list is cached: do not modify it."""
         if self._reachable is None:
             self._reachable = [member for member in self if member.reachable]
         return self._reachable
 
     def dead(self) -> Iterator[Member]:
-        """Members that failed."""
+        """Return the members that are dead, excluding those that left."""
         if len(self.reachable()) == len(self):
             return iter(())
         return (member for member in self if member.state is State.DEAD)
 
     def gone(self, node_id: str) -> bool:
-        """Dead, left, or not known at all: what such a node once said must not go round among those that have
-        forgotten it."""
+        """Report whether the node is dead, has left or is unknown.
+
+        Deltas from such a node are dropped, so that they do not circulate among members that have forgotten
+        it.
+        """
         member = self._members.get(node_id)
         return member is None or not member.reachable
 
@@ -133,13 +144,13 @@ class Members:
         return member.suspicion if member is not None else None
 
     def forget_gone(self, before: float) -> list[str]:
-        """Drop those that are dead or left since before that time; who that was."""
-        lost = [m.node_id for m in self if not m.reachable and m.since < before]
-        for node_id in lost:
+        """Remove the members that died or left before the given time, and return their ids."""
+        expired = [m.node_id for m in self if not m.reachable and m.since < before]
+        for node_id in expired:
             del self._members[node_id]
-        return lost
+        return expired
 
-    def _count(self, member: Member) -> None:
-        """Into the digest, or out of it again."""
+    def _toggle_digest(self, member: Member) -> None:
+        """Toggle a reachable member in the digest. Call this before and after changing the member."""
         if member.reachable:
             self.digest ^= mark(handle_number(member.node_id), member.rumor.incarnation)

@@ -1,9 +1,8 @@
-"""Bodies of gossip messages: what gossip.proto says and what it cannot say (lengths, forms) is checked here.
+"""Encoding and validation of gossip message bodies. gossip.proto describes the layout.
 
-Nothing but checked values leaves this module; Malformed means that the whole message is to be dropped.
-
-A body is made of frames one behind the other, each about one thing. So news rides along on whatever goes
-anyway, and is read without a schema. The layout stands in gossip.proto.
+A body is a sequence of independent frames, so updates can be piggybacked on any datagram and split without a
+schema. The parsers also check what the schema cannot express, such as lengths, and return only valid values.
+Malformed means that the whole message must be dropped.
 """
 
 from __future__ import annotations
@@ -50,20 +49,20 @@ _NUMBER: Final = struct.Struct("!I")
 M = TypeVar("M", bound=Message)
 _MAX_COUNTER: Final = 1 << 63
 _SIGNATURE_BYTES: Final = 64
-_SIGNED: Final = ((0, 0), (VOUCHER_BYTES, _SIGNATURE_BYTES))
-_SEAL: Final = b"\x82\x05\x40"
-"""How TableDelta.signature begins: field 80, 64 bytes."""
-_SEAL_BYTES: Final = len(_SEAL) + _SIGNATURE_BYTES
-_AROUND_BYTES: Final = 96 + _SEAL_BYTES
-"""What a delta has beside its entries, at most."""
+_SIGNATURE_SIZES: Final = ((0, 0), (VOUCHER_BYTES, _SIGNATURE_BYTES))
+_SIGNATURE_TAG: Final = b"\x82\x05\x40"
+"""The protobuf prefix of TableDelta.signature: field 80, length 64."""
+_TRAILER_BYTES: Final = len(_SIGNATURE_TAG) + _SIGNATURE_BYTES
+_DELTA_OVERHEAD_BYTES: Final = 96 + _TRAILER_BYTES
+"""The largest size of a delta without its entries."""
 
 
 class Question(ABC):
-    """A question or an answer. Two that say the same are equal."""
+    """A failure detector message: ping, ack, nack or ping request. Equality compares the encoding."""
 
     @abstractmethod
     def frame(self) -> bytes:
-        """The entry's bytes in the body of a message."""
+        """Return this message encoded as a frame."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Question) and self.frame() == other.frame()
@@ -73,8 +72,11 @@ class Question(ABC):
 
 
 class Ping(Question):
-    """Asks for an ack with the same number. What the sender has, in passing: digests of the members that are
-    there, and of the table of one network, by its short tag; 0: none."""
+    """A request for an ack with the same sequence number.
+
+    It also carries the sender's digests: `members` for its member list, and `table` for the network whose
+    short tag is `network`. 0 means none.
+    """
 
     def __init__(self, sequence: int, members: int = 0, network: int = 0, table: int = 0) -> None:
         self.sequence = sequence
@@ -96,7 +98,7 @@ class Ack(Question):
 
 
 class Nack(Question):
-    """I am well, the target did not answer me."""
+    """A reply to a ping request: the relay is healthy, but the target did not answer it (Lifeguard)."""
 
     def __init__(self, sequence: int) -> None:
         self.sequence = sequence
@@ -106,7 +108,7 @@ class Nack(Question):
 
 
 class PingRequest(Question):
-    """Ping the target for me, and pass on its ack."""
+    """A request to ping `target` for the sender and to relay the ack: SWIM's indirect probe."""
 
     def __init__(self, sequence: int, target: str) -> None:
         self.sequence = sequence
@@ -121,12 +123,12 @@ def frame(kind: int, content: bytes) -> bytes:
 
 
 def ack_frame(sequence: int, members: int) -> bytes:
-    """The frame of an Ack, encoded directly: every ping is answered with one."""
+    """Return the frame of an Ack without creating the object. This is a hot path."""
     return _ACK_FRAME.pack(ACK, _ACK.size, sequence, members)
 
 
 def question(kind: int, content: bytes) -> Question:
-    """Malformed if that is none."""
+    """Parse a ping, ack, nack or ping request. Raise Malformed if the frame is not a valid one."""
     try:
         if kind == PING:
             sequence, members, network, table = _PING.unpack(content)
@@ -144,7 +146,7 @@ def question(kind: int, content: bytes) -> Question:
 
 
 def packed(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
-    """Bodies of at most `room` bytes."""
+    """Concatenate frames into message bodies of at most `room` bytes."""
     parts, size = list[bytes](), 0
     for piece in frames:
         size += len(piece)
@@ -157,7 +159,7 @@ def packed(frames: Iterable[bytes], room: int) -> Iterator[bytes]:
 
 
 def split(body: bytes, start: int = 0) -> list[tuple[int, bytes]]:
-    """(kind, content) of each; Malformed if the last one is not whole."""
+    """Return (kind, content) for each frame in a body. Raise Malformed if the last frame is truncated."""
     frames, end = [], len(body)
     while start < end:
         head, start = start, start + 3
@@ -179,20 +181,20 @@ def parse(kind: type[M], body: bytes) -> M:
 
 
 def cluster(body: bytes) -> tuple[Question | None, list[Rumor]]:
-    """What a datagram says to all workers: at most one question or answer, and rumors."""
-    said, heard = None, []
+    """Parse a body of the membership scope into its probe message, if any, and its rumors."""
+    probe, rumors = None, []
     for kind, content in split(body):
         if kind == RUMOR:
-            heard.append(rumor(content))
-        elif said is None:
-            said = question(kind, content)
+            rumors.append(rumor(content))
+        elif probe is None:
+            probe = question(kind, content)
         else:
-            raise Malformed("two questions")
-    return said, heard
+            raise Malformed("two probe messages")
+    return probe, rumors
 
 
 def network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
-    """What a datagram says to those on a network: deltas, not looked at yet, and a vector."""
+    """Parse a body of a network's scope into its still encoded deltas and its version vector, if any."""
     deltas, vector = [], None
     for kind, content in split(body):
         if kind == DELTA:
@@ -206,13 +208,13 @@ def network(body: bytes) -> tuple[list[bytes], pb.Vector | None]:
 
 @lru_cache(MAX_DECODED)
 def rumor(raw: bytes) -> Rumor:
-    """Malformed for anything else than a whole rumor. The same bytes come again and again."""
+    """Parse a rumor, or raise Malformed. Results are cached because the same rumor arrives many times."""
     message = parse(pb.Rumor, raw)
     if not State.ALIVE <= message.state <= State.LEFT or message.incarnation >= _MAX_COUNTER:
         raise Malformed("rumor")
     if len(message.meta) > MAX_META_BYTES:
         raise Malformed("meta")
-    if (len(message.voucher), len(message.signature)) not in _SIGNED:
+    if (len(message.voucher), len(message.signature)) not in _SIGNATURE_SIZES:
         raise Malformed("signature")
     by = unpack_id(message.suspected_by) if message.suspected_by else ""
     return Rumor(
@@ -246,33 +248,33 @@ def rumor_frame(rumor: Rumor) -> bytes:
 
 @lru_cache(MAX_DECODED)
 def delta(network_id: str, raw: bytes) -> Delta:
-    """The delta as told, not yet believed: its entries' signatures are the network's business."""
+    """Parse a table delta, or raise Malformed. The caller must verify its signatures."""
     message = parse(pb.TableDelta, raw)
     if not 0 < message.until < _MAX_COUNTER or not 0 < message.span <= message.until:
         raise Malformed("time")
     if message.rest >= _MAX_COUNTER - message.until:
         raise Malformed("time")
     owner, since = unpack_id(message.owner), message.until - message.span
-    entries = [_entry(network_id, owner, message.until, since, each) for each in message.entries]
+    entries = [_parse_entry(network_id, owner, message.until, since, each) for each in message.entries]
     return Delta(owner, since, message.until, tuple(entries), message.rest)
 
 
 def split_signature(raw: bytes) -> tuple[bytes, bytes]:
-    """A delta's content, and its owner's signature, which stands behind it; empty if there is none."""
-    if raw[-_SEAL_BYTES:-_SIGNATURE_BYTES] != _SEAL:
+    """Split an encoded delta into its content and its owner's trailing signature, which may be empty."""
+    if raw[-_TRAILER_BYTES:-_SIGNATURE_BYTES] != _SIGNATURE_TAG:
         return raw, b""
-    return raw[:-_SEAL_BYTES], raw[-_SIGNATURE_BYTES:]
+    return raw[:-_TRAILER_BYTES], raw[-_SIGNATURE_BYTES:]
 
 
 def with_signature(raw: bytes, signature: bytes) -> bytes:
-    return raw + _SEAL + signature if signature else raw
+    return raw + _SIGNATURE_TAG + signature if signature else raw
 
 
 def vector_frame(vector: pb.Vector) -> bytes:
     return frame(VECTOR, vector.SerializeToString())
 
 
-def _entry(network_id: str, owner: str, until: int, since: int, message: pb.TableEntry) -> Entry:
+def _parse_entry(network_id: str, owner: str, until: int, since: int, message: pb.TableEntry) -> Entry:
     time, endpoint_id = until - message.before, unpack_id(message.task_id)
     if time <= since:
         raise Malformed("time")
@@ -291,42 +293,43 @@ def _entry(network_id: str, owner: str, until: int, since: int, message: pb.Tabl
 
 
 def delta_frames(change: Delta) -> list[tuple[Delta, bytes]]:
-    """The delta in pieces that fit any datagram, each with its frame.
+    """Split a delta into consecutive pieces that fit any datagram, and return each with its frame.
 
-    Each piece goes on where the one before ended, the last one up to the delta's end. A whole needs no
-    tombstones when it is one piece. When it is several, somebody may hear a later one only, in the place of
-    an ordinary delta.
+    A full row that fits in one piece omits tombstones. One that needs several keeps them, because a receiver
+    may apply a later piece alone, in place of an incremental delta.
     """
     if not change.since and any(each.deleted for each in change.entries):
-        live = _pieces(change._replace(entries=tuple(each for each in change.entries if not each.deleted)))
+        live = _split_delta(
+            change._replace(entries=tuple(each for each in change.entries if not each.deleted))
+        )
         if len(live) == 1:
             return live
-    return _pieces(change)
+    return _split_delta(change)
 
 
-def _pieces(change: Delta) -> list[tuple[Delta, bytes]]:
+def _split_delta(change: Delta) -> list[tuple[Delta, bytes]]:
     pieces: list[tuple[Delta, bytes]] = []
     since, taken, size = change.since, list[Entry](), 0
     for entry in sorted(change.entries, key=lambda each: each.time):
         room = len(entry.signature) + len(entry.endpoint_id) + 48
-        if taken and size + room > MAX_DELTA_BYTES - _AROUND_BYTES:
+        if taken and size + room > MAX_DELTA_BYTES - _DELTA_OVERHEAD_BYTES:
             rest = 0 if since else change.until - taken[-1].time
-            pieces.append(_framed(Delta(change.owner, since, taken[-1].time, tuple(taken), rest)))
+            pieces.append(_encode_delta(Delta(change.owner, since, taken[-1].time, tuple(taken), rest)))
             since, taken, size = taken[-1].time, [], 0
         taken.append(entry)
         size += room
-    pieces.append(_framed(Delta(change.owner, since, change.until, tuple(taken))))
+    pieces.append(_encode_delta(Delta(change.owner, since, change.until, tuple(taken))))
     return pieces
 
 
-def _framed(change: Delta) -> tuple[Delta, bytes]:
+def _encode_delta(change: Delta) -> tuple[Delta, bytes]:
     message = pb.TableDelta(owner=pack_id(change.owner), until=change.until, span=change.until - change.since)
     message.rest = change.rest
-    message.entries.extend(_of_entry(each, change.until) for each in change.entries)
+    message.entries.extend(_encode_entry(each, change.until) for each in change.entries)
     return change, frame(DELTA, message.SerializeToString())
 
 
-def _of_entry(entry: Entry, until: int) -> pb.TableEntry:
+def _encode_entry(entry: Entry, until: int) -> pb.TableEntry:
     message = pb.TableEntry(task_id=pack_id(entry.endpoint_id), before=until - entry.time)
     if entry.endpoint is None:
         message.deleted = True

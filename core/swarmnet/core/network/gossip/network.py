@@ -1,4 +1,4 @@
-"""One network as a worker on it gossips it: the table, the news on its way, and who else is on it."""
+"""Gossip state of one overlay network: its endpoint table, broadcast queue and peers."""
 
 from __future__ import annotations
 
@@ -31,14 +31,17 @@ from swarmnet.core.network.gossip.table import Delta, LamportClock, Originals, O
 from swarmnet.core.network.gossip.wire_ids import handle_number, short_tag
 
 IsGone: TypeAlias = Callable[[str], bool]
-"""Is that node dead, left or unknown?"""
+"""A function that reports whether a node is dead, has left or is unknown."""
 _VECTOR_BYTES: Final = 16
-"""The size of one owner in a vector: its handle of 8 bytes, and a time of up to 8."""
+"""The size of one owner in a version vector: an 8-byte handle and a time of up to 8 bytes."""
 
 
 class Network:
-    """Nothing of another node enters the table unless the managers signed the endpoint, and the node itself
-    what it says of it; what is refused is counted."""
+    """One network's endpoint table, with verification and dissemination of its deltas.
+
+    Another node's entry is accepted only if the managers signed the endpoint and the owner signed the delta.
+    Rejected deltas are counted.
+    """
 
     def __init__(
         self,
@@ -60,75 +63,80 @@ class Network:
         self._targets: tuple[object, object, list[Member]] = (None, None, [])
         self.counters: Counter[str] = Counter()
         self.agreed_at = 0.0
-        """When another node last had the same."""
+        """The time at which this table last matched a peer's."""
         self.compared_at = -inf
-        """When this node last looked for what it lacks."""
+        """The time at which this node last asked a peer for missing deltas."""
         self._me = me
         self._verifier = verifier
         self._statements = statements
         self._originals: dict[str, Originals] = {}
         self._own_pieces = 0
-        """The number of pieces in this node's last complete table."""
+        """The number of pieces in the last broadcast of this node's full row."""
         self._is_gone = is_gone
         self._table = Table(me, clock)
         self._endpoints: tuple[int, tuple[Endpoint, ...]] = (0, ())
-        self._synced: deque[tuple[bytes, str]] = deque()
+        self._backlog: deque[tuple[bytes, str]] = deque()
         self._changed = False
 
     def publish(self, endpoints: Iterable[tuple[Endpoint, bytes]], now: float) -> None:
-        """These are all of this node's endpoints on the network."""
+        """Replace this node's endpoints, given with the managers' signatures, and broadcast the change."""
         wanted: Mapping[str, tuple[Endpoint, bytes]] = {each[0].id: each for each in endpoints}
         if (change := self._table.publish(wanted, now)) is None:
             return
-        said = len(self._originals.get(self._me, ()))
-        if said > MAX_ORIGINALS + 2 * self._own_pieces:
+        own_deltas = len(self._originals.get(self._me, ()))
+        if own_deltas > MAX_ORIGINALS + 2 * self._own_pieces:
             change = self._table.anew(now)
-        self._tell(change, now)
+        self._broadcast_own(change, now)
 
     def tell_anew(self, now: float) -> None:
-        """All that this node has, if it has said anything."""
+        """Broadcast this node's full row with new times, if it has ever published an endpoint."""
         if self._table.known(self._me):
-            self._tell(self._table.anew(now), now)
+            self._broadcast_own(self._table.anew(now), now)
 
-    def hear(self, raws: Iterable[bytes], now: float, sender: str) -> bool:
-        """Take over what is new and to be believed; True if other nodes' endpoints changed. Malformed if one
-        is not whole: those before it hold."""
+    def apply_deltas(self, raws: Iterable[bytes], now: float, sender: str) -> bool:
+        """Verify and apply encoded deltas. Return True if other nodes' endpoints changed.
+
+        Raise Malformed at the first invalid delta; those before it stay applied.
+        """
         changed = False
         for raw in raws:
             change = delta(self.id, raw)
             if change.until <= self._table.known(change.owner):
                 self.broadcast.heard((change.owner, change.until))
-            elif self._take(change, raw, now, sender):
+            elif self._apply(change, raw, now, sender):
                 changed = True
         return changed
 
-    def sync(self, raws: Sequence[bytes], sender: str) -> None:
-        """All that a sync brought, for `go_on`. What there is no room for comes by the next one."""
-        if len(self._synced) + len(raws) <= MAX_ENTRIES:
-            self._synced.extend((raw, sender) for raw in raws)
+    def enqueue_deltas(self, raws: Sequence[bytes], sender: str) -> None:
+        """Queue a sync's deltas for `process_backlog`. If they do not fit, leave them to the next sync."""
+        if len(self._backlog) + len(raws) <= MAX_ENTRIES:
+            self._backlog.extend((raw, sender) for raw in raws)
 
     @property
     def due(self) -> float:
-        """When `go_on` or the news has something to do."""
-        return -inf if self._synced else self.broadcast.due
+        """Return the time at which the sync backlog or the broadcast queue next needs processing."""
+        return -inf if self._backlog else self.broadcast.due
 
     def go_on(self, now: float) -> bool:
-        """Hear some of what syncs brought; True if it was the last and endpoints changed by all of it: who
-        uses them looks at them once. Malformed as in `hear`."""
-        if not self._synced:
+        """Apply one batch of the deltas queued by syncs, or raise Malformed.
+
+        Return True only after the last batch, and only if endpoints changed, so that a sync causes one event.
+        """
+        if not self._backlog:
             return False
-        for _ in range(min(len(self._synced), SYNCED_AT_ONCE)):
-            raw, sender = self._synced.popleft()
-            self._changed = self.hear((raw,), now, sender) or self._changed
-        if self._synced or not self._changed:
+        for _ in range(min(len(self._backlog), SYNCED_AT_ONCE)):
+            raw, sender = self._backlog.popleft()
+            self._changed = self.apply_deltas((raw,), now, sender) or self._changed
+        if self._backlog or not self._changed:
             return False
         self._changed = False
         return True
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """The endpoints of the other nodes that are not gone, in a stable order; the same object until that
-        changes. An address belongs to the task that the managers gave it to last, whoever else has a
-        signature for it."""
+        """Return the endpoints of the other reachable nodes, sorted. The tuple is cached until they change.
+
+        If several endpoints have a valid signature for one address, the most recently assigned one wins.
+        """
         if self._endpoints[0] != self._table.changes:
             known = latest(e.endpoint for e in self._table.visible() if e.endpoint)
             seen = (each for each in known if each.node_id != self._me)
@@ -141,29 +149,31 @@ class Network:
         return self._table.digest
 
     def size(self) -> int:
-        """Entries, tombstones included."""
+        """Return the number of table entries, including tombstones."""
         return len(self._table)
 
     def keys_changed(self) -> bool:
-        """The managers have another signing key; True if endpoints went with the former one."""
+        """Drop endpoints whose signing key the managers have retired. Return True if there were any."""
         return self._table.drop_unless(self._verifier.believes)
 
-    # -- who lacks what ------------------------------------------------------------------------------------
+    # Anti-entropy
 
     def vector(self, room: int) -> pb.Vector:
-        """What this node knows, the newest first; all of it if there is room. Asks for what is lacking
-        here."""
+        """Return a version vector that requests missing deltas and fits in `room` bytes.
+
+        If not all rows fit, the most recently changed ones are included.
+        """
         rows = sorted(self._rows(), key=lambda row: -row.changed_at)
-        most = max(room // _VECTOR_BYTES, 1)
-        return _vector(rows[:most], answer=True, whole=len(rows) <= most)
+        limit = max(room // _VECTOR_BYTES, 1)
+        return _vector(rows[:limit], answer=True, whole=len(rows) <= limit)
 
     def vector_between(self, node_id: str) -> pb.Vector:
-        """What this node knows of that one and of itself: an answer to it does not grow with the network."""
+        """Return a version vector of only the given node's row and this node's, to keep replies small."""
         rows = (self._table.row(each) for each in (node_id, self._me))
         return _vector([row for row in rows if row is not None], answer=True, whole=False)
 
     def lacking(self, vector: pb.Vector) -> pb.Vector | None:
-        """The vector of what the sender of this one has and this node has not."""
+        """Return this node's times for the rows in which `vector` is ahead, or None if there are none."""
         mine = {row.handle: row for row in self._rows()}
         ahead = [
             (owner, mine[owner].known if owner in mine else 0)
@@ -174,29 +184,31 @@ class Network:
             return None
         return pb.Vector(owners=[owner for owner, _ in ahead], times=[time for _, time in ahead])
 
-    def repairs(self, vector: pb.Vector, most: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
-        """Frames of what the sender of the vector lacks: of each owner, from its time there on."""
+    def repairs(self, vector: pb.Vector, limit: int = MAX_REPAIR_DATAGRAMS) -> list[bytes]:
+        """Return at most `limit` frames with the deltas that the sender of `vector` lacks."""
         theirs = dict(zip(vector.owners, vector.times, strict=False))
         frames: list[bytes] = []
         for row in sorted(self._rows(), key=lambda row: -row.changed_at):
             known = theirs.get(row.handle, 0 if vector.whole else row.known)
             if known < row.known:
                 frames += self._frames(row, known)
-                if len(frames) >= most:
+                if len(frames) >= limit:
                     break
-        return frames[:most]
+        return frames[:limit]
 
     def _frames(self, row: Row, known: int) -> list[bytes]:
-        """The owner's own signed messages; from an owner that signs nothing, what is known today."""
+        """Return frames that update a peer's copy of the row from the time `known`.
+
+        They are the owner's signed deltas if all are available, and otherwise are built from the row.
+        """
         originals = self._originals.get(row.owner)
-        said = originals.between(known, row.known) if originals is not None else None
-        if said is None:
-            return [told for _, told in delta_frames(row.since(known))]
-        return [frame(DELTA, raw) for raw in said]
+        signed = originals.between(known, row.known) if originals is not None else None
+        if signed is None:
+            return [encoded for _, encoded in delta_frames(row.since(known))]
+        return [frame(DELTA, raw) for raw in signed]
 
     def disputes(self, vector: pb.Vector, now: float) -> bool:
-        """Whether others know of times of this node that it has not made; then it tells all it has, above
-        them."""
+        """Republish this node's row if `vector` has a later time for it than this node. Return True if so."""
         me, known = handle_number(self._me), self._table.known(self._me)
         for owner, time in zip(vector.owners, vector.times, strict=False):
             if owner == me and time > known:
@@ -206,43 +218,47 @@ class Network:
     def _rows(self) -> list[Row]:
         return [row for row in self._table.rows() if not row.hidden and row.known]
 
-    # -- who is there --------------------------------------------------------------------------------------
+    # Peers
 
     def set_peers(self, peers: frozenset[str]) -> bool:
-        """The managers' word on who else is on the network; True if that dropped endpoints."""
-        lost, self.peers = self.peers - peers, peers
-        for each in lost:
+        """Set the other nodes on the network, as assigned by the managers. Return True if endpoints went."""
+        removed, self.peers = self.peers - peers, peers
+        for each in removed:
             self._originals.pop(each, None)
-        return self._table.forget(lost)
+        return self._table.forget(removed)
 
     def targets(self, members: Members) -> list[Member]:
-        """The peers that are there. Not to be changed."""
-        there = members.reachable()
-        if self._targets[0] is not there or self._targets[1] is not self.peers:
-            self._targets = (there, self.peers, [each for each in there if each.node_id in self.peers])
+        """Return the peers that are reachable. The list is cached: do not modify it."""
+        reachable = members.reachable()
+        if self._targets[0] is not reachable or self._targets[1] is not self.peers:
+            self._targets = (
+                reachable,
+                self.peers,
+                [each for each in reachable if each.node_id in self.peers],
+            )
         return self._targets[2]
 
     def hides(self, node_id: str) -> bool:
-        """Whether it keeps what a node had that is gone."""
+        """Report whether the table holds a row for the node that is hidden because the node is down."""
         return (row := self._table.row(node_id)) is not None and row.hidden
 
     def came_or_went(self, node_id: str) -> bool:
-        """Called when a node is there again, or gone. Returns whether its endpoints are, too."""
+        """Hide or show a node's endpoints after it went down or came up. Return True if that affected any."""
         return self._table.hide(node_id, hidden=self._is_gone(node_id))
 
     def keep_house(self, known: Callable[[str], bool], tombstones_before: float) -> bool:
-        """Forget old tombstones and the entries of nodes that nobody knows or that are not on the network."""
+        """Drop old tombstones and the rows of unknown nodes and non-peers. Return True if endpoints went."""
         self._table.reap(tombstones_before)
         owners = {row.owner for row in self._table.rows()} - {self._me}
-        lost = {each for each in owners if not known(each) or each not in self.peers}
-        for each in lost:
+        removed = {each for each in owners if not known(each) or each not in self.peers}
+        for each in removed:
             self._originals.pop(each, None)
-        return self._table.forget(lost)
+        return self._table.forget(removed)
 
-    # -- what is believed ----------------------------------------------------------------------------------
+    # Verification
 
-    def _take(self, change: Delta, raw: bytes, now: float, sender: str) -> bool:
-        if not self._credible(change, raw, sender):
+    def _apply(self, change: Delta, raw: bytes, now: float, sender: str) -> bool:
+        if not self._verify(change, raw, sender):
             return False
         size = len(self._table)
         match self._table.apply(change, now):
@@ -259,14 +275,14 @@ class Network:
 
     def _refute(self, change: Delta, now: float) -> bool:
         if self._table.apply(change, now) is not Outcome.DISPUTED:
-            return False  # a time that nobody can have
+            return False  # the time is implausibly far ahead
         self.counters["entries_refuted"] += 1
-        self._tell(self._table.anew(now), now)
+        self._broadcast_own(self._table.anew(now), now)
         return True
 
-    def _credible(self, change: Delta, raw: bytes, sender: str) -> bool:
+    def _verify(self, change: Delta, raw: bytes, sender: str) -> bool:
         if change.owner == self._me:
-            return True  # refuted, whoever signed it: at its last boot this node had another key
+            return True  # refute it without a signature check: this node had another key at its last boot
         if self._is_gone(change.owner):
             return False
         too_many = change.since > 0 and len(self._originals.get(change.owner, ())) >= MAX_ORIGINALS_OF_ONE
@@ -283,8 +299,11 @@ class Network:
                 return self._statements.refuse_delta(sender)
         return True
 
-    def _tell(self, change: Delta, now: float) -> None:
-        """A whole takes the place of the whole before it, however often somebody makes this node tell it."""
+    def _broadcast_own(self, change: Delta, now: float) -> None:
+        """Sign and queue a delta of this node's row.
+
+        A full row replaces any queued full row, so a peer cannot fill the queue by provoking refutations.
+        """
         pieces = delta_frames(change)
         self._own_pieces = self._own_pieces if change.since else len(pieces)
         signed = self._originals.setdefault(self._me, Originals())

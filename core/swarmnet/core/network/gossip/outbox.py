@@ -1,4 +1,4 @@
-"""What the gossip protocol gives out: messages to send, sealed, and what a user of it may want to know."""
+"""The output of the gossip protocol: encrypted datagrams, sync requests and events."""
 
 from __future__ import annotations
 
@@ -14,13 +14,16 @@ from swarmnet.core.network.gossip.randomness import Randomness, some
 from swarmnet.core.network.gossip.seal import OVERHEAD_BYTES, Refused, Sealer
 
 Datagram: TypeAlias = tuple[str, bytes]
-"""Address and payload, to be sent by UDP; may be lost."""
+"""A destination (IP:port) and a payload to send over UDP."""
 
 
 @dataclass(frozen=True, slots=True)
 class SyncRequest:
-    """To be done by TCP: the listener's challenge belongs into `sync_begun`, which gives what to send, and
-    the reply, or that there was none, into `sync_answered`."""
+    """A request for the I/O layer to run a sync with `address` over TCP.
+
+    Pass the listener's challenge to `sync_begun`, send the result, and pass the reply, or None on failure, to
+    `sync_answered`.
+    """
 
     ticket: int
     address: str
@@ -28,21 +31,21 @@ class SyncRequest:
 
 @dataclass(frozen=True, slots=True)
 class MemberUp:
-    """New, or back."""
+    """Event: a member joined or came back."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """It has another address, or says something else of itself."""
+    """Event: a member's address, boot id or metadata changed."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class MemberDown:
-    """Failed, or left by its own word."""
+    """Event: a member was declared dead, or announced that it `left`."""
 
     node_id: str
     left: bool
@@ -50,7 +53,7 @@ class MemberDown:
 
 @dataclass(frozen=True, slots=True)
 class EndpointsChanged:
-    """`endpoints(network_id)` is another one now."""
+    """Event: other nodes' endpoints on the network changed."""
 
     network_id: str
 
@@ -60,7 +63,7 @@ Event: TypeAlias = MemberUp | MemberChanged | MemberDown | EndpointsChanged
 
 @dataclass(slots=True)
 class Output:
-    """All that became due since the last `take`."""
+    """The datagrams, sync requests and events produced since the last `take`."""
 
     datagrams: list[Datagram] = field(default_factory=list)
     syncs: list[SyncRequest] = field(default_factory=list)
@@ -68,7 +71,7 @@ class Output:
 
 
 class Outbox:
-    """`room`: bytes of a body."""
+    """Encrypts outgoing datagrams and collects the protocol's output. `room` is the largest body in bytes."""
 
     def __init__(self, sealer: Sealer, randomness: Randomness, counters: Counter[str]) -> None:
         self._sealer = sealer
@@ -83,18 +86,22 @@ class Outbox:
         self.sent += len(out.datagrams)
         return out
 
-    def limit_datagrams(self, most_bytes: int) -> None:
-        """Some path carries no more than that in one datagram."""
-        self.room = min(self.room, max(most_bytes, MIN_DATAGRAM_BYTES) - OVERHEAD_BYTES)
+    def limit_datagrams(self, max_bytes: int) -> None:
+        """Lower the datagram size limit to `max_bytes`, but not below MIN_DATAGRAM_BYTES."""
+        self.room = min(self.room, max(max_bytes, MIN_DATAGRAM_BYTES) - OVERHEAD_BYTES)
 
-    def tell(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         self._out.events.append(event)
 
-    def ask(self, request: SyncRequest) -> None:
+    def request_sync(self, request: SyncRequest) -> None:
         self._out.syncs.append(request)
 
     def send(self, scope: str, member: Member, body: bytes) -> None:
-        """Nothing without a key of the scope; counted, if the member has none that this node may use."""
+        """Encrypt and queue a datagram for a member.
+
+        Do nothing if the scope has no current key. Count a drop if there is no usable pair key for the
+        member.
+        """
         if not self._sealer.can_seal(scope):
             return
         try:
@@ -104,13 +111,13 @@ class Outbox:
         else:
             self._out.datagrams.append((member.rumor.address, payload))
 
-    def spread(
-        self, scope: str, news: Broadcast, fanout: Fanout, members: Sequence[Member], now: float
+    def send_round(
+        self, scope: str, queue: Broadcast, fanout: Fanout, members: Sequence[Member], now: float
     ) -> None:
         if not members:
-            news.clear()  # whoever comes compares the digest, and asks
+            queue.clear()  # a member that joins later catches up by anti-entropy
             return
-        for body in news.round(self.room, len(members), now):
+        for body in queue.round(self.room, len(members), now):
             planned = body.first and fanout.of(members, body.fanout)
             for member in planned or some(self._randomness, members, body.fanout):
                 self.send(scope, member, body.frames)

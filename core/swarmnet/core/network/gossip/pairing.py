@@ -1,14 +1,12 @@
-"""The ciphers of gossip: which two members have one that nobody else has, and when nothing else counts.
+"""Choice of the gossip cipher for each peer, in one of two forms.
 
-    paired    the key is made of the epoch's secret and of what only the two share
-    (core/network/keys/pair_key.py).
-              AES-256-GCM-SIV: if a nonce comes twice, because a machine was resumed twice from one image of
-              its memory, it shows whether two messages are the same, and nothing else
-    common    the key is made of the epoch's secret alone, which all members have. AES-256-GCM
+  paired    AES-256-GCM-SIV, keyed by the epoch's secret and a secret that only the two nodes share
+            (core/network/keys/pair_key.py). If a nonce repeats because a machine was resumed twice from
+            one memory image, an observer learns only whether two messages are equal.
+  common    AES-256-GCM, keyed by the epoch's secret alone, which all members have.
 
-The epochs of the scope "gossip" say for all scopes who is paired, as the managers have noted it: nodes of a
-release that knows no pairs are not. What came in the common form is refused as soon as no live epoch asks for
-it.
+The epochs of the scope "gossip" record which nodes are paired, for all scopes. Nodes that run a release
+without pair keys are not. The common form is refused once no live epoch needs it.
 """
 
 from __future__ import annotations
@@ -28,8 +26,8 @@ Cipher: TypeAlias = AESGCM | AESGCMSIV
 Derive: TypeAlias = Callable[[EpochSecret, str], AESGCM]
 COMMON: Final = 1
 PAIRED: Final = 2
-"""Versions of a message's header."""
-_NAMES_KEPT: Final = 2 * MAX_MEMBERS
+"""The message forms, stored in the high four bits of a header's first byte."""
+_MAX_NAMES: Final = 2 * MAX_MEMBERS
 
 
 def gossip_cipher(secret: EpochSecret, sender: str) -> AESGCM:
@@ -37,11 +35,13 @@ def gossip_cipher(secret: EpochSecret, sender: str) -> AESGCM:
 
 
 class Unpaired(Exception):
-    """There is no cipher for these two: one of them has no key that anybody vouches for, or has to use it."""
+    """Two nodes have no usable cipher: a pair key is missing or invalid, and the common form is refused."""
 
 
 class Pairing:
-    """The ciphers of the node `me`. A 0.1.0 worker has no pair key, and no node is paired with it."""
+    """Derives the ciphers between node `me` and its peers. A 0.1.0 worker has no pair key and is never
+    paired.
+    """
 
     def __init__(self, me: str, derive: Derive, pair_key: PairKey | None) -> None:
         self._me = me
@@ -50,25 +50,26 @@ class Pairing:
         self._live: tuple[EpochSecret, ...] = ()
         self._current: EpochSecret | None = None
         self._suspended = False
-        """No epoch of "gossip" is current, so it is unknown who is paired: the common form is refused."""
+        """True while "gossip" has no current epoch. Pairing is then unknown, so the common form is refused.
+        """
         self._names: dict[bytes, str] = {}
-        self._publics: dict[str, bytes] = {}
+        self._public_keys: dict[str, bytes] = {}
 
-    # -- the managers' word --------------------------------------------------------------------------------
+    # Epochs
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Takes the epochs of the scope "gossip"."""
+        """Set the epochs of the scope "gossip", which determine the paired nodes."""
         self._live = tuple(each.secret for each in epochs.live)
         self._current = epochs.current.secret if epochs.current else None
         self._suspended = self._pair_key is not None and self._current is None
 
     @property
     def expected(self) -> bool:
-        """Whether some live epoch has pairs: then all have to know what this node's keys are."""
+        """Report whether any live epoch pairs this node, in which case all peers need its public keys."""
         return any(each.pairs(self._me) for each in self._live)
 
-    def with_(self, node_id: str) -> bool:
-        """Whether this node speaks to that one by their own key."""
+    def is_paired_with(self, node_id: str) -> bool:
+        """Report whether this node encrypts messages to `node_id` in the paired form."""
         return (
             self._pair_key is not None
             and self._current is not None
@@ -76,40 +77,42 @@ class Pairing:
         )
 
     def only(self, *node_ids: str) -> bool:
-        """Whether nothing counts from these but what was made with their own keys."""
+        """Report whether all live epochs pair these nodes, so that unpaired or unsigned input is refused."""
         return (
             self._pair_key is not None
             and bool(self._live)
             and all(each.pairs(*node_ids) for each in self._live)
         )
 
-    # -- who has which key ---------------------------------------------------------------------------------
+    # Peers' keys
 
-    def meet(self, node_id: str, public: bytes) -> bool:
-        """`public`: its pair key, by the managers' word; empty: nothing new. True if it had another one."""
-        if (key := handle(node_id)) not in self._names and len(self._names) >= _NAMES_KEPT:
-            self._publics.pop(self._names.pop(next(iter(self._names))), None)
+    def set_peer_key(self, node_id: str, public: bytes) -> bool:
+        """Record a node and, unless empty, its public pair key. Return True if this replaced another key."""
+        if (key := handle(node_id)) not in self._names and len(self._names) >= _MAX_NAMES:
+            self._public_keys.pop(self._names.pop(next(iter(self._names))), None)
         self._names[key] = node_id
-        before = self._publics.get(node_id, b"")
+        before = self._public_keys.get(node_id, b"")
         if not public or public == before:
             return False
-        self._publics[node_id] = public
+        self._public_keys[node_id] = public
         return bool(before)
 
     def outbound(self, secret: EpochSecret, to: bytes) -> tuple[int, Cipher]:
-        """The form, and the cipher, for the node with that handle. Unpaired if there is none."""
+        """Return the form and cipher for sending to the node with handle `to`, or raise Unpaired."""
         node_id = self._names.get(to, "")
         if self._suspended:
             raise Unpaired(node_id)
-        if not self.with_(node_id):
+        if not self.is_paired_with(node_id):
             return COMMON, self._derive(secret, self._me)
-        return PAIRED, self._cipher(secret, self._me, node_id, self._publics.get(node_id, b""))
+        return PAIRED, self._cipher(secret, self._me, node_id, self._public_keys.get(node_id, b""))
 
     def inbound(self, form: int, secret: EpochSecret, sender: str, public: bytes = b"") -> Cipher:
-        """`public`: the key by which it speaks, if that is not known yet. Unpaired if it may not, or
-        cannot."""
+        """Return the cipher for a message from `sender` in the given form, or raise Unpaired.
+
+        `public`, if given, is used instead of the sender's recorded pair key.
+        """
         if form == PAIRED:
-            return self._cipher(secret, sender, self._me, public or self._publics.get(sender, b""))
+            return self._cipher(secret, sender, self._me, public or self._public_keys.get(sender, b""))
         if self._suspended or self.only(self._me, sender):
             raise Unpaired(sender)
         return self._derive(secret, sender)

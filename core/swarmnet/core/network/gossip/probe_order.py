@@ -1,9 +1,9 @@
-"""Which member to probe next, and when: every node computes the same order, without any messages.
+"""The probe schedule, which every node computes alike without exchanging messages.
 
-In each period every node steps by the same number along the ring of all ids; the number comes from the
-period's number by the wall clock. When in the period is up to who is probed, not to who probes. So between
-two probes of a member there is one period, no more, and each is by somebody else, as long as clocks and
-memberships agree roughly; where they do not agree it is a random choice, as in SWIM.
+In each period, every node probes the node at the same offset from itself on the ring of sorted ids. The
+offset is derived from the period's number on the wall clock, and the time within the period from the target's
+id. As long as clocks and member lists roughly agree, each member is therefore probed exactly once per period,
+each time by another node. Otherwise the choice is random, as in SWIM.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from swarmnet.core.network.gossip.wire_ids import handle_number
 
 
 class ProbeOrder:
-    """`me` at wall-clock time `started_s` + now - started."""
+    """The probe schedule of node `me`. `started_ms` is the wall-clock time at which `start` is called."""
 
     def __init__(self, me: str, period_s: float, started_ms: int) -> None:
         self._me = me
@@ -24,7 +24,7 @@ class ProbeOrder:
         self._started_s = started_ms / 1000
         self._since = 0.0
         self._ring: list[str] = []
-        self._of: object = None
+        self._version: object = None
 
     def start(self, now: float) -> None:
         self._since = now
@@ -32,10 +32,12 @@ class ProbeOrder:
     def next(
         self, members: Iterable[str], version: object, now: float, *, rest: int = 0
     ) -> tuple[str | None, float]:
-        """Whom to probe now, and when the next one is due, after `rest` periods without any. `version` is
-        another object whenever there are others."""
-        if version is not self._of:
-            self._ring, self._of = sorted(members), version
+        """Return the member to probe now and the time of the next probe, after skipping `rest` periods.
+
+        The ring is cached by the identity of `version`: pass another object whenever `members` changes.
+        """
+        if version is not self._version:
+            self._ring, self._version = sorted(members), version
         period = int((self._started_s + now - self._since) / self._period_s)
         after = period + 1 + rest
         at = (after + _phase(self._target(after))) * self._period_s - self._started_s + self._since
@@ -52,5 +54,5 @@ class ProbeOrder:
 
 
 def _phase(node_id: str | None) -> float:
-    """When it is probed, in periods from each one's start on. Not at its very ends: clocks are not exact."""
+    """Return the fraction of each period at which the node is probed, with margins for clock skew."""
     return 0.05 + 0.9 * (handle_number(node_id) >> 32) / 2**32 if node_id is not None else 0.5

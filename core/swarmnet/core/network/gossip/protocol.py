@@ -1,11 +1,11 @@
-"""The gossip protocol of one worker, whole: bytes and time in, bytes and events out. No I/O, no clock.
+"""One worker's gossip protocol as a state machine without I/O or a clock.
 
-    receive, receive_sync, sync_begun, sync_answered     what the wire brought
-    tick(now)                                            what time brought; call it after every input too
-    take() -> Output                                     what is to be sent and told
-    next_deadline()                                      when to call tick at the latest
+  receive, receive_sync, sync_begun, sync_answered     input from the network
+  tick(now)                                            run timers; also call it after every input
+  take() -> Output                                     messages to send, and events
+  next_deadline()                                      the latest time for the next tick
 
-All times are seconds of one monotonic clock. A message that is refused changes nothing but a counter.
+All times are seconds on one monotonic clock. A rejected message changes nothing but a counter.
 """
 
 from __future__ import annotations
@@ -44,18 +44,22 @@ from swarmnet.core.network.keys.pair_key import PairKey
 from swarmnet.core.network.keys.vouchers import pair_key as pair_key_of
 
 
-class _Chore(Enum):
-    """What is done again and again."""
+class _Periodic(Enum):
+    """The protocol's periodic tasks."""
 
     JOIN = auto()
     SETTLE = auto()
     RECONNECT = auto()
-    HOUSE = auto()
+    CLEANUP = auto()
 
 
 class Gossip:
-    """`boot`: 32 random bits, new at each start. `started_ms`: the wall clock then, in ms since 1970; should
-    it be lower than at the last start, the others tell. `pair_key`: None behaves like a 0.1.0 worker."""
+    """The gossip state machine of one node: SWIM membership and an endpoint table for each network.
+
+    `boot` is a random 32-bit id, new at each start. `started_ms` is the Unix time at the start, in ms; if the
+    clock went back since the last start, the node learns a higher incarnation from its peers. Without a
+    `pair_key` the node behaves like a 0.1.0 worker.
+    """
 
     def __init__(
         self,
@@ -80,7 +84,7 @@ class Gossip:
         self._early = Early()
         self._counters: Counter[str] = Counter()
         self._received = 0
-        self._chores: Timers[_Chore] = Timers()
+        self._periodic: Timers[_Periodic] = Timers()
         self._networks: dict[str, Network] = {}
         self._by_tag: dict[int, Network] = {}
         self._peers: dict[str, frozenset[str]] = {}
@@ -88,86 +92,88 @@ class Gossip:
         self._pace = Pace(self._timing, randomness)
         self._fanout = Fanout(node_id)
         self._out = Outbox(self._sealer, randomness, self._counters)
-        around = SwimCallbacks(
+        callbacks = SwimCallbacks(
             self._send_cluster,
-            lambda member: self._exchange.ask(GOSSIP_SCOPE, member.node_id),
-            self._happened,
-            self._meet,
-            self._ping,
+            lambda member: self._exchange.start(GOSSIP_SCOPE, member.node_id),
+            self._on_event,
+            self._on_member,
+            self._make_ping,
             self._statements.sign,
         )
         me = Rumor(node_id, address, started_ms, State.ALIVE, boot=boot, meta=meta)
-        self._swim = Swim(me, self._timing, randomness, Broadcast(self._timing, self._pace), around)
+        self._swim = Swim(me, self._timing, randomness, Broadcast(self._timing, self._pace), callbacks)
         self._statements.known = self._swim.known
         self._incoming_rumors = IncomingRumors(self._statements, self._swim, self._counters)
         self._exchange = Exchange(
             sealer=self._sealer,
             swim=self._swim,
             networks=self._networks,
-            take_rumors=self._incoming_rumors.sync,
+            take_rumors=self._incoming_rumors.apply_sync,
             counters=self._counters,
             out=self._out,
         )
-        ask_members = partial(self._exchange.ask, GOSSIP_SCOPE)
-        self._contacts = Contacts(self._swim, self._timing, randomness, ask_members)
+        sync_members = partial(self._exchange.start, GOSSIP_SCOPE)
+        self._contacts = Contacts(self._swim, self._timing, randomness, sync_members)
         self._differences = Differences(
             swim=self._swim,
             networks=self._networks,
             timing=self._timing,
             out=self._out,
-            ask=self._exchange.ask,
+            start_sync=self._exchange.start,
         )
 
-    # -- the wire and the time -----------------------------------------------------------------------------
+    # Network input and timers
 
     def start(self, now: float) -> None:
         self._differences.start(now)
         self._swim.start(now)
-        for chore in _Chore:
-            self._chores.set(now + self._timing.join_retry_s * self._randomness.random(), chore)
+        for job in _Periodic:
+            self._periodic.set(now + self._timing.join_retry_s * self._randomness.random(), job)
 
     def receive(self, datagram: bytes, now: float) -> None:
         self._received += 1
-        self._hear(datagram, now)
+        self._handle_datagram(datagram, now)
 
-    def _hear(self, datagram: bytes, now: float, *, again: bool = False) -> None:
+    def _handle_datagram(self, datagram: bytes, now: float, *, retry: bool = False) -> None:
         try:
             opened = self._sealer.open(datagram)
             if opened.scope == GOSSIP_SCOPE:
-                self._heard_cluster(opened, now)
+                self._handle_cluster(opened, now)
             else:
-                self._heard_network(opened, now)
+                self._handle_network(opened, now)
         except (Malformed, Refused) as refused:
-            if again:
-                return  # counted when it came
-            self._refused(refused)
+            if retry:
+                return  # already counted on arrival
+            self._count_drop(refused)
             if isinstance(refused, Refused) and refused.why in (Refusal.STRANGER, Refusal.ANOTHER_BOOT):
                 self._early.keep(datagram, now)
 
     def receive_sync(self, request: bytes, challenge: bytes, now: float) -> bytes | None:
-        """The reply to a request by TCP, made for the challenge that this node gave; None: close the
-        connection without a word."""
+        """Return the reply to a sync request that answers this node's `challenge`.
+
+        None means that the request was rejected: close the connection.
+        """
         try:
-            sender, reply = self._exchange.answer(request, challenge, now)
+            sender, reply = self._exchange.handle_request(request, challenge, now)
         except (Malformed, Refused) as refused:
-            self._refused(refused)
+            self._count_drop(refused)
             return None
-        self._spoke(sender, now)
+        self._on_sync_from(sender, now)
         return reply
 
     def sync_begun(self, ticket: int, challenge: bytes) -> bytes | None:
-        """What to send to the listener that gave this challenge; None: nothing, close the connection."""
-        return self._exchange.begun(ticket, challenge)
+        """Return the sync request for a listener that sent `challenge`, or None to close the connection."""
+        return self._exchange.build_request(ticket, challenge)
 
     def sync_answered(self, ticket: int, reply: bytes | None, now: float) -> None:
-        """The reply to the SyncRequest of that ticket; None: there was none."""
+        """Process the reply to the SyncRequest with this ticket. None means that the sync failed."""
         try:
-            sender = self._exchange.answered(ticket, reply, now)
+            sender = self._exchange.handle_reply(ticket, reply, now)
         except (Malformed, Refused) as refused:
-            self._refused(refused)
+            self._count_drop(refused)
         else:
             if sender is not None:
-                self._spoke(sender, now)
+                self._on_sync_from(sender, now)
 
     def tick(self, now: float) -> None:
         if self._statements.take_due():
@@ -176,20 +182,22 @@ class Gossip:
                 network.tell_anew(now)
         self._incoming_rumors.go_on(now)
         for datagram in self._early.take(now):
-            self._hear(datagram, now, again=True)
-        while (due := self._chores.due(now)) is not None:
-            self._do(due.value, now)
+            self._handle_datagram(datagram, now, retry=True)
+        while (due := self._periodic.due(now)) is not None:
+            self._run_periodic(due.value, now)
         self._swim.tick(now)
         if self._swim.rumors.due <= now:
             members = self._swim.members.reachable()
-            self._out.spread(GOSSIP_SCOPE, self._swim.rumors, self._fanout, members, now)
+            self._out.send_round(GOSSIP_SCOPE, self._swim.rumors, self._fanout, members, now)
         for network in self._networks.values():
             if network.due <= now:
-                self._attend(network, now)
+                self._tick_network(network, now)
 
     def next_deadline(self) -> float:
         timers = self._swim.timers.next_deadline()
-        earliest = min(self._chores.next_deadline(), timers, self._swim.rumors.due, self._incoming_rumors.due)
+        earliest = min(
+            self._periodic.next_deadline(), timers, self._swim.rumors.due, self._incoming_rumors.due
+        )
         for network in self._networks.values():
             earliest = min(earliest, network.due)
         return earliest
@@ -197,29 +205,29 @@ class Gossip:
     def take(self) -> Output:
         return self._out.take()
 
-    def limit_datagrams(self, most_bytes: int) -> None:
-        """Some path carries no more than that in one datagram."""
-        self._out.limit_datagrams(most_bytes)
+    def limit_datagrams(self, max_bytes: int) -> None:
+        """Lower the datagram size limit to `max_bytes` after a smaller path MTU was discovered."""
+        self._out.limit_datagrams(max_bytes)
 
-    # -- what the worker's agent says ----------------------------------------------------------------------
+    # Commands
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """The keys of a scope, whole; with the first ones it begins to speak there."""
-        silent = not self._sealer.can_seal(epochs.scope)
+        """Replace a scope's keys. The first keys that allow sending start a sync in that scope."""
+        had_no_keys = not self._sealer.can_seal(epochs.scope)
         self._sealer.set_epochs(epochs)
         self._statements.epochs_changed()
-        if silent and epochs.scope == GOSSIP_SCOPE:
+        if had_no_keys and epochs.scope == GOSSIP_SCOPE:
             self._contacts.try_some()
-        elif silent and (network := self._networks.get(epochs.scope)) is not None:
-            self._ask_peer(network)
+        elif had_no_keys and (network := self._networks.get(epochs.scope)) is not None:
+            self._sync_with_any_peer(network)
 
     def forget(self, scope: str) -> None:
-        """Drop the scope's keys, and with them the network's table."""
+        """Drop a scope's keys and, if the scope is a network, its table."""
         self._sealer.forget(scope)
-        self._drop(scope)
+        self._drop_network(scope)
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None:
-        """The managers' word on this node's keys, and on those of nodes that it may speak to first."""
+        """Set this node's voucher (its public keys, signed by the managers) and the seeds' pair keys."""
         self._statements.set_voucher(voucher)
         for node_id, public in others.items():
             self._sealer.introduce(node_id, public)
@@ -228,59 +236,59 @@ class Gossip:
         if self._verifier.set_key(*public_keys):
             self._statements.repeat()
             for network in filter(Network.keys_changed, self._networks.values()):
-                self._changed(network)
+                self._emit_endpoints_changed(network)
 
     def set_meta(self, meta: bytes, now: float) -> None:
-        """What this node says of itself, to all. ValueError beyond MAX_META_BYTES."""
+        """Set and announce this node's metadata. Raise ValueError if it exceeds MAX_META_BYTES."""
         if len(meta) > MAX_META_BYTES:
-            raise ValueError(f"more than {MAX_META_BYTES} bytes")
+            raise ValueError(f"gossip metadata is longer than {MAX_META_BYTES} bytes")
         self._swim.say(now, meta=meta)
 
     def rebind(self, boot: int, now: float) -> None:
-        """Another boot, without a restart: what was sealed for the old one is worth nothing any more."""
+        """Switch to a new boot id without restarting. Messages bound to the old one are rejected."""
         self._sealer.rebind(boot)
         self._swim.say(now, boot=boot)
 
     def join(self, seeds: Iterable[tuple[str, str]]) -> None:
-        """Nodes (id, IP:port) that may be there: tried at once, and again while they are absent."""
+        """Set the seeds, as (node id, IP:port). They are contacted now, and again while they are absent."""
         self._contacts.join(seeds)
 
     def set_peers(self, network_id: str, peers: frozenset[str]) -> None:
-        """The other nodes on the network, by the managers' word: nobody else is told anything of it."""
+        """Set the nodes on a network, as assigned by the managers. Only they are sent its endpoints."""
         peers -= {self.node_id}
         self._peers[network_id] = peers
         if (network := self._networks.get(network_id)) is not None and network.set_peers(peers):
-            self._out.tell(EndpointsChanged(network_id))
+            self._out.emit(EndpointsChanged(network_id))
 
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]], now: float) -> None:
-        """This node's endpoints on the network, whole, with their signatures. Joins the network's table."""
+        """Replace this node's signed endpoints on a network, and join the network's table if necessary."""
         network = self._networks.get(network_id) or self._join_network(network_id)
         network.publish(endpoints, now)
 
     def leave_network(self, network_id: str, now: float) -> None:
-        """Withdraw this node's endpoints and drop the table."""
+        """Withdraw this node's endpoints from a network and drop the network's table."""
         if (network := self._networks.get(network_id)) is not None:
             network.publish((), now)
             while network.broadcast.untold:
-                self._send_news(network, now)
-            self._drop(network_id)
+                self._send_deltas(network, now)
+            self._drop_network(network_id)
         self._peers.pop(network_id, None)
 
     def leave(self, now: float) -> None:
-        """Say goodbye everywhere; keep ticking for a moment, so that it is heard."""
+        """Withdraw all endpoints and announce that this node leaves. Keep calling `tick` to send this."""
         for network in self._networks.values():
             network.publish((), now)
         self._swim.leave(now)
 
-    # -- what the worker's agent asks ----------------------------------------------------------------------
+    # Queries
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
-        """The other nodes' endpoints on the network, each vouched for by the managers."""
+        """Return the other nodes' endpoints on a network. The managers' signature on each was verified."""
         network = self._networks.get(network_id)
         return network.endpoints() if network else ()
 
     def members(self) -> tuple[Rumor, ...]:
-        """This node and all others, the dead ones for a while."""
+        """Return the latest rumor about every known member, this node first, including recently dead ones."""
         return tuple(self._swim.everything())
 
     def counters(self) -> dict[str, int]:
@@ -290,7 +298,7 @@ class Gossip:
         return dict(total)
 
     def sizes(self) -> dict[str, int]:
-        """What is held at this moment: each falls back when things are quiet."""
+        """Return the current sizes of the protocol's tables and queues, for detecting leaks."""
         networks = self._networks.values()
         return {
             "members": len(self._swim.members),
@@ -301,121 +309,124 @@ class Gossip:
         }
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """The epochs that are accepted, and the one that is used to send; 0 = none."""
+        """Return the scope's epochs that are accepted, and the epoch used for sending, or 0 if none is."""
         return self._sealer.installed(scope)
 
-    # -- messages in ---------------------------------------------------------------------------------------
+    # Incoming messages
 
-    def _refused(self, refused: Malformed | Refused) -> None:
+    def _count_drop(self, refused: Malformed | Refused) -> None:
         self._counters[(refused.why if isinstance(refused, Refused) else Refusal.MALFORMED).value] += 1
 
-    def _heard_cluster(self, opened: Opened, now: float) -> None:
-        said, rumors = messages.cluster(opened.body)
-        self._incoming_rumors.hear(rumors, now, opened.sender)
-        if said is None or (member := self._swim.members.get(opened.sender)) is None:
+    def _handle_cluster(self, opened: Opened, now: float) -> None:
+        probe, rumors = messages.cluster(opened.body)
+        self._incoming_rumors.apply(rumors, now, opened.sender)
+        if probe is None or (member := self._swim.members.get(opened.sender)) is None:
             return
-        match said:
+        match probe:
             case Ping():
-                self._swim.on_ping(member, said)
-                self._differences.members(member, said.members, now)
-                if (network := self._by_tag.get(said.network)) is not None:
-                    self._differences.table(network, member, said.table, now)
+                self._swim.on_ping(member, probe)
+                self._differences.compare_members(member, probe.members, now)
+                if (network := self._by_tag.get(probe.network)) is not None:
+                    self._differences.compare_table(network, member, probe.table, now)
             case Ack():
-                self._swim.on_ack(member, said, now)
-                self._differences.members(member, said.members, now)
+                self._swim.on_ack(member, probe, now)
+                self._differences.compare_members(member, probe.members, now)
             case Nack():
-                self._swim.on_nack(said)
+                self._swim.on_nack(probe)
             case PingRequest():
-                self._swim.on_ping_request(member, said, now)
+                self._swim.on_ping_request(member, probe, now)
 
-    def _heard_network(self, opened: Opened, now: float) -> None:
+    def _handle_network(self, opened: Opened, now: float) -> None:
         deltas, vector = messages.network(opened.body)
         network = self._networks.get(opened.scope)
         if network is None:
             self._counters["dropped_not_joined"] += 1
             return
-        if network.hear(deltas, now, opened.sender):
-            self._changed(network)
+        if network.apply_deltas(deltas, now, opened.sender):
+            self._emit_endpoints_changed(network)
         if vector is not None and (member := self._swim.members.get(opened.sender)) is not None:
             self._differences.answer_vector(network, member, vector, now)
 
-    def _attend(self, network: Network, now: float) -> None:
+    def _tick_network(self, network: Network, now: float) -> None:
         try:
             if network.go_on(now):
-                self._changed(network)
+                self._emit_endpoints_changed(network)
         except Malformed as refused:
-            self._refused(refused)
+            self._count_drop(refused)
         if network.broadcast.due <= now:
-            self._send_news(network, now)
+            self._send_deltas(network, now)
 
-    def _changed(self, network: Network) -> None:
-        self._out.tell(EndpointsChanged(network.id))
+    def _emit_endpoints_changed(self, network: Network) -> None:
+        self._out.emit(EndpointsChanged(network.id))
 
-    def _spoke(self, sender: str, now: float) -> None:
-        """Called when the node has just proved that it is alive. If somebody has spoken for it meanwhile,
-        what was sealed for this node's boot is refused from now on."""
+    def _on_sync_from(self, sender: str, now: float) -> None:
+        """Handle a sync that proved `sender` alive.
+
+        If the sync also revealed that another node used the sender's key, change this node's boot id, which
+        resets the replay windows.
+        """
         self._swim.spoke(sender)
         if self._sealer.usurped:
             self._counters["rebound"] += 1
             self.rebind(self._swim.me.boot + 1 & 0xFFFF_FFFF, now)
 
-    # -- messages out --------------------------------------------------------------------------------------
+    # Outgoing messages
 
-    def _ping(self, target: str, sequence: int) -> Ping:
+    def _make_ping(self, target: str, sequence: int) -> Ping:
         return self._differences.ping(target, sequence, self._sealer.can_seal)
 
     def _send_cluster(self, member: Member, body: bytes) -> None:
-        """Sends the body with as many news as fit."""
+        """Send a body in the membership scope, with as many queued rumors piggybacked as fit."""
         self._out.send(GOSSIP_SCOPE, member, body + self._swim.rumors.frames(self._out.room - len(body)))
 
-    def _send_news(self, network: Network, now: float) -> None:
-        self._out.spread(
+    def _send_deltas(self, network: Network, now: float) -> None:
+        self._out.send_round(
             network.id, network.broadcast, network.fanout, network.targets(self._swim.members), now
         )
 
-    # -- what is done again and again ----------------------------------------------------------------------
+    # Periodic tasks
 
-    def _do(self, chore: _Chore, now: float) -> None:
-        match chore:
-            case _Chore.JOIN:
-                self._chores.set(now + self._contacts.try_again(), chore)
-            case _Chore.SETTLE:
-                if (again := self._contacts.settle(now, self._exchange.agreed_at)) < inf:
-                    self._chores.set(again, chore)
-            case _Chore.RECONNECT:
+    def _run_periodic(self, job: _Periodic, now: float) -> None:
+        match job:
+            case _Periodic.JOIN:
+                self._periodic.set(now + self._contacts.try_again(), job)
+            case _Periodic.SETTLE:
+                if (next_at := self._contacts.settle(now, self._exchange.agreed_at)) < inf:
+                    self._periodic.set(next_at, job)
+            case _Periodic.RECONNECT:
                 self._contacts.try_some(1)
-                self._chores.set(now + self._timing.reconnect_period_s, chore)
-            case _Chore.HOUSE:
-                self._keep_house(now)
-                self._chores.set(now + self._timing.house_period_s, chore)
+                self._periodic.set(now + self._timing.reconnect_period_s, job)
+            case _Periodic.CLEANUP:
+                self._clean_up(now)
+                self._periodic.set(now + self._timing.house_period_s, job)
 
-    def _ask_peer(self, network: Network) -> None:
-        """Asks a peer for its whole table of the network."""
+    def _sync_with_any_peer(self, network: Network) -> None:
+        """Start a sync of the network's table with a random reachable peer."""
         for member in some(self._randomness, network.targets(self._swim.members), 1):
-            self._exchange.ask(network.id, member.node_id)
+            self._exchange.start(network.id, member.node_id)
 
-    def _ask_first(self, network: Network, node_id: str) -> None:
-        """Asks for the whole table of the network, unless a peer has been asked already."""
-        if not network.agreed_at and not self._exchange.asks(network.id):
-            self._exchange.ask(network.id, node_id)
+    def _start_first_sync(self, network: Network, node_id: str) -> None:
+        """Start the first sync of the network's table with `node_id`, unless one is running or done."""
+        if not network.agreed_at and not self._exchange.in_progress(network.id):
+            self._exchange.start(network.id, node_id)
 
-    def _keep_house(self, now: float) -> None:
+    def _clean_up(self, now: float) -> None:
         self._statements.forgive()
         for node_id in self._swim.members.forget_gone(now - self._timing.dead_keep_s):
             self._sealer.part(node_id)
         for network in self._networks.values():
             if network.keep_house(self._swim.members.knows, now - self._timing.tombstone_keep_s):
-                self._changed(network)
+                self._emit_endpoints_changed(network)
         self._verifier.forget_oldest(
             len(self._swim.members) + sum(map(Network.size, self._networks.values()))
         )
 
     def _join_network(self, network_id: str) -> Network:
-        news = Broadcast(self._timing, self._pace)
+        queue = Broadcast(self._timing, self._pace)
         network = Network(
             network_id,
             self.node_id,
-            broadcast=news,
+            broadcast=queue,
             fanout=Fanout(self.node_id),
             clock=self._clock,
             verifier=self._verifier,
@@ -424,27 +435,29 @@ class Gossip:
         )
         network.set_peers(self._peers.get(network_id, frozenset()))
         self._networks[network_id] = self._by_tag[network.tag] = network
-        self._ask_peer(network)
+        self._sync_with_any_peer(network)
         return network
 
-    def _drop(self, network_id: str) -> None:
+    def _drop_network(self, network_id: str) -> None:
         if (network := self._networks.pop(network_id, None)) is not None:
             self._by_tag.pop(network.tag, None)
 
-    def _meet(self, rumor: Rumor) -> None:
+    def _on_member(self, rumor: Rumor) -> None:
         self._sealer.meet(rumor.node_id, rumor.boot, pair_key_of(rumor.voucher))
         self._early.met(rumor.node_id)
 
-    def _happened(self, event: Event) -> None:
-        """A member came or went, its endpoints with it; the first peer that comes is asked for the whole
-        table."""
-        self._out.tell(event)
+    def _on_event(self, event: Event) -> None:
+        """Emit a membership event, and hide or show the member's endpoints accordingly.
+
+        The first peer of a network that comes up is asked for the whole table.
+        """
+        self._out.emit(event)
         if not isinstance(event, MemberUp | MemberDown):
             return
         for network in self._networks.values():
             if isinstance(event, MemberUp) and network.hides(event.node_id):
                 self._differences.catch_up(network, event.node_id)
             if network.came_or_went(event.node_id):
-                self._changed(network)
+                self._emit_endpoints_changed(network)
             if isinstance(event, MemberUp) and event.node_id in network.peers:
-                self._ask_first(network, event.node_id)
+                self._start_first_sync(network, event.node_id)

@@ -1,4 +1,4 @@
-"""The random choices of the protocol: an argument, so that a simulation replays from its seed."""
+"""The protocol's source of randomness, which is injected so that a simulation can replay from its seed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class Randomness(Protocol):
-    """What `random.Random` gives. None of it is a secret: it spreads load."""
+    """The subset of `random.Random` that gossip uses. It spreads load and need not be cryptographic."""
 
     def random(self) -> float: ...
 
@@ -18,6 +18,6 @@ class Randomness(Protocol):
     def sample(self, population: Sequence[T], k: int) -> list[T]: ...
 
 
-def some(randomness: Randomness, population: Sequence[T], most: int) -> list[T]:
-    """`most` of them, or all if there are fewer."""
-    return randomness.sample(population, min(most, len(population)))
+def some(randomness: Randomness, population: Sequence[T], limit: int) -> list[T]:
+    """Return a random sample of `limit` items, or of all items if there are fewer."""
+    return randomness.sample(population, min(limit, len(population)))

@@ -1,18 +1,15 @@
-"""Sealing: every gossip message is encrypted, its header and its receiver authenticated. The layout stands in
-gossip.proto.
+"""Authenticated encryption (sealing) of gossip messages. gossip.proto describes the layout.
 
-    key    of sender and receiver, which no other node can derive (pairing.py); with a 0.1.0 worker, of the
-           sender
-    nonce  boot (32 random bits, new at each start of the sender) and counter (64 bits): none comes twice
-    for    the receiver and its boot, or the challenge that the receiver has just made: never sent, but
-           authenticated
-    open   any epoch that is held; seal: the current one only
+  key      known only to sender and receiver (pairing.py); with a 0.1.0 worker, derived from the sender's id
+  nonce    the sender's boot id (32 random bits, new at each start) and a 64-bit counter; never repeats
+  binding  the receiver and its boot id, or the receiver's fresh challenge; authenticated but not sent
+  epochs   any live epoch may open a message; only the current one seals
 
-A message is refused, with nothing changed and after at most one decryption, unless it is of a known scope
-and epoch, of another member at the boot that it is known to have, meant for this boot of this node, genuine,
-and neither seen before nor too old to tell. So a recording is nothing to anybody: to its receiver because of
-the window, to another or to a restarted one because it is not for them, and after its sender's restart
-because of the boot.
+A message is accepted only if it has a known scope and epoch, comes from another member with its known boot
+id, is bound to this node's boot id, is authentic, and passes the replay window. Rejection changes nothing and
+costs at most one decryption. A replay therefore always fails: at the original receiver because of the window,
+at another or a restarted receiver because of the binding, and after the sender's restart because of its boot
+id.
 """
 
 from __future__ import annotations
@@ -51,13 +48,13 @@ from swarmnet.core.network.keys.pair_key import PairKey
 CHALLENGE_BYTES: Final = 16
 HEADER_BYTES: Final = 28
 OVERHEAD_BYTES: Final = HEADER_BYTES + 16
-"""What sealing adds to a body: the header and the tag."""
+"""The bytes that sealing adds to a body: the header and the authentication tag."""
 _NONCE: Final = struct.Struct("!IQ")
-"""Boot, counter."""
+"""The nonce layout: boot id, counter."""
 
 
 class Kind(Enum):
-    """The lower half of the first byte; the upper one is the form (pairing.py)."""
+    """The message type, in the low four bits of the first byte. The high bits hold the form (pairing.py)."""
 
     DATAGRAM = 1
     SYNC_REQUEST = 2
@@ -68,7 +65,7 @@ _DATAGRAMS: Final = (PAIRED << 4 | Kind.DATAGRAM.value, COMMON << 4 | Kind.DATAG
 
 
 class Refusal(Enum):
-    """Why a message was dropped; the value is the name of its counter."""
+    """The reason for dropping a message. The value is the name of its counter."""
 
     MALFORMED = "dropped_malformed"
     UNKNOWN_SCOPE = "dropped_unknown_scope"
@@ -79,11 +76,11 @@ class Refusal(Enum):
     FORGED = "dropped_forged"
     REPLAYED = "dropped_replayed"
     UNVOUCHED = "dropped_unvouched"
-    """Nobody vouches for the keys that it was made with, or it was made without."""
+    """The message needs a pair key that the managers have signed, and there is none."""
 
 
 class Refused(Exception):
-    """The message is not to be believed; the state is as before."""
+    """A message could not be opened or sealed, for the reason `why`. No state was changed."""
 
     def __init__(self, why: Refusal) -> None:
         super().__init__(why.value)
@@ -91,7 +88,7 @@ class Refused(Exception):
 
 
 class Opened:
-    """`to`: for whom an answer is to be sealed."""
+    """A decrypted and authenticated message. `to` is the receiver to which a reply must be bound."""
 
     __slots__ = ("body", "scope", "sender", "to")
 
@@ -103,20 +100,20 @@ class Opened:
 
 
 def receiver(node_id: str, boot: int) -> bytes:
-    """The receiver of a message: `seal` and `seal_reply` authenticate it and do not send it."""
+    """Return the bytes that bind a message to its receiver. They are authenticated but not sent."""
     return handle(node_id) + boot.to_bytes(4, "big")
 
 
-def _nobody_vouches(_node_id: str, _voucher: bytes) -> bool:
+def _reject_voucher(_node_id: str, _voucher: bytes) -> bool:
     return False
 
 
 class Sealer:
-    """One node's sealing and opening, for all scopes that it holds.
+    """Encrypts and decrypts one node's gossip messages in all scopes.
 
-    `boot`: 32 random bits, new at each start: two boots of a node must not share one, or nonces could repeat.
-    `derive` makes the common cipher of a sender; a simulation of many nodes may share what it made.
-    `voucher`: the managers' of this node's keys.
+    `boot` is a random 32-bit id, new at each start; reusing one could repeat nonces. `derive` creates a
+    sender's cipher for the common form, and a simulation may cache its results. `vouched` verifies a voucher,
+    which is a node's public keys signed by the managers. The attribute `voucher` is this node's own.
     """
 
     def __init__(
@@ -126,7 +123,7 @@ class Sealer:
         derive: Derive = gossip_cipher,
         *,
         pair_key: PairKey | None = None,
-        vouched: Callable[[str, bytes], bool] = _nobody_vouches,
+        vouched: Callable[[str, bytes], bool] = _reject_voucher,
     ) -> None:
         self._node_id = node_id
         self._handle = handle(node_id)
@@ -138,16 +135,16 @@ class Sealer:
         self._vouched = vouched
         self._scopes: dict[bytes, Epochs] = {}
         self._outbound_ciphers: dict[str, dict[bytes, tuple[bytes, Cipher]]] = {}
-        """The start of the header and the cipher, by scope and receiver."""
+        """The cached header prefix and cipher, by scope and receiver."""
         self._channels = Channels()
         self.usurped = False
-        """Somebody who holds the key has spoken in another's name, so that the other is not heard here:
-        `rebind`."""
+        """True if a key holder impersonated a peer and advanced its replay window. Call `rebind` to recover.
+        """
 
-    # -- keys, and who is there ----------------------------------------------------------------------------
+    # Keys and members
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """Accepts exactly these epochs of the scope from now on."""
+        """Replace the live epochs of a scope."""
         tag = scope_tag(epochs.scope)
         self._scopes[tag] = epochs
         self._outbound_ciphers.pop(epochs.scope, None)
@@ -168,7 +165,7 @@ class Sealer:
         return self._scopes.get(scope_tag(scope))
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """The epochs that are accepted, and the one that is used to seal; 0 = none."""
+        """Return the scope's epochs that are accepted, and the epoch used for sealing, or 0 if none is."""
         epochs = self.epochs(scope)
         if epochs is None:
             return (), 0
@@ -178,31 +175,33 @@ class Sealer:
         return scope in self._outbound_ciphers
 
     def meet(self, node_id: str, boot: int, pair_key: bytes = b"") -> None:
-        """Hear the member from now on, with this boot and no other one."""
+        """Accept datagrams from the member with this boot id only, and record its pair key if given."""
         self.introduce(node_id, pair_key)
         self._channels.meet(node_id, boot)
 
     def introduce(self, node_id: str, pair_key: bytes) -> None:
-        """Take the node's pair key, as the managers gave it."""
-        if self.pairing.meet(node_id, pair_key):
+        """Record a node's public pair key, which the managers have vouched for."""
+        if self.pairing.set_peer_key(node_id, pair_key):
             self._drop_ciphers()
 
     def part(self, node_id: str) -> None:
-        """Hear the member no more, until it is met again."""
+        """Reject the member's datagrams until it is added again."""
         self._channels.part(node_id)
 
     def rebind(self, boot: int) -> None:
-        """Continues with another boot: whatever was sealed for the old one is refused."""
+        """Switch to a new boot id and reset the replay windows. Messages bound to the old id are rejected."""
         self._boot = boot
         self._me = receiver(self._node_id, boot)
         self._channels.forget_windows()
         self.usurped = False
 
-    # -- datagrams -----------------------------------------------------------------------------------------
+    # Datagrams
 
     def seal(self, scope: str, body: bytes, to: bytes) -> bytes:
-        """KeyError without a current epoch of the scope: nothing is ever sent in clear. Refused if there is
-        no cipher for that receiver."""
+        """Encrypt a datagram for the receiver `to`.
+
+        Raise KeyError if the scope has no current epoch, and Refused if there is no cipher for the receiver.
+        """
         head, cipher = self._outbound_ciphers[scope].get(to) or self._outbound(scope, to)
         self._counter += 1
         nonce = _NONCE.pack(self._boot, self._counter)
@@ -210,7 +209,7 @@ class Sealer:
         return header + cipher.encrypt(nonce, body, header + to)
 
     def open(self, message: bytes) -> Opened:
-        """The body, once the message has proved genuine and new; Refused otherwise."""
+        """Decrypt a datagram. Raise Refused unless it is authentic and not a replay."""
         if len(message) < OVERHEAD_BYTES or message[0] not in _DATAGRAMS:
             raise Refused(Refusal.MALFORMED)
         channel = self._channels.get(message[2:16]) or self._channel(message)
@@ -228,7 +227,7 @@ class Sealer:
         sender.window.accept(counter)
         return Opened(channel.scope, sender.node_id, body, sender.binding)
 
-    # -- streams -------------------------------------------------------------------------------------------
+    # Syncs over TCP
 
     def seal_request(self, scope: str, body: bytes, to_id: str, challenge: bytes) -> bytes:
         packed, to = pack_id(self._node_id), handle(to_id)
@@ -237,8 +236,10 @@ class Sealer:
         return bytes([len(packed)]) + packed + header + sealed
 
     def open_request(self, message: bytes, challenge: bytes) -> Opened:
-        """Opens a request from any holder of the key, known or not. It answers a fresh challenge, which
-        proves it new."""
+        """Decrypt a sync request from any holder of the key, even an unknown member, or raise Refused.
+
+        The fresh `challenge` rules out a replay.
+        """
         end = 1 + message[0] if message else 0
         if not 1 < end <= MAX_ID_BYTES + 1 or len(message) < end + OVERHEAD_BYTES:
             raise Refused(Refusal.MALFORMED)
@@ -253,7 +254,7 @@ class Sealer:
         return header + sealed
 
     def open_reply(self, message: bytes, sender: str, challenge: bytes) -> Opened:
-        """Opens the reply of `sender` to the request that this node sealed for that challenge."""
+        """Decrypt `sender`'s reply to the sync request that was sealed for `challenge`, or raise Refused."""
         if len(message) < OVERHEAD_BYTES:
             raise Refused(Refusal.MALFORMED)
         return self._open_stream(message, Kind.SYNC_REPLY, sender, self._me + challenge)
@@ -261,7 +262,7 @@ class Sealer:
     def _seal_stream(
         self, scope: str, kind: Kind, body: bytes, to: bytes, binding: bytes
     ) -> tuple[bytes, bytes]:
-        """The header, with this node's voucher behind it where it has to show one, and the rest."""
+        """Return the header and ciphertext of a sync message. A paired request also gets the voucher."""
         head, cipher = self._outbound_ciphers[scope].get(to) or self._outbound(scope, to)
         self._counter += 1
         nonce = _NONCE.pack(self._boot, self._counter)
@@ -294,10 +295,10 @@ class Sealer:
             raise Refused(Refusal.FORGED) from error
         self.introduce(sender, public)
         boot, counter = _NONCE.unpack(message[16:HEADER_BYTES])
-        self.usurped = self.usurped or self._channels.usurped(sender, boot, counter)
+        self.usurped = self.usurped or self._channels.is_key_reused(sender, boot, counter)
         return Opened(epochs.scope, sender, body, handle(sender) + message[16:20])
 
-    # -- what is made when it is first needed --------------------------------------------------------------
+    # Lazily created state
 
     def _epochs(self, message: bytes) -> Epochs:
         epochs = self._scopes.get(message[2:8])
@@ -306,7 +307,7 @@ class Sealer:
         return epochs
 
     def _channel(self, message: bytes) -> Channel:
-        """The channel of a member whose first message in this scope this is."""
+        """Create the channel for a sender's first datagram in a scope, or raise Refused."""
         epochs = self._epochs(message)
         if message[8:16] == self._handle:
             raise Refused(Refusal.REFLECTED)
@@ -316,7 +317,7 @@ class Sealer:
         return channel
 
     def _cipher(self, channel: Channel, start: bytes) -> Cipher:
-        """`start`: the first two bytes of a message."""
+        """Derive and cache the cipher for datagrams whose first two bytes are `start`, or raise Refused."""
         secret = _secret(self._scopes[scope_tag(channel.scope)], start[1])
         try:
             cipher = self.pairing.inbound(start[0] >> 4, secret, channel.sender.node_id)
@@ -328,7 +329,7 @@ class Sealer:
     def _outbound(self, scope: str, to: bytes) -> tuple[bytes, Cipher]:
         tag, ciphers = scope_tag(scope), self._outbound_ciphers[scope]
         current = self._scopes[tag].current
-        assert current is not None, "only then there is a place for it"
+        assert current is not None, "only a scope with a current epoch has outbound ciphers"
         try:
             form, cipher = self.pairing.outbound(current.secret, to[:HANDLE_BYTES])
         except Unpaired:
@@ -340,9 +341,9 @@ class Sealer:
         return head, cipher
 
     def _drop_ciphers(self) -> None:
-        """All of them, in each scope: who is paired has changed, or with which key."""
-        for made in self._outbound_ciphers.values():
-            made.clear()
+        """Drop the cached ciphers of all scopes, after a change in pairing or in a pair key."""
+        for ciphers in self._outbound_ciphers.values():
+            ciphers.clear()
         self._channels.drop_ciphers()
 
 

@@ -1,9 +1,9 @@
-"""Signatures in gossip: the managers' of endpoints and of members' keys, and the members' own of their
-statements. Others pass a statement on, and it is believed for its signature alone.
+"""Signatures in gossip. Managers sign endpoints and members' keys; members sign their own updates.
 
-To verify one takes 100 us. So the managers' are remembered, and a member's is looked at only where a rumor
-changes what is known of the member itself: a new incarnation, or that it leaves. The rest is opinion, and
-nobody is given up by opinions.
+Updates are relayed by other members, so they are trusted only for their signature. One verification takes 100
+us. The managers' signatures are therefore cached, and a member's is checked only when a rumor has a new
+incarnation or says that the member left. Other rumors are mere suspicions, which alone never cause a member
+to be declared dead.
 """
 
 from __future__ import annotations
@@ -25,13 +25,16 @@ from swarmnet.core.network.keys.pair_key import PairKey
 _LABEL: Final = b"swarmnet/1 gossip member"
 _LABEL_DELTA: Final = b"swarmnet/1 gossip delta"
 _FIXED: Final = struct.Struct("!QI?")
-_FEW: Final = 1024
-"""Signatures that may always be remembered."""
+_MIN_CACHED: Final = 1024
+"""The number of verified signatures that always stay cached."""
 
 
 def statement(rumor: Rumor, *, left: bool) -> bytes:
-    """What a member signs of itself: the label, then id, address and meta with their length (u16) before
-    them, then incarnation (u64), boot (u32), and whether it leaves."""
+    """Return the bytes that a member signs to announce itself.
+
+    They are the label; the id, address and meta, each prefixed with its length (u16); the incarnation (u64);
+    the boot id (u32); and the `left` flag.
+    """
     parts = [_LABEL]
     for part in (rumor.node_id.encode(), rumor.address.encode(), rumor.meta):
         parts += (len(part).to_bytes(2, "big"), part)
@@ -39,157 +42,172 @@ def statement(rumor: Rumor, *, left: bool) -> bytes:
 
 
 def delta_statement(network_id: str, content: bytes) -> bytes:
-    """What an owner signs of its endpoints on a network: the label, the network's id with its length (u16)
-    before it, and the delta as it travels, without the signature."""
+    """Return the bytes that an owner signs for a delta of its endpoints.
+
+    They are the label, the network id prefixed with its length (u16), and the encoded delta without its
+    signature.
+    """
     network = network_id.encode()
     return _LABEL_DELTA + len(network).to_bytes(2, "big") + network + content
 
 
 class Verifier:
-    """Without a key nothing is believed. Only what was found genuine is remembered: junk takes no memory."""
+    """Verifies the managers' signatures, and rejects everything until it has their key.
+
+    Only valid signatures are cached, so junk uses no memory.
+    """
 
     def __init__(self) -> None:
         self._public_keys: frozenset[bytes] = frozenset()
         self._genuine: OrderedDict[bytes, bytes] = OrderedDict()
-        """What was found genuine, and the key that signed it."""
+        """The signing key of each verified signature, by a hash of the signature and its message."""
 
     def set_key(self, *public_keys: bytes) -> bool:
-        """Believe these: several while the managers replace theirs. True if one went, with all it has
-        signed."""
-        lost = self._public_keys - set(public_keys)
-        if lost:
-            for mark in [mark for mark, key in self._genuine.items() if key in lost]:
-                del self._genuine[mark]
+        """Set the managers' public keys, of which there are several during a rotation.
+
+        Return True if a key was removed. Its signatures are then no longer accepted.
+        """
+        removed = self._public_keys - set(public_keys)
+        if removed:
+            for digest in [digest for digest, key in self._genuine.items() if key in removed]:
+                del self._genuine[digest]
         self._public_keys = frozenset(filter(None, public_keys))
-        return bool(lost)
+        return bool(removed)
 
     def believes(self, endpoint: Endpoint, signature: bytes) -> bool:
-        said = claim(endpoint, signature)
-        return said is not None and self._holds(said)
+        signed = claim(endpoint, signature)
+        return signed is not None and self._verify(signed)
 
     def vouched(self, node_id: str, voucher: bytes) -> bool:
-        """Whether the managers say that these are the node's keys."""
-        return len(voucher) == vouchers.VOUCHER_BYTES and self._holds(vouchers.claim(node_id, voucher))
+        """Report whether `voucher` holds the node's public keys and is signed by the managers."""
+        return len(voucher) == vouchers.VOUCHER_BYTES and self._verify(vouchers.claim(node_id, voucher))
 
     def is_signed_by_member(self, rumor: Rumor) -> bool:
-        """Whether the member itself signed that, whoever sent it. Of a suspected or dead member, that is its
-        last statement: also that it leaves."""
+        """Report whether the rumor carries a valid signature by the member that it is about.
+
+        A suspect or dead rumor carries the member's last announcement, which may be either alive or left.
+        """
         if not self.vouched(rumor.node_id, rumor.voucher):
             return False
         key = vouchers.signing_key(rumor.voucher)
-        said = (
-            (False,)
-            if rumor.state is State.ALIVE
-            else (True,)
-            if rumor.state is State.LEFT
-            else (False, True)
+        left_flags = {State.ALIVE: (False,), State.LEFT: (True,)}.get(rumor.state, (False, True))
+        return any(
+            verify_claim(key, Claim(statement(rumor, left=left), rumor.signature)) for left in left_flags
         )
-        return any(verify_claim(key, Claim(statement(rumor, left=left), rumor.signature)) for left in said)
 
     def forget_oldest(self, in_use: int) -> None:
-        """Called now and then: of tasks that come and go, most signatures are never asked about again."""
-        for _ in range(len(self._genuine) - 2 * in_use - _FEW):
+        """Trim the cache to about twice `in_use` signatures. Those of removed endpoints are never reused."""
+        for _ in range(len(self._genuine) - 2 * in_use - _MIN_CACHED):
             self._genuine.popitem(last=False)
 
-    def _holds(self, signed: Claim) -> bool:
-        mark = sha256(signed.ed25519 + signed.message).digest()
-        if mark in self._genuine:
-            self._genuine.move_to_end(mark)
+    def _verify(self, signed: Claim) -> bool:
+        digest = sha256(signed.ed25519 + signed.message).digest()
+        if digest in self._genuine:
+            self._genuine.move_to_end(digest)
             return True
         key = next((each for each in self._public_keys if verify_claim(each, signed)), None)
         if key is None:
             return False
-        self._genuine[mark] = key
+        self._genuine[digest] = key
         if len(self._genuine) > MAX_REMEMBERED_SIGNATURES:
             self._genuine.popitem(last=False)
         return True
 
 
 class Statements:
-    """Signs the statements of this node, and verifies those of other members."""
+    """Signs this node's rumors and deltas, and verifies those of other members."""
 
     def __init__(self, pair_key: PairKey | None, sealer: Sealer, verifier: Verifier) -> None:
         self._pair_key = pair_key
         self._sealer = sealer
         self._verifier = verifier
-        self._expected = False
-        self._liars: Counter[str] = Counter()
-        self._false_deltas: Counter[str] = Counter()
+        self._had_paired_epoch = False
+        self._invalid_rumors: Counter[str] = Counter()
+        self._invalid_deltas: Counter[str] = Counter()
         self._due = False
         self.known: Callable[[str], Rumor | None] = lambda _: None
-        """What is known of a member so far."""
+        """A function that returns the latest accepted rumor about a node, or None."""
 
     def set_voucher(self, voucher: bytes) -> None:
-        """The managers' of this node's keys; empty: they have none, and that of before stays."""
+        """Set this node's voucher and schedule an announcement if it changed. An empty voucher is ignored."""
         if voucher and voucher != self._sealer.voucher:
             self._sealer.voucher = voucher
             self._due = True
 
     def epochs_changed(self) -> None:
-        """With the first one that has pairs, everybody is to know everybody's keys before it is used: what
-        went round until then may have lost its signature at a 0.1.0 worker."""
+        """Schedule an announcement when the first paired epoch arrives.
+
+        All peers need this node's keys before that epoch is used, and a 0.1.0 worker may have stripped them
+        from earlier rumors.
+        """
         expected = self._sealer.pairing.expected
-        self._due = self._due or (expected and not self._expected and bool(self._sealer.voucher))
-        self._expected = expected
+        self._due = self._due or (expected and not self._had_paired_epoch and bool(self._sealer.voucher))
+        self._had_paired_epoch = expected
 
     def repeat(self) -> None:
-        """What was said with the managers' former signatures nobody takes any more."""
+        """Schedule an announcement, because peers now reject updates signed under the managers' old key."""
         self._due = bool(self._sealer.voucher)
 
     def take_due(self) -> bool:
-        """Whether all have to hear anew who this node is, and what it has; once."""
+        """Report whether this node must announce itself and its endpoints again, and clear that flag."""
         due, self._due = self._due, False
         return due
 
     def sign(self, rumor: Rumor) -> Rumor:
-        """The rumor of this node about itself, with its signature."""
+        """Return this node's own rumor with its voucher and signature, or unchanged if it cannot sign."""
         if self._pair_key is None or not self._sealer.voucher:
             return rumor
         signature = self._pair_key.sign(statement(rumor, left=rumor.state is State.LEFT))
         return rumor._replace(voucher=self._sealer.voucher, signature=signature)
 
     def sign_delta(self, network_id: str, raw: bytes) -> bytes:
-        """The delta of this node's endpoints, with its signature."""
+        """Return this node's encoded delta with its signature appended, or unchanged if it cannot sign."""
         if self._pair_key is None or not self._sealer.voucher:
             return raw
         return with_signature(raw, self._pair_key.sign(delta_statement(network_id, raw)))
 
     def is_signed_by_owner(self, network_id: str, owner: str, raw: bytes, sender: str) -> bool:
-        """Whether the owner of these endpoints signed the delta, whoever sent it. A sender of many false ones
-        is ignored for a while, as in `believes`."""
+        """Report whether a delta has its owner's valid signature, or needs none because the owner is
+        unpaired.
+
+        A sender that has delivered too many invalid deltas is refused until `reset_penalties`.
+        """
         content, signature = split_signature(raw)
         known = self.known(owner)
         if not signature or known is None or not known.voucher:
             return not self._sealer.pairing.only(owner)
-        if self._false_deltas[sender] >= MAX_FALSE_DELTAS:
+        if self._invalid_deltas[sender] >= MAX_FALSE_DELTAS:
             return False
-        said = Claim(delta_statement(network_id, content), signature)
-        return verify_claim(vouchers.signing_key(known.voucher), said) or self.refuse_delta(sender)
+        signed = Claim(delta_statement(network_id, content), signature)
+        return verify_claim(vouchers.signing_key(known.voucher), signed) or self.refuse_delta(sender)
 
     def refuse_delta(self, sender: str) -> bool:
-        """Count a delta with a false signature against its sender. Returns False."""
-        self._false_deltas[sender] += 1
+        """Count a delta with an invalid signature against its sender, and return False."""
+        self._invalid_deltas[sender] += 1
         return False
 
     def forgive(self) -> None:
-        """No sender is ignored any more."""
-        self._liars.clear()
-        self._false_deltas.clear()
+        """Reset all senders' counts of invalid signatures."""
+        self._invalid_rumors.clear()
+        self._invalid_deltas.clear()
 
-    def believes(self, rumor: Rumor, sender: str) -> bool:
-        """A sender of many rumors with false signatures is ignored for a while: else one bad member could
-        keep the others busy."""
+    def accepts_rumor(self, rumor: Rumor, sender: str) -> bool:
+        """Report whether a rumor has its member's valid signature, or needs none.
+
+        A sender that has delivered too many invalid rumors is refused until `reset_penalties`, so that a
+        malicious member cannot keep others busy verifying.
+        """
         known = self.known(rumor.node_id)
         if known is None and rumor.state is not State.ALIVE:
-            return True  # nothing follows from it, and the managers may have replaced their key since
+            return True  # it has no effect, and the managers may have rotated their key since
         if known is not None and rumor.incarnation <= known.incarnation:
-            says_goodbye = rumor.state is State.LEFT and known.state is not State.LEFT
-            if not says_goodbye or rumor.incarnation < known.incarnation:
+            announces_leave = rumor.state is State.LEFT and known.state is not State.LEFT
+            if not announces_leave or rumor.incarnation < known.incarnation:
                 return True
         if rumor.signature:
-            if self._liars[sender] >= MAX_FALSE_RUMORS:
+            if self._invalid_rumors[sender] >= MAX_FALSE_RUMORS:
                 return False
-            genuine = self._verifier.is_signed_by_member(rumor)
-            self._liars[sender] += not genuine
-            return genuine
+            valid = self._verifier.is_signed_by_member(rumor)
+            self._invalid_rumors[sender] += not valid
+            return valid
         return not self._sealer.pairing.only(rumor.node_id)

@@ -1,17 +1,18 @@
-"""Membership: SWIM with Lifeguard's local health, and two rules of its own.
+"""Cluster membership: SWIM with Lifeguard's local health, and two additional rules.
 
-    ALIVE --own probe failed, or a rumor--> SUSPECT --time is up, or a verdict--> DEAD | LEFT
-      ^------- the member itself refutes with a higher incarnation ------|------------'
+  ALIVE --failed probe, or a rumor--> SUSPECT --timeout, or a dead or left rumor--> DEAD | LEFT
+    ^------ the member refutes with a higher incarnation ------|---------------------'
 
-Every probe period one member is pinged, by a plan (probe_order.py), and again if the ack does not come soon:
-a lost datagram costs another one. If none comes in time, others are asked to try, too, and it is asked by
-TCP; without any answer it is suspected, and everybody who hears of it pings it at once and confirms or not.
+Each probe period, one member is pinged (probe_order.py). The ping is repeated if the ack is slow, since a
+datagram may be lost. If no ack arrives in time, the member is probed indirectly and over TCP. Without any
+answer it becomes suspect, and every node that learns of this pings it immediately to confirm the suspicion.
 
-The first rule of its own: nobody is given up on hearsay. A rumor that a member is dead or has left only
-makes it suspected here, and pinged; it is given up once it does not answer this node either. So a worker
-that turns bad cannot talk a live one out of the others' tables, nor speak for several accusers: each counts
-by its own word only. The second: who was held up itself, as its own late timers tell, concludes nothing
-before it has read what came meanwhile.
+The first rule: a rumor alone never takes a member down. A dead or left rumor only makes the member suspect,
+and it is declared down once it fails to answer this node too. A confirmation counts only if the accuser sent
+it. A malicious worker therefore can neither evict a live member nor pose as several accusers.
+
+The second rule: a node whose timers fire late has stalled, so it reads its pending datagrams before it acts
+on a timeout.
 
 Sources: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard" (DSN-W 2018).
 """
@@ -39,45 +40,47 @@ from swarmnet.core.network.gossip.wire_ids import handle_number
 
 @dataclass(frozen=True, slots=True)
 class ProbeDue:
-    """The next member's turn."""
+    """Timer: probe the next member."""
 
 
 @dataclass(frozen=True, slots=True)
 class PingAgain:
-    """Half of the time is over: perhaps only a datagram was lost."""
+    """Timer: half of the ack timeout has passed, so repeat the ping in case it was lost."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class AckLate:
-    """Time to ask others."""
+    """Timer: the ack timeout has passed, so probe indirectly and over TCP."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeOver:
+    """Timer: the indirect probes got no ack either, so suspect the member."""
+
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingLost:
-    """A ping to a suspected member got no answer. That alone accuses nobody."""
+    """Timer: stop waiting for the ack of a ping to a suspect. This does not count against the member."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class RelayLate:
-    """Time to tell the asker that the target does not answer."""
+    """Timer: a relayed ping got no ack, so send the requester a nack."""
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class PingSuspect:
-    """Once more, and see whether it answered the one before."""
+    """Timer: ping a suspect again, and check whether it answered the earlier pings."""
 
     node_id: str
     incarnation: int
@@ -85,6 +88,8 @@ class PingSuspect:
 
 @dataclass(frozen=True, slots=True)
 class SuspicionOver:
+    """Timer: the suspicion timeout may have expired."""
+
     node_id: str
     incarnation: int
 
@@ -96,20 +101,23 @@ Timer: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class SwimCallbacks:
-    """What the membership needs of the protocol. `ask` probes a member by TCP; `meet` is called with what is
-    now known of a member; `ping` makes a ping with the digests to compare; `sign` signs this node's rumor."""
+    """The functions through which SWIM calls the rest of the protocol.
+
+    `probe_tcp` probes a member over TCP, `on_member` receives a member's new boot id and keys, `ping` builds
+    a ping with the digests to compare, and `sign` signs this node's rumor.
+    """
 
     send: Callable[[Member, bytes], None]
-    ask: Callable[[Member], None]
-    happened: Callable[[Event], None]
-    meet: Callable[[Rumor], None]
+    probe_tcp: Callable[[Member], None]
+    on_event: Callable[[Event], None]
+    on_member: Callable[[Rumor], None]
     ping: Callable[[str, int], Ping]
     sign: Callable[[Rumor], Rumor] = lambda rumor: rumor
 
 
 @dataclass(slots=True)
 class _Probe:
-    """`timer` is when something follows from there being no answer yet."""
+    """A ping that awaits its ack. `at` is when it was sent, and `timer` is its next timeout."""
 
     target: str
     at: float
@@ -128,7 +136,7 @@ class _Relay:
 
 
 class Swim:
-    """The membership as one node sees it. `me` is what it says of itself."""
+    """One node's SWIM failure detector and member list. `me` is the node's latest rumor about itself."""
 
     def __init__(
         self, me: Rumor, timing: Timing, randomness: Randomness, rumors: Broadcast, callbacks: SwimCallbacks
@@ -146,11 +154,11 @@ class Swim:
         self._relays: dict[int, _Relay] = {}
         self._probe_order = ProbeOrder(me.node_id, timing.probe_period_s, me.incarnation)
         self._accused = False
-        self._marked: Rumor | None = None
-        self._mark = 0
+        self._hashed_rumor: Rumor | None = None
+        self._own_hash = 0
 
     def start(self, now: float) -> None:
-        """Begin to probe at a random point of the period: nodes started together must not beat together."""
+        """Start probing at a random point in the period, so that nodes do not probe in lockstep."""
         self._probe_order.start(now)
         self.timers.set(now + self._timing.probe_period_s * self._randomness.random(), ProbeDue())
 
@@ -160,16 +168,16 @@ class Swim:
                 self.awareness.add(1)
                 self.timers.set(now + self._timing.late_s, due.value, postponed=True)
             else:
-                self._do(due.value, now)
+                self._on_timer(due.value, now)
 
-    def _do(self, timer: Timer, now: float) -> None:
+    def _on_timer(self, timer: Timer, now: float) -> None:
         match timer:
             case ProbeDue():
                 self._probe_next(now)
             case PingAgain(sequence):
                 self._ping_again(sequence, now)
             case AckLate(sequence):
-                self._ask_others(sequence, now)
+                self._probe_indirectly(sequence, now)
             case ProbeOver(sequence):
                 self._probe_over(sequence, now)
             case PingLost(sequence):
@@ -183,19 +191,19 @@ class Swim:
 
     @property
     def digest(self) -> int:
-        """A digest of all living members, including this node."""
+        """Return a digest of all reachable members, including this node."""
         if self.me.state is not State.ALIVE:
             return self.members.digest
-        if self._marked is not self.me:
-            self._marked = self.me
-            self._mark = mark(handle_number(self.me.node_id), self.me.incarnation)
-        return self.members.digest ^ self._mark
+        if self._hashed_rumor is not self.me:
+            self._hashed_rumor = self.me
+            self._own_hash = mark(handle_number(self.me.node_id), self.me.incarnation)
+        return self.members.digest ^ self._own_hash
 
     def load(self) -> int:
-        """Probes and relays under way."""
+        """Return the number of own and relayed pings that await an ack."""
         return len(self._probes) + len(self._relays)
 
-    # -- what others ask and answer ------------------------------------------------------------------------
+    # Probe messages
 
     def on_ping(self, member: Member, ping: Ping) -> None:
         if self.me.state is State.ALIVE:
@@ -206,7 +214,7 @@ class Swim:
             self._callbacks.send(member, body)
 
     def on_ack(self, member: Member, ack: Ack, now: float) -> None:
-        """Handles the answer of the target itself, or of a member that pinged it for this node."""
+        """Handle an ack: relay it if the ping was sent for another member, or else complete the probe."""
         if (relay := self._relays.get(ack.sequence)) is not None and relay.target == member.node_id:
             del self._relays[ack.sequence]
             if (requester := self.members.get(relay.requester)) is not None:
@@ -214,7 +222,7 @@ class Swim:
         elif (probe := self._probes.pop(ack.sequence, None)) is not None:
             self.timers.drop(probe.timer)
             self.awareness.add(-1)
-            self.awareness.answered(now - probe.at)
+            self.awareness.record_rtt(now - probe.at)
             if (target := self.members.get(probe.target)) is not None and target.suspicion is not None:
                 target.suspicion.answered()
 
@@ -231,119 +239,121 @@ class Swim:
             self.timers.set(now + 0.8 * self._timing.probe_timeout_s, RelayLate(sequence))
 
     def spoke(self, node_id: str) -> None:
-        """Called when the node has just proved by TCP that it is alive."""
+        """Complete all probes of a node that has just proved over TCP that it is alive."""
         for sequence in [s for s, probe in self._probes.items() if probe.target == node_id]:
             self.timers.drop(self._probes.pop(sequence).timer)
         member = self.members.get(node_id)
         if member is not None and member.suspicion is not None:
             member.suspicion.answered()
 
-    # -- rumors --------------------------------------------------------------------------------------------
+    # Rumors
 
-    def on_rumor(self, rumor: Rumor, now: float, teller: str = "") -> bool:
-        """Take it over, refute it or leave it; False if it cannot be anybody's honest word. `teller`: the
-        member that tells it; empty: whoever accuses there."""
+    def on_rumor(self, rumor: Rumor, now: float, sender: str = "") -> bool:
+        """Apply, refute or ignore a rumor. Return False if its incarnation is implausibly high.
+
+        `sender` is the member that delivered the rumor. If it is empty, the accuser in the rumor is trusted.
+        """
         member = self.members.get(rumor.node_id)
         known = member.rumor if member else self.me
         if rumor is known:
-            return True  # most are: every sync has all of them, and each is decoded once
+            return True  # the common case: syncs repeat all rumors, and decoding is cached
         if rumor.incarnation > known.incarnation + MAX_JUMP:
             return False
         if rumor.node_id == self.me.node_id:
-            self._about_me(rumor, now)
+            self._on_rumor_about_self(rumor, now)
         elif rumor.state is State.ALIVE:
-            self._alive(rumor, member, now)
+            self._on_alive(rumor, member, now)
         elif member is not None and member.reachable and rumor.incarnation >= member.rumor.incarnation:
             left = None if rumor.state is State.SUSPECT else rumor.state is State.LEFT
-            accuser = rumor.suspected_by or teller or rumor.node_id
-            if teller not in ("", accuser):  # hearsay: its teller stands for it, once
+            accuser = rumor.suspected_by or sender or rumor.node_id
+            if sender not in ("", accuser):  # second-hand: count the sender, and only to start a suspicion
                 is_first = member.suspicion is None or rumor.incarnation > known.incarnation
-                accuser = teller if is_first else ""
+                accuser = sender if is_first else ""
             self._suspect(member, rumor, now, accuser, verdict_left=left)
         return True
 
     def leave(self, now: float) -> None:
-        """Say goodbye; from now on this node answers no ping."""
-        self._say(self.me.in_state(State.LEFT), now)
+        """Announce that this node leaves the cluster, and stop answering pings."""
+        self._announce(self.me.in_state(State.LEFT), now)
 
     def say(self, now: float, *, boot: int | None = None, meta: bytes | None = None) -> None:
-        """This node has another boot from now on, or says something else of itself, and everybody is to
-        know."""
-        said = self.me._replace(incarnation=self.me.incarnation + 1)
-        said = said if boot is None else said._replace(boot=boot)
-        self._say(said if meta is None else said._replace(meta=meta), now)
+        """Broadcast this node's rumor with the next incarnation, and a new boot id or metadata if given."""
+        updated = self.me._replace(incarnation=self.me.incarnation + 1)
+        updated = updated if boot is None else updated._replace(boot=boot)
+        self._announce(updated if meta is None else updated._replace(meta=meta), now)
 
     def known(self, node_id: str) -> Rumor | None:
-        """What is known of a node, which may be this one."""
+        """Return the latest rumor about a node, which may be this one, or None if the node is unknown."""
         member = self.members.get(node_id)
         return member.rumor if member is not None else self.me if node_id == self.me.node_id else None
 
     def everything(self) -> list[Rumor]:
-        """This node and all it knows."""
+        """Return the latest rumor about this node, then about every other member."""
         return [self.me, *(member.rumor for member in self.members)]
 
     def frames(self) -> list[bytes]:
-        """All members as a sync carries them."""
+        """Return the encoded rumors about this node and all other members, for a sync."""
         return [rumor_frame(self.me), *(rumor_frame(member.rumor) for member in self.members)]
 
     def untold(self, known: Container[str]) -> list[bytes]:
-        """Rumors about other members that the peer does not know, and that this node is not sending
-        anyway."""
-        told = self.rumors
-        return [rumor_frame(m.rumor) for m in self.members if not (m.node_id in known or m.node_id in told)]
+        """Return the encoded rumors about members that are neither in `known` nor queued for broadcast."""
+        skip = self.rumors
+        return [rumor_frame(m.rumor) for m in self.members if not (m.node_id in known or m.node_id in skip)]
 
     def recent(self, since: float) -> list[Rumor]:
-        """What has changed since then, the newest first."""
+        """Return this node's rumor and those of members that changed since the given time, newest first."""
         changed = sorted((m for m in self.members if m.since >= since), key=lambda m: -m.since)
         return [self.me, *(member.rumor for member in changed)]
 
-    def _say(self, rumor: Rumor, now: float) -> None:
+    def _announce(self, rumor: Rumor, now: float) -> None:
         self.me = self._callbacks.sign(rumor)
-        self._tell(self.me, now)
+        self._broadcast(self.me, now)
 
-    def _about_me(self, rumor: Rumor, now: float) -> None:
-        wrong = rumor.state is not State.ALIVE or about(rumor) != about(self.me)
+    def _on_rumor_about_self(self, rumor: Rumor, now: float) -> None:
+        wrong = rumor.state is not State.ALIVE or _self_reported(rumor) != _self_reported(self.me)
         if self.me.state is not State.ALIVE:
             return
         if rumor.incarnation < self.me.incarnation:
-            self._accused = self._accused or wrong  # refuted before, and somebody has not heard it
+            self._accused = self._accused or wrong  # a peer missed the refutation
             return
         if wrong or rumor.incarnation > self.me.incarnation:
             if rumor.state is State.SUSPECT:
                 self.awareness.add(1)
             self._accused = True
-            self._say(self.me._replace(incarnation=rumor.incarnation + 1), now)
+            self._announce(self.me._replace(incarnation=rumor.incarnation + 1), now)
 
-    def _alive(self, rumor: Rumor, member: Member | None, now: float) -> None:
+    def _on_alive(self, rumor: Rumor, member: Member | None, now: float) -> None:
         if member is None:
             if len(self.members) >= MAX_MEMBERS:
                 return
         elif rumor.incarnation <= member.rumor.incarnation:
             return
-        came = member is None or not member.reachable
-        changed = member is not None and about(member.rumor) != about(rumor)
+        is_up = member is None or not member.reachable
+        changed = member is not None and _self_reported(member.rumor) != _self_reported(rumor)
         self.members.put(rumor._replace(suspected_by="") if rumor.suspected_by else rumor, now)
-        self._callbacks.meet(rumor)
-        if came:
-            self._callbacks.happened(MemberUp(rumor.node_id))
+        self._callbacks.on_member(rumor)
+        if is_up:
+            self._callbacks.on_event(MemberUp(rumor.node_id))
         elif changed:
-            self._callbacks.happened(MemberChanged(rumor.node_id))
-        self._tell(rumor, now)
+            self._callbacks.on_event(MemberChanged(rumor.node_id))
+        self._broadcast(rumor, now)
 
     def _suspect(
         self, member: Member, rumor: Rumor, now: float, accuser: str, *, verdict_left: bool | None = None
     ) -> None:
-        """`accuser`: whose word counts; empty: nobody's. `verdict_left`: the rumor says that it is over, not
-        that it is suspected. What a rumor of this kind says of address and boot is believed if the member has
-        signed it; only its own word counts for that."""
+        """Mark a member as suspect, and count a confirmation by `accuser` unless that is empty.
+
+        `verdict_left` is True for a left rumor, False for a dead rumor and None for a suspect rumor. The
+        rumor's address and boot id are adopted only if the member signed them.
+        """
         newer = rumor.incarnation > member.rumor.incarnation or rumor.state is State.LEFT
         known = rumor if rumor.signature and newer else member.rumor
-        said = known._replace(
+        updated = known._replace(
             incarnation=rumor.incarnation, state=State.SUSPECT, suspected_by=rumor.suspected_by or accuser
         )
-        if said.boot != member.rumor.boot:
-            self._callbacks.meet(said)
-        member = self.members.put(said, now)
+        if updated.boot != member.rumor.boot:
+            self._callbacks.on_member(updated)
+        member = self.members.put(updated, now)
         fresh = member.suspicion is None
         if member.suspicion is None:
             member.suspicion = Suspicion(len(self.members.reachable()) + 1, self._timing, now)
@@ -351,24 +361,24 @@ class Swim:
         if verdict_left is not None:
             suspicion.verdict_left = verdict_left
         if suspicion.evidence and suspicion.verdict_left is not None:
-            self._give_up(member, now)
+            self._declare_down(member, now)
             return
         if accuser and suspicion.confirm(accuser):
             if fresh or accuser == self.me.node_id:
-                self._tell(member.rumor, now)
+                self._broadcast(member.rumor, now)
             self.timers.set(suspicion.deadline, SuspicionOver(member.node_id, member.rumor.incarnation))
         if fresh:
             self._ping_suspected(member, now)
 
     def _accuse(self, member: Member, now: float) -> None:
-        """It does not answer this node."""
+        """Suspect a member because it did not answer this node's pings."""
         me = self.me.node_id
         self._suspect(member, member.rumor.in_state(State.SUSPECT, by=me), now, me)
 
     def _ping_suspect(self, node_id: str, incarnation: int, now: float) -> None:
         member = self.members.get(node_id)
         if member is None or member.suspicion is None or member.rumor.incarnation != incarnation:
-            return  # refuted, or already given up
+            return  # refuted, or already declared down
         suspicion = member.suspicion
         suspicion.silent += 1
         if suspicion.silent >= self._timing.silent_pings and not suspicion.evidence:
@@ -390,29 +400,31 @@ class Swim:
             return
         member.suspicion.verdict_left = member.suspicion.verdict_left or False
         if member.suspicion.evidence:
-            self._give_up(member, now)
+            self._declare_down(member, now)
 
-    def _give_up(self, member: Member, now: float) -> None:
+    def _declare_down(self, member: Member, now: float) -> None:
         left = bool(member.suspicion and member.suspicion.verdict_left)
         self.members.put(member.rumor.in_state(State.LEFT if left else State.DEAD), now)
-        self._tell(member.rumor, now)
-        self._callbacks.happened(MemberDown(member.node_id, left))
+        self._broadcast(member.rumor, now)
+        self._callbacks.on_event(MemberDown(member.node_id, left))
 
-    def _tell(self, rumor: Rumor, now: float) -> None:
+    def _broadcast(self, rumor: Rumor, now: float) -> None:
         self.rumors.put(rumor.node_id, rumor_frame(rumor), now)
 
-    # -- probes --------------------------------------------------------------------------------------------
+    # Probes
 
     def _probe_next(self, now: float) -> None:
-        there, rest = self.members.reachable(), self.awareness.score
-        target, next_at = self._probe_order.next((member.node_id for member in there), there, now, rest=rest)
+        reachable, rest = self.members.reachable(), self.awareness.score
+        target, next_at = self._probe_order.next(
+            (member.node_id for member in reachable), reachable, now, rest=rest
+        )
         self.timers.set(next_at, ProbeDue())
         member = self.members.get(target) if target is not None else None
         if member is not None and member.suspicion is None:
             self._probe(member, self.awareness.patience(self._timing.probe_timeout_s) / 2, PingAgain, now)
 
     def _probe(self, member: Member, wait_s: float, then: type[PingAgain | PingLost], now: float) -> None:
-        """Ping it; `then` is due if there is no answer in that time. Nothing if too many are under way."""
+        """Ping a member and set the timer `then` for a missing ack. Do nothing at MAX_PROBES."""
         if len(self._probes) < MAX_PROBES:
             sequence = self._next_sequence()
             timer = self.timers.set(now + wait_s, then(sequence))
@@ -422,7 +434,7 @@ class Swim:
     def _send_ping(self, member: Member, sequence: int) -> None:
         body = self._callbacks.ping(member.node_id, sequence).frame()
         if member.state is not State.ALIVE:
-            body += rumor_frame(member.rumor)  # it is the one that can refute it
+            body += rumor_frame(member.rumor)  # so that the member can refute it
         self._callbacks.send(member, body)
 
     def _ping_again(self, sequence: int, now: float) -> None:
@@ -433,7 +445,7 @@ class Swim:
             probe.timer = self.timers.set(late, AckLate(sequence))
             self._send_ping(target, sequence)
 
-    def _ask_others(self, sequence: int, now: float) -> None:
+    def _probe_indirectly(self, sequence: int, now: float) -> None:
         probe = self._probes.get(sequence)
         target = self.members.get(probe.target) if probe else None
         if probe is None or target is None:
@@ -445,7 +457,7 @@ class Swim:
         for member in chosen:
             self._callbacks.send(member, request)
         self._send_ping(target, sequence)
-        self._callbacks.ask(target)
+        self._callbacks.probe_tcp(target)
         over = now + self.awareness.patience(self._timing.probe_timeout_s)
         probe.timer = self.timers.set(over, ProbeOver(sequence))
 
@@ -470,6 +482,6 @@ class Swim:
         return self._sequence
 
 
-def about(rumor: Rumor) -> tuple[str, int, bytes]:
-    """What only the member itself can know."""
+def _self_reported(rumor: Rumor) -> tuple[str, int, bytes]:
+    """Return the fields of a rumor that only the member itself may set."""
     return rumor.address, rumor.boot, rumor.meta

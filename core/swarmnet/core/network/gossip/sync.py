@@ -1,12 +1,11 @@
-"""Syncs by TCP, both sides: what one asks, answers and takes over, of the members and of each network's
-table.
+"""Push/pull state sync over TCP, for the member list and for each network's table.
 
-    ask -> SyncRequest -> begun(challenge) -> request ~~> answer(request, challenge) -> reply ~~>
-    answered(reply)
+  caller:    start -> SyncRequest -> build_request(challenge)           handle_reply(reply)
+  listener:                                      handle_request(request, challenge)
 
-The first request shows little: a digest, a vector. The reply has what is missing there, and says what is
-missing here; if there is anything, some datagrams bring it, or a second sync if it is much. So two nodes that
-have the same exchange a few bytes, at any size.
+The first request carries only a digest or a version vector. The reply has what the caller lacks and shows
+what the listener lacks. The caller sends that in a few datagrams, or in a second sync if it is large. Two
+nodes with equal state therefore exchange only a few bytes, at any cluster size.
 """
 
 from __future__ import annotations
@@ -41,13 +40,16 @@ from swarmnet.core.network.keys.derivation import GOSSIP_SCOPE
 M = TypeVar("M", bound=Message)
 _LENGTH: Final = struct.Struct("!I")
 _ROOM: Final = MAX_SYNC_BYTES - 256
-"""Less the seal's overhead, with some to spare."""
+"""The largest sync body: the message limit minus the sealing overhead and a margin."""
 
 
 @dataclass(slots=True)
 class Ticket:
-    """A sync that this node has asked for: of which scope, and whose reply is awaited. `frames` is what the
-    second request of a sync says; the first one's is made when it is begun, with that `digest`."""
+    """An outgoing sync with `node_id` that awaits its reply.
+
+    `frames` is the payload of a follow-up sync, and None for a first one. `digest` is the membership digest
+    that the request carried.
+    """
 
     number: int
     scope: str
@@ -58,7 +60,10 @@ class Ticket:
 
 
 class Exchange:
-    """`take_rumors` applies the rumors of a sync; False: some of them still wait."""
+    """Runs both sides of state syncs, without I/O.
+
+    `take_rumors` applies a sync's rumors, and returns False if it left some queued.
+    """
 
     def __init__(
         self,
@@ -79,19 +84,24 @@ class Exchange:
         self._tickets: dict[int, Ticket] = {}
         self._last_ticket = 0
         self.agreed_at = -inf
-        """When one that was asked last had the same members."""
+        """The time at which an outgoing sync last found the same member list on the peer."""
 
     def __len__(self) -> int:
         return len(self._tickets)
 
-    def asks(self, scope: str) -> bool:
-        """Whether a sync of that scope is under way."""
+    def in_progress(self, scope: str) -> bool:
+        """Report whether an outgoing sync of the scope is in progress."""
         return any(each.scope == scope for each in self._tickets.values())
 
-    # -- who asks ------------------------------------------------------------------------------------------
+    # Caller
 
-    def ask(self, scope: str, node_id: str, address: str = "", frames: Sequence[bytes] | None = None) -> None:
-        """Nothing if that is under way already, or cannot be. `frames`: what is lacking there."""
+    def start(
+        self, scope: str, node_id: str, address: str = "", frames: Sequence[bytes] | None = None
+    ) -> None:
+        """Start a sync with a node. If `frames` is given, send those instead of comparing state.
+
+        Do nothing without an address or a key, if a sync with the node is in progress, or if too many are.
+        """
         member = self._swim.members.get(node_id)
         address = address or (member.address if member else "")
         if not address or not self._sealer.can_seal(scope):
@@ -100,18 +110,18 @@ class Exchange:
         if len(peers) < MAX_SYNCS_PER_SCOPE and node_id not in peers:
             self._last_ticket += 1
             self._tickets[self._last_ticket] = Ticket(self._last_ticket, scope, node_id, frames)
-            self._out.ask(SyncRequest(self._last_ticket, address))
+            self._out.request_sync(SyncRequest(self._last_ticket, address))
 
-    def begun(self, number: int, challenge: bytes) -> bytes | None:
-        """The request to send; None if there is nothing to say any more."""
+    def build_request(self, number: int, challenge: bytes) -> bytes | None:
+        """Return the sealed request for a ticket and the listener's challenge, or None to abort the sync."""
         ticket = self._tickets.get(number)
         if ticket is None or not self._sealer.can_seal(ticket.scope):
             return None
         ticket.challenge = challenge
         if ticket.scope == GOSSIP_SCOPE:
             ticket.digest = self._swim.digest
-            said = self._introduction(ticket.node_id) if ticket.frames is None else ticket.frames
-            body = cluster_body(number, ticket.digest, said)
+            payload = self._introduction(ticket.node_id) if ticket.frames is None else ticket.frames
+            body = cluster_body(number, ticket.digest, payload)
         elif (network := self._networks.get(ticket.scope)) is not None:
             vector = network.vector(MAX_SYNC_BYTES) if ticket.frames is None else None
             body = network_body(number, vector, ticket.frames or ())
@@ -124,31 +134,36 @@ class Exchange:
             return None
 
     def _introduction(self, node_id: str) -> list[bytes]:
-        """This node, and what it holds against the one that is asked: only that one can refute it. Who was
-        cut off has given up all others, and has nobody else to tell."""
+        """Return this node's rumor, and the rumor about the peer unless it is alive, so it can refute it.
+
+        A node that was partitioned has declared all others dead, and has no other way to inform them.
+        """
         member = self._swim.members.get(node_id)
         accused = [] if member is None or member.state is State.ALIVE else [rumor_frame(member.rumor)]
         return [rumor_frame(self._swim.me), *accused]
 
-    def answered(self, number: int, reply: bytes | None, now: float) -> str | None:
-        """Who has proved to be there by this reply. Refused or Malformed if it is none."""
+    def handle_reply(self, number: int, reply: bytes | None, now: float) -> str | None:
+        """Apply the reply to a sync and return the peer's id, or None if the sync failed.
+
+        Raise Refused or Malformed if the reply is invalid.
+        """
         ticket = self._tickets.pop(number, None)
         if ticket is None or reply is None:
             self._counters["syncs_failed"] += 1
             return None
         opened = self._sealer.open_reply(reply, ticket.node_id, ticket.challenge)
         if opened.scope != ticket.scope:
-            raise Malformed("another scope's reply")
+            raise Malformed("reply for another scope")
         if opened.scope == GOSSIP_SCOPE:
-            self._cluster_answered(opened, ticket, now)
+            self._apply_cluster_reply(opened, ticket, now)
         else:
-            self._network_answered(opened, ticket, now)
+            self._apply_network_reply(opened, ticket, now)
         self._counters["syncs_done"] += 1
         return opened.sender
 
-    def _cluster_answered(self, opened: Opened, ticket: Ticket, now: float) -> None:
+    def _apply_cluster_reply(self, opened: Opened, ticket: Ticket, now: float) -> None:
         head, frames = read(pb.ClusterSync, opened.body)
-        _check(head.ticket, ticket)
+        _check_ticket(head.ticket, ticket)
         _, rumors = messages.cluster(frames)
         self._take_rumors(rumors, now, opened.sender)
         if head.members == self._swim.digest:
@@ -156,37 +171,37 @@ class Exchange:
         if ticket.frames is not None or head.members in (ticket.digest, self._swim.digest):
             return
         if lacking := self._swim.untold({each.node_id for each in rumors}):
-            self._tell(ticket, lacking)
+            self._send_missing(ticket, lacking)
 
-    def _network_answered(self, opened: Opened, ticket: Ticket, now: float) -> None:
+    def _apply_network_reply(self, opened: Opened, ticket: Ticket, now: float) -> None:
         head, frames = read(pb.NetworkSync, opened.body)
-        _check(head.ticket, ticket)
+        _check_ticket(head.ticket, ticket)
         network = self._networks.get(opened.scope)
         if network is None:
             return
         deltas, _ = messages.network(frames)
-        network.sync(deltas, opened.sender)
+        network.enqueue_deltas(deltas, opened.sender)
         network.agreed_at = now
         if ticket.frames is None and (lacking := network.repairs(head.vector, MAX_ENTRIES)):
-            self._tell(ticket, lacking)
+            self._send_missing(ticket, lacking)
 
-    def _tell(self, ticket: Ticket, lacking: Sequence[bytes]) -> None:
-        """The one that was asked, what it lacks."""
+    def _send_missing(self, ticket: Ticket, lacking: Sequence[bytes]) -> None:
+        """Send the sync's peer the frames that it lacks: in datagrams, or in a second sync if many."""
         bodies = list(packed(lacking, MIN_DATAGRAM_BYTES - OVERHEAD_BYTES))
         member = self._swim.members.get(ticket.node_id)
         if len(bodies) > MAX_REPAIR_DATAGRAMS:
-            self.ask(ticket.scope, ticket.node_id, frames=lacking)
+            self.start(ticket.scope, ticket.node_id, frames=lacking)
         elif member is not None:
             for body in bodies:
                 self._out.send(ticket.scope, member, body)
 
-    # -- who is asked --------------------------------------------------------------------------------------
+    # Listener
 
-    def answer(self, request: bytes, challenge: bytes, now: float) -> tuple[str, bytes]:
-        """Who asked, and the reply. Refused or Malformed if it is no request."""
+    def handle_request(self, request: bytes, challenge: bytes, now: float) -> tuple[str, bytes]:
+        """Apply a sync request. Return the caller's id and the reply, or raise Refused or Malformed."""
         opened = self._sealer.open_request(request, challenge)
         if not self._sealer.can_seal(opened.scope):
-            raise Malformed("nothing to answer with")
+            raise Malformed("no current key for the scope")
         if opened.scope == GOSSIP_SCOPE:
             reply = self._cluster_reply(opened, now)
         else:
@@ -197,48 +212,48 @@ class Exchange:
     def _cluster_reply(self, opened: Opened, now: float) -> bytes:
         head, frames = read(pb.ClusterSync, opened.body)
         _, rumors = messages.cluster(frames)
-        heard_all = self._take_rumors(rumors, now, opened.sender)
+        applied_all = self._take_rumors(rumors, now, opened.sender)
         digest = self._swim.digest
-        is_short = digest == head.members or not heard_all  # who tells so much has asked before
-        said = [rumor_frame(self._swim.me)] if is_short else self._swim.frames()
-        return cluster_body(head.ticket, digest, said)
+        is_short = digest == head.members or not applied_all  # a large request is a follow-up
+        payload = [rumor_frame(self._swim.me)] if is_short else self._swim.frames()
+        return cluster_body(head.ticket, digest, payload)
 
     def _network_reply(self, opened: Opened, now: float) -> bytes:
         head, frames = read(pb.NetworkSync, opened.body)
         network = self._networks.get(opened.scope)
         if network is None:
-            raise Malformed("not on that network")
+            raise Malformed("not on the requested network")
         deltas, _ = messages.network(frames)
-        network.sync(deltas, opened.sender)
+        network.enqueue_deltas(deltas, opened.sender)
         network.disputes(head.vector, now)
         lacking = network.repairs(head.vector, MAX_ENTRIES) if head.HasField("vector") else []
         return network_body(head.ticket, network.lacking(head.vector), lacking)
 
 
-def _check(number: int, ticket: Ticket) -> None:
+def _check_ticket(number: int, ticket: Ticket) -> None:
     if number != ticket.number:
-        raise Malformed("another request's reply")
+        raise Malformed("reply to another request")
 
 
 def cluster_body(ticket: int, digest: int, rumors: Iterable[bytes]) -> bytes:
-    """`rumors`: their frames, of which go as many as there is room for."""
+    """Encode the body of a membership sync, with as many of the rumor frames as fit."""
     return _body(pb.ClusterSync(ticket=ticket, members=digest), rumors)
 
 
 def network_body(ticket: int, vector: pb.Vector | None, deltas: Iterable[bytes] = ()) -> bytes:
-    """`deltas`: their frames, of which go as many as there is room for."""
+    """Encode the body of a table sync, with as many of the delta frames as fit."""
     return _body(pb.NetworkSync(ticket=ticket, vector=vector), deltas)
 
 
 def read(head: type[M], body: bytes) -> tuple[M, bytes]:
-    """The head, and the frames behind it. Malformed if it is not whole."""
+    """Split a sync body into its parsed head and its frames, or raise Malformed."""
     if len(body) < _LENGTH.size or len(body) < (end := _LENGTH.size + _LENGTH.unpack_from(body)[0]):
         raise Malformed("sync")
     return parse(head, body[_LENGTH.size : end]), body[end:]
 
 
 def fitting(frames: Iterable[bytes], taken: int = 0) -> bytes:
-    """The first frames, as many as fit beside `taken` bytes."""
+    """Concatenate the leading frames that fit in a sync body of which `taken` bytes are already used."""
     parts, room = [], _ROOM - taken
     for frame in frames:
         room -= len(frame)
@@ -249,5 +264,5 @@ def fitting(frames: Iterable[bytes], taken: int = 0) -> bytes:
 
 
 def _body(head: Message, frames: Iterable[bytes]) -> bytes:
-    said = head.SerializeToString()
-    return _LENGTH.pack(len(said)) + said + fitting(frames, len(said))
+    payload = head.SerializeToString()
+    return _LENGTH.pack(len(payload)) + payload + fitting(frames, len(payload))

@@ -1,25 +1,25 @@
-"""The endpoints of one network: a table that its members keep alike by gossip.
+"""The replicated endpoint table of one network.
 
-Each entry has one owner, the node on which the task runs, and nobody else changes it. An owner's changes
-carry its Lamport times, and travel as deltas: all that it changed between two times. A row remembers up to
-which time it knows everything without a gap; these times of all rows are the version vector, by which two
-nodes find out who lacks what.
+Each entry has one owner, the node that hosts the endpoint, and only the owner changes it. Changes carry the
+owner's Lamport times and travel as deltas, each with all changes between two times. An owner's entries form a
+row, which records the time up to which it is complete. These times are the version vector, which two nodes
+compare to find missing deltas.
 
-    delta goes on where the row ends      the row ends where the delta does
-    delta begins later                    its entries hold already; the gap is remembered, and filled later
-    delta begins at 0                     it is the whole: what the row had before, and it has not, is gone
-    the same, and more pieces follow      what the row had before is still shown until they are all there
+  delta starts where the row ends    the row advances to the delta's end
+  delta starts later                 its entries apply now; the gap is recorded and filled later
+  delta starts at 0                  it is the full row: earlier entries that it omits are deleted
+  full row in several pieces         earlier entries stay visible until all pieces have arrived
 
-Whoever hears of a time of its own that it did not make (left from an earlier boot, or forged) tells all it
-has anew with higher times: the owner has the last word. A deleted entry stays as a tombstone for a while,
-for those that know an older time; who knows an even older one is told the whole row. Rows of owners that are
-gone are hidden, not deleted: an owner that was wrongly given up has them back at once.
+A node that sees a time for its own row that it did not issue, from an earlier boot or a forgery, reissues its
+full row with higher times, so the owner always wins. A deleted entry stays as a tombstone for a while; a peer
+that is further behind gets the full row. The rows of owners that are down are hidden rather than deleted, so
+they return immediately if the owner was wrongly declared dead.
 
-This module believes what it is told; signatures are verified before (network.py).
+This module trusts its input; network.py verifies signatures first.
 
-What an owner has said of its row is also kept as it came (`Originals`): the owner has signed each piece, so
-it can only be passed on like that. Together the pieces reach from 0 to where the row ends. A whole takes the
-place of all before it. So owners tell the whole now and then, and this stays short.
+An owner's deltas are also kept as received (`SignedDeltas`), because their signatures hold only for those
+exact bytes. Together they cover the row from time 0. A full row replaces all earlier deltas, and owners send
+one now and then to keep the list short.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from swarmnet.core.network.gossip.wire_ids import handle_number
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One version of one endpoint; without `endpoint` it is a tombstone. Times are > 0."""
+    """One version of an endpoint, or a tombstone if `endpoint` is None. `time` is a positive Lamport time."""
 
     owner: str
     endpoint_id: str
@@ -58,8 +58,11 @@ class Entry:
 
 
 class Delta(NamedTuple):
-    """All that `owner` changed after `since` and up to `until`, and that holds at `until`. `rest`, in the
-    first piece of a whole: how much later the last one ends."""
+    """The changes that `owner` made after `since`, up to `until`, and that are still current at `until`.
+
+    A delta with `since` 0 starts the owner's full row. If more pieces follow, the last one ends at `until +
+    rest`.
+    """
 
     owner: str
     since: int
@@ -70,15 +73,15 @@ class Delta(NamedTuple):
 
 class Outcome(Enum):
     STALE = "stale"
-    """Known, or beyond a limit; nothing changed."""
+    """The delta is already known or exceeds a limit. Nothing changed."""
     APPLIED = "applied"
-    """Taken over; to be passed on."""
+    """The delta was applied and should be gossiped further."""
     DISPUTED = "disputed"
-    """About this node's own tasks, and not its word: `anew` makes the answer."""
+    """The delta is about this node's own row, but this node did not issue it. Refute it with `reissue`."""
 
 
 class LamportClock:
-    """Higher than every time seen. Starts from the wall clock (ms), so that a restart goes on from above."""
+    """A Lamport clock. It starts at the wall-clock time in ms, so that it keeps rising across restarts."""
 
     def __init__(self, start: int) -> None:
         self._time = start
@@ -87,8 +90,8 @@ class LamportClock:
         self._time += 1
         return self._time
 
-    def saw(self, time: int) -> bool:
-        """False, with nothing changed, for a time too far ahead to be anybody's clock."""
+    def observe(self, time: int) -> bool:
+        """Advance the clock to a received time. Return False, unchanged, if it is implausibly far ahead."""
         if time > self._time + MAX_JUMP:
             return False
         self._time = max(self._time, time)
@@ -96,22 +99,24 @@ class LamportClock:
 
 
 class Row:
-    """One owner's entries by task. `known`: up to here without a gap; `reaped`: what was deleted up to
-    here is not known. `awaited`: earlier entries that the pieces of a whole may yet renew, until `known`
-    reaches `whole_at`."""
+    """One owner's entries, by endpoint id.
+
+    The row is complete up to the Lamport time `known`. Tombstones up to `reaped` may be missing. `awaited`
+    holds earlier entries that later pieces of a full row may renew, until `known` reaches `full_at`.
+    """
 
     __slots__ = (
         "awaited",
-        "buried_at",
         "changed_at",
+        "deleted_at",
         "entries",
+        "full_at",
         "gaps",
         "handle",
         "hidden",
         "known",
         "owner",
         "reaped",
-        "whole_at",
     )
 
     def __init__(self, owner: str) -> None:
@@ -122,18 +127,18 @@ class Row:
         self.hidden = False
         self.changed_at = 0.0
         self.entries: dict[str, Entry] = {}
-        self.buried_at: dict[str, float] = {}
+        self.deleted_at: dict[str, float] = {}
         self.gaps: dict[int, int] = {}
         self.awaited: dict[str, Entry] = {}
-        self.whole_at = 0
+        self.full_at = 0
 
-    def take(self, delta: Delta, now: float) -> None:
+    def merge(self, delta: Delta, now: float) -> None:
         if not delta.since:
             self.awaited = {id_: each for id_, each in self.entries.items() if each.time <= delta.until}
-            self.whole_at = delta.until + delta.rest
+            self.full_at = delta.until + delta.rest
         if delta.since <= self.known:
             if delta.since < self.known or self.gaps:
-                self._take_whole(delta)
+                self._drop_unlisted(delta)
             self.known = delta.until
             if not delta.since:
                 self.reaped = max(self.reaped, delta.until)
@@ -146,10 +151,10 @@ class Row:
             held = self.entries.get(entry.endpoint_id)
             if held is None or held.time < entry.time:
                 self.entries[entry.endpoint_id] = entry
-                self.buried_at.pop(entry.endpoint_id, None)
+                self.deleted_at.pop(entry.endpoint_id, None)
                 if entry.deleted:
-                    self.buried_at[entry.endpoint_id] = now
-        if self.known >= self.whole_at:
+                    self.deleted_at[entry.endpoint_id] = now
+        if self.known >= self.full_at:
             self.awaited.clear()
         self.changed_at = now
 
@@ -157,34 +162,35 @@ class Row:
         return [each for held in (self.entries, self.awaited) for each in held.values() if not each.deleted]
 
     def since(self, time: int) -> Delta:
-        """All that changed after that time, or the whole if that cannot be told any more."""
+        """Return the delta of all changes after `time`, or the full row if tombstones since then are gone."""
         if time < self.reaped:
             time = 0
-        told = (e for e in self.entries.values() if time < e.time <= self.known)
-        return Delta(self.owner, time, self.known, tuple(told))
+        changed = (e for e in self.entries.values() if time < e.time <= self.known)
+        return Delta(self.owner, time, self.known, tuple(changed))
 
     def reap(self, before: float) -> int:
-        """Forget the tombstones made before that time; how many."""
-        old = [endpoint_id for endpoint_id, at in self.buried_at.items() if at < before]
+        """Drop the tombstones created before the given time, and return their number."""
+        old = [endpoint_id for endpoint_id, at in self.deleted_at.items() if at < before]
         for endpoint_id in old:
             self.reaped = max(self.reaped, self.entries[endpoint_id].time)
             if self.entries[endpoint_id].time > self.known:
-                self.gaps.clear()  # what fills one may be older than the tombstone: all has to come again
-            del self.buried_at[endpoint_id]
+                # a delta that fills a gap may predate the tombstone, so all must be sent again
+                self.gaps.clear()
+            del self.deleted_at[endpoint_id]
             del self.entries[endpoint_id]
         return len(old)
 
-    def drop_beyond(self) -> int:
-        """Forget what came before its time; how many entries. It will come again."""
-        beyond = [endpoint_id for endpoint_id, entry in self.entries.items() if entry.time > self.known]
-        for endpoint_id in beyond:
+    def drop_out_of_order(self) -> int:
+        """Drop the entries that arrived ahead of a gap and return their count. Anti-entropy resends them."""
+        ahead = [endpoint_id for endpoint_id, entry in self.entries.items() if entry.time > self.known]
+        for endpoint_id in ahead:
             del self.entries[endpoint_id]
-            self.buried_at.pop(endpoint_id, None)
+            self.deleted_at.pop(endpoint_id, None)
         self.gaps.clear()
-        return len(beyond)
+        return len(ahead)
 
-    def _take_whole(self, delta: Delta) -> None:
-        """What the row has of the delta's time and the delta has not is gone."""
+    def _drop_unlisted(self, delta: Delta) -> None:
+        """Delete the entries within the delta's time span that the delta does not list."""
         listed = {entry.endpoint_id for entry in delta.entries}
         lost = [
             endpoint_id
@@ -193,7 +199,7 @@ class Row:
         ]
         for endpoint_id in lost:
             del self.entries[endpoint_id]
-            self.buried_at.pop(endpoint_id, None)
+            self.deleted_at.pop(endpoint_id, None)
 
     def _close_gaps(self) -> None:
         for since in sorted(self.gaps):
@@ -202,7 +208,7 @@ class Row:
 
 
 class Table:
-    """`me` owns what `publish` says; the rest is others'."""
+    """The endpoint table of one network, with a row for each owner. `me` is this node's id."""
 
     def __init__(self, me: str, clock: LamportClock) -> None:
         self._me = me
@@ -210,9 +216,9 @@ class Table:
         self._rows: dict[str, Row] = {}
         self._size = 0
         self.digest = 0
-        """A digest of what is known of the visible owners."""
+        """A digest of the version vector of the rows that are not hidden."""
         self.changes = 0
-        """Another number whenever `visible` may be another one."""
+        """A counter that increases whenever the result of `visible` may have changed."""
 
     def __iter__(self) -> Iterator[Entry]:
         return (entry for row in self._rows.values() for entry in row.entries.values())
@@ -231,36 +237,38 @@ class Table:
         return row.known if row is not None else 0
 
     def publish(self, wanted: Mapping[str, tuple[Endpoint, bytes]], now: float) -> Delta | None:
-        """Make `wanted` (by task) the whole of this node's own entries; what is new by that. The first time,
-        that is the whole: whatever an earlier boot has left with others goes. Who has nothing says nothing;
-        if others remember something, that comes back, and is disputed."""
+        """Replace this node's entries with `wanted`, keyed by endpoint id. Return the delta, or None if
+        equal.
+
+        The first delta is a full row, which removes whatever an earlier boot left on other nodes. A node
+        without endpoints sends nothing; stale entries that peers report back are then refuted.
+        """
         held = self._rows[self._me].entries if self._me in self._rows else {}
-        news = []
+        changed = []
         for endpoint_id, (endpoint, signature) in wanted.items():
             old = held.get(endpoint_id)
             if old is None or (old.endpoint, old.signature) != (endpoint, signature):
-                news.append(Entry(self._me, endpoint_id, self._clock.tick(), endpoint, signature))
+                changed.append(Entry(self._me, endpoint_id, self._clock.tick(), endpoint, signature))
         for entry in held.values():
             if not entry.deleted and entry.endpoint_id not in wanted:
-                news.append(Entry(self._me, entry.endpoint_id, self._clock.tick()))
+                changed.append(Entry(self._me, entry.endpoint_id, self._clock.tick()))
         since = self.known(self._me)
-        if not news:
+        if not changed:
             return None
-        return self._put(Delta(self._me, since, news[-1].time, tuple(news)), now)
+        return self._put(Delta(self._me, since, changed[-1].time, tuple(changed)), now)
 
     def anew(self, now: float) -> Delta:
-        """This node's word against a disputed time, which `apply` has seen: all that it has, with new
-        times."""
+        """Give all of this node's entries new times, above every time seen, and return them as a full row."""
         row = self._rows.get(self._me)
         live = [entry for entry in row.entries.values() if not entry.deleted] if row else []
-        said = [Entry(e.owner, e.endpoint_id, self._clock.tick(), e.endpoint, e.signature) for e in live]
-        return self._put(Delta(self._me, 0, self._clock.tick(), tuple(said)), now)
+        renewed = [Entry(e.owner, e.endpoint_id, self._clock.tick(), e.endpoint, e.signature) for e in live]
+        return self._put(Delta(self._me, 0, self._clock.tick(), tuple(renewed)), now)
 
     def apply(self, delta: Delta, now: float) -> Outcome:
         row = self._rows.get(delta.owner)
         if row is not None and (delta.until <= row.known or row.gaps.get(delta.since) == delta.until):
             return Outcome.STALE
-        if not self._clock.saw(delta.until):
+        if not self._clock.observe(delta.until):
             return Outcome.STALE
         if delta.owner == self._me:
             return Outcome.DISPUTED
@@ -270,88 +278,90 @@ class Table:
         return Outcome.APPLIED
 
     def visible(self) -> list[Entry]:
-        """Entries that are not deleted, of owners that are not hidden."""
+        """Return the entries that are neither deleted nor in a hidden row."""
         return [entry for row in self._rows.values() if not row.hidden for entry in row.live()]
 
     def hide(self, owner: str, *, hidden: bool) -> bool:
-        """Hide the entries of an owner that is gone, or show them again. Returns whether it has any."""
+        """Hide or show an owner's row. Return True if that changes the visible entries."""
         row = self._rows.get(owner)
         if row is None or row.hidden is hidden:
             return False
-        self._count(row)
+        self._toggle_digest(row)
         row.hidden = hidden
-        self._count(row)
+        self._toggle_digest(row)
         return bool(row.live())
 
     def reap(self, before: float) -> None:
-        """Forget the tombstones made before that time."""
+        """Drop the tombstones created before the given time."""
         for row in self._rows.values():
-            if row.buried_at:
+            if row.deleted_at:
                 self._size -= row.reap(before)
 
-    def drop_unless(self, believed: Callable[[Endpoint, bytes], bool]) -> bool:
-        """Forget endpoints of others that are believed no more; True if there were any. Whoever still has
-        them tells them anew, as soon as the managers have signed them anew."""
+    def drop_unless(self, is_valid: Callable[[Endpoint, bytes], bool]) -> bool:
+        """Drop other nodes' endpoints that fail `is_valid`. Return True if any were dropped.
+
+        Their owners publish them again once the managers have signed them with the new key.
+        """
         lost = 0
         for row in self._rows.values():
-            wrong = [
+            invalid = [
                 entry.endpoint_id
                 for entry in row.entries.values()
-                if row.owner != self._me and entry.endpoint and not believed(entry.endpoint, entry.signature)
+                if row.owner != self._me and entry.endpoint and not is_valid(entry.endpoint, entry.signature)
             ]
-            for endpoint_id in wrong:
+            for endpoint_id in invalid:
                 del row.entries[endpoint_id]
-            self._size -= len(wrong)
-            lost += len(wrong) + len(row.awaited)
+            self._size -= len(invalid)
+            lost += len(invalid) + len(row.awaited)
             row.awaited.clear()
         self.changes += bool(lost)
         return lost > 0
 
     def forget(self, owners: Iterable[str]) -> bool:
-        """Drop all of theirs: they are gone for good. True if there was anything to be seen."""
-        seen = False
+        """Drop the rows of these owners. Return True if any of their entries was visible."""
+        was_visible = False
         for owner in owners:
             if (row := self._rows.pop(owner, None)) is not None:
-                self._count(row)
+                self._toggle_digest(row)
                 self._size -= len(row.entries)
-                seen = seen or (not row.hidden and bool(row.live()))
-        return seen
+                was_visible = was_visible or (not row.hidden and bool(row.live()))
+        return was_visible
 
     def _put(self, delta: Delta, now: float) -> Delta:
         row = self._rows.get(delta.owner)
         if row is None:
             row = self._rows[delta.owner] = Row(delta.owner)
-        self._count(row)
+        self._toggle_digest(row)
         size = len(row.entries)
-        row.take(delta, now)
+        row.merge(delta, now)
         self._size += len(row.entries) - size
-        self._count(row)
+        self._toggle_digest(row)
         return delta
 
     def _has_room(self, row: Row | None, delta: Delta) -> bool:
-        """What goes on where the row ends has priority over what came before its time."""
+        """Report whether a delta fits the limits. An in-order delta may evict out-of-order entries to fit."""
         more = len(delta.entries)
         if row is None:
             return len(self._rows) < MAX_OWNERS and self._size + more <= MAX_ENTRIES
         if delta.since > row.known and len(row.gaps) >= MAX_GAPS:
             return False
         if delta.since <= row.known and not self._fits(row, more):
-            self._size -= row.drop_beyond()
+            self._size -= row.drop_out_of_order()
             self.changes += 1
         return self._fits(row, more)
 
     def _fits(self, row: Row, more: int) -> bool:
         return len(row.entries) + more <= MAX_ENTRIES_PER_OWNER and self._size + more <= MAX_ENTRIES
 
-    def _count(self, row: Row) -> None:
-        """Into the digest, or out of it again: before and after each change of the row."""
+    def _toggle_digest(self, row: Row) -> None:
+        """Toggle a visible row in the digest. Call this before and after changing the row."""
         self.changes += 1
         if row.known and not row.hidden:
             self.digest ^= mark(row.handle, row.known)
 
 
 class Originals:
-    """The signed deltas of one owner: since, until, and the bytes."""
+    """One owner's signed deltas as received: (since, until, encoded delta)."""
 
     __slots__ = ("_deltas",)
 
@@ -366,7 +376,7 @@ class Originals:
         insort(self._deltas, (since, until, raw))
 
     def between(self, known: int, end: int) -> list[bytes] | None:
-        """What takes somebody from one time to the other; None if that is not all here."""
+        """Return the encoded deltas that lead from the time `known` to `end`, or None if one is missing."""
         deltas = []
         for since, until, raw in self._deltas:
             if known < until and known < end:

@@ -1,5 +1,7 @@
-"""Timers as values: a late or outdated one is harmless, because whoever takes it looks at the state again.
-Dropping one that is known to be outdated only spares its user from being woken for nothing.
+"""A timer queue whose timers are plain values.
+
+A late or stale timer is harmless, because its handler checks the current state. Dropping a timer only avoids
+a needless wakeup.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ T = TypeVar("T")
 
 
 class Due(NamedTuple, Generic[T]):
-    """`postponed`: it was due before, and was put off because this node was late."""
+    """An expired timer. `postponed` is set if it was already rescheduled once because this node ran late."""
 
     value: T
     at: float
@@ -21,7 +23,7 @@ class Due(NamedTuple, Generic[T]):
 
 
 class Handle:
-    """A timer that was set, to drop it by; of no use once it was taken."""
+    """A reference with which a pending timer can be dropped."""
 
     __slots__ = ("dropped",)
 
@@ -30,7 +32,7 @@ class Handle:
 
 
 class Timers(Generic[T]):
-    """Values with a deadline, taken in the order of deadlines, then of setting."""
+    """A queue of values ordered by deadline, then by insertion."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, Due[T], Handle]] = []
@@ -46,7 +48,7 @@ class Timers(Generic[T]):
         self._trim()
 
     def due(self, now: float) -> Due[T] | None:
-        """Take the next value whose deadline is reached; None if there is none."""
+        """Remove and return the earliest expired timer, or None if none has expired."""
         if not self._heap or self._heap[0][0] > now:
             return None
         due = heapq.heappop(self._heap)[2]

@@ -1,4 +1,4 @@
-"""The times and counts of the gossip protocol: meaning, unit, and why this default."""
+"""The tunable intervals and counts of the gossip protocol, with the reasons for their defaults."""
 
 from __future__ import annotations
 
@@ -8,60 +8,69 @@ from dataclasses import dataclass
 @dataclass(frozen=True, slots=True)
 class Timing:
     probe_period_s: float = 1.0
-    """One member is probed per period. Idle cost: one ping and one ack per second and node, at any size."""
+    """The interval between probes. An idle node sends one ping and one ack per period, at any cluster size.
+    """
     probe_timeout_s: float = 0.2
-    """Until others are asked, and again until it is suspected. A LAN answers in 1 ms, a busy host in some
-    10."""
+    """The wait for an ack before probing indirectly, and again before suspecting the member.
+
+    A LAN answers in 1 ms, a busy host in tens of ms.
+    """
     indirect_probes: int = 3
-    """Members asked to try it too, so that one bad path is not taken for a dead node."""
+    """The number of members asked to probe indirectly, so that one bad path is not taken for a dead node."""
     suspicion_s: float = 0.3
-    """Least time to refute, times log10 of the members, at least twice: rumor and refutation each need some
-    rounds."""
+    """The minimum suspicion timeout, before it is multiplied by max(2, log10 of the member count).
+
+    The suspicion and its refutation each need a few rounds to spread.
+    """
     suspicion_slack: float = 4.0
-    """How many times longer a suspicion lasts while no other member confirms it."""
+    """The factor by which the suspicion timeout is longer while no other member confirms the suspicion."""
     confirmations: int = 3
-    """Other members whose confirmation brings the wait down to the least."""
+    """The number of confirmations that reduce the suspicion timeout to its minimum."""
     silent_pings: int = 2
-    """A suspected member is pinged every probe_timeout_s; so many without an answer are evidence."""
+    """The number of unanswered pings, one per probe_timeout_s, that confirm a suspicion locally."""
     max_awareness: int = 8
-    """How many times slower a node may become that finds itself in bad health (Lifeguard)."""
+    """The highest local health score. Timeouts are multiplied by 1 + score (Lifeguard)."""
     late_s: float = 0.1
-    """A timer that is served so much later says that this node was held up: what others did meanwhile
-    waits to be read, so nothing is concluded yet."""
+    """The lateness of a timer that shows that this node stalled.
+
+    The timer is then postponed, so that pending datagrams are read before any member is suspected.
+    """
     fanout: int = 3
-    """Receivers of each round, the first of which leaves nobody out: with 5 % loss one in 8,000. One more
-    above some 300 members, so that news takes few hops there, too."""
+    """The number of receivers per broadcast round. It is one higher above about 300 members, to save hops.
+
+    The first round reaches every member; at 5% loss it misses one in 8,000.
+    """
     busy_fanout: int = 2
-    """The fanout under load: a message that everybody hears twice costs everybody less."""
+    """The fanout under load: each member then receives an update twice, which costs less."""
     repeat_s: tuple[float, ...] = (0.025, 0.12)
-    """Between the rounds of one item: the second, to anybody, misses one in 20 of those; the last one stands
-    for all later."""
+    """The delays between retransmissions of an update. The last value applies to all later ones.
+
+    The second round goes to random members and misses one in 20 of those that the first round missed.
+    """
     burst_rounds: int = 5
-    """News goes at once for so many rounds; then they are spread, and what comes meanwhile shares
-    datagrams."""
+    """The number of rounds sent without delay. Later rounds are spaced out, so updates share datagrams."""
     round_period_s: float = 0.15
-    """Between two rounds under load, while this node keeps up."""
+    """The interval between broadcast rounds under load, while this node keeps up."""
     slowest_round_period_s: float = 0.5
-    """The longest period between rounds of a node that does not."""
+    """The longest interval between broadcast rounds, for a node that falls behind."""
     sync_period_s: float = 3.0
-    """A difference to others that lasts so long is settled by a sync, by TCP."""
+    """The time for which digests may differ before a TCP sync repairs the difference."""
     first_sync_s: float = 0.4
-    """The delay of a node's first sync after its start: nodes that start together know little of each
-    other."""
+    """The delay of a node's first sync after its start. Nodes that start together know little of each other.
+    """
     calm_s: float = 0.15
-    """Without news for so long, a node that has just started asks whether that was all."""
+    """The time without membership changes after which a new node syncs to confirm its member list."""
     settled_s: float = 1.0
-    """It does so at least until then: others may start a moment later."""
+    """The minimum time for which a new node keeps confirming its member list, as others may start later."""
     recent_s: float = 10.0
-    """Who has other members than this node is told first what has changed within this time."""
+    """The age up to which membership changes are sent to a peer whose digest differs."""
     reconnect_period_s: float = 5.0
-    """A dead member or absent seed is tried, so that a healed partition closes."""
+    """The interval between attempts to contact a dead member or absent seed, which heals partitions."""
     join_retry_s: float = 0.5
-    """Between attempts to reach any seed as long as no member is known."""
+    """The interval between attempts to contact seeds while no member is reachable."""
     dead_keep_s: float = 600.0
-    """A dead member is remembered, and tried again, so long. Absent seeds are tried for ever."""
+    """The time for which a dead member is remembered and retried. Absent seeds are retried forever."""
     tombstone_keep_s: float = 120.0
-    """A deleted entry is told so long to whom it may be news; later, they are told the whole of its
-    owner's."""
+    """The time for which a tombstone is kept. A peer that is further behind gets the owner's full row."""
     house_period_s: float = 10.0
-    """Between searches for what may be forgotten."""
+    """The interval between sweeps that drop expired members, tombstones and cached signatures."""

@@ -1,4 +1,4 @@
-"""Ids and addresses as they travel: in bytes, in 8 bytes, and what is checked of those that others say."""
+"""Wire encodings of ids and scopes, and validation of received ids and addresses."""
 
 from __future__ import annotations
 
@@ -12,49 +12,49 @@ from swarmnet.core.network.gossip.limits import MAX_ID_BYTES
 
 SCOPE_TAG_BYTES: Final = 6
 HANDLE_BYTES: Final = 8
-_REMEMBERED: Final = 16_384
+_CACHE_SIZE: Final = 16_384
 
 
 class Malformed(Exception):
-    """Something that no member sends."""
+    """A received message is not validly encoded."""
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def scope_tag(scope: str) -> bytes:
     return sha256(b"swarmnet/1 scope" + scope.encode()).digest()[:SCOPE_TAG_BYTES]
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def short_tag(scope: str) -> int:
-    """The start of the scope's tag as a number that is not 0."""
+    """Return the first four bytes of the scope's tag as a nonzero integer."""
     return int.from_bytes(scope_tag(scope)[:4], "big") or 1
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def handle(node_id: str) -> bytes:
-    """A node's id in 8 bytes."""
+    """Return the 8-byte hash that stands for a node id in headers and version vectors."""
     return sha256(b"swarmnet/1 sender" + node_id.encode()).digest()[:HANDLE_BYTES]
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def handle_number(node_id: str) -> int:
     return int.from_bytes(handle(node_id), "big")
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def pack_id(text: str) -> bytes:
-    """0 and 16 bytes for an id of ours, the ASCII of another."""
+    """Encode an id: a zero byte and 16 bytes for a swarmnet id, ASCII for any other."""
     if is_id(text):
         try:
             return b"\0" + from_base36(text, 16)
         except ValueError:
-            pass  # 25 digits above 2^128: no id that was ever made
+            pass  # 25 digits above 2^128, which no generated id has
     return text.encode()
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def unpack_id(packed: bytes) -> str:
-    """What pack_id wrote; it ends up in logs and dictionaries, so nothing else. Malformed otherwise."""
+    """Decode an id written by `pack_id`, or raise Malformed. The check is strict because ids reach logs."""
     if packed[:1] == b"\0" and len(packed) == 17:
         return make_id(packed[1:])
     try:
@@ -66,9 +66,9 @@ def unpack_id(packed: bytes) -> str:
     return text
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHE_SIZE)
 def check_address(text: str) -> str:
-    """IP:port, a literal: no name that others choose is ever looked up."""
+    """Return `text` if it is a literal IP:port, or raise Malformed. Names from peers are never resolved."""
     host, _, port = text.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
     try:

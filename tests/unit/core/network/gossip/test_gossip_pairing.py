@@ -17,7 +17,7 @@ def test_who_calls_itself_by_ever_other_names_takes_no_more_memory_than_a_full_c
     """A member of an earlier release can: its key is made of the name that it gives."""
     pairing = Pairing("me", gossip_cipher, None)
     for number in range(2 * MAX_MEMBERS + 100):
-        pairing.meet(f"n{number}", b"")
+        pairing.set_peer_key(f"n{number}", b"")
     assert len(pairing._names) == 2 * MAX_MEMBERS
 
 

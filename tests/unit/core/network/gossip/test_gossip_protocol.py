@@ -89,7 +89,7 @@ def test_an_old_signature_takes_no_address_back(former: str, holder: str) -> Non
 
 def exchange(asker: Gossip, asked: Gossip) -> None:
     """The asker takes what the other one knows of the network."""
-    asker._exchange.ask(NETWORK, asked.node_id)
+    asker._exchange.start(NETWORK, asked.node_id)
     (request,) = (each for each in asker.take().syncs)
     asker.sync_answered(request.ticket, sync(asker, request, asked), 0.0)
     asker.tick(0.0)
@@ -146,7 +146,7 @@ def test_a_request_is_no_reply_and_a_reply_no_request() -> None:
 def test_who_has_the_same_says_little_and_who_lacks_something_gets_it(cluster: Cluster) -> None:
     one, other = cluster.nodes["n000"], cluster.nodes["n001"]
     now = one.clock.read(cluster.now)
-    one.core._exchange.ask(GOSSIP_SCOPE, "n001")
+    one.core._exchange.start(GOSSIP_SCOPE, "n001")
     (request,) = one.core.take().syncs
     payload = one.core.sync_begun(request.ticket, CHALLENGE)
     assert payload is not None
@@ -174,7 +174,7 @@ def test_what_came_before_its_sender_was_known_is_heard_then() -> None:
     c.tick(0.1)
     early = next(payload for to, payload in c.take().datagrams if to == address("b"))
     b.receive(early, 0.1)
-    b._incoming_rumors.hear([b_knows_c], 0.2, "")
+    b._incoming_rumors.apply([b_knows_c], 0.2, "")
     b.tick(0.2)
     assert b"rack 7" in {member.meta for member in b.members()}
     b.receive(early, 0.3)
@@ -185,7 +185,7 @@ def test_who_has_just_started_asks_once_more_when_news_has_ceased() -> None:
     a, asked = node("a"), list[str]()
     meet(a, node("b"))
     contacts, timing = a._contacts, Timing()
-    contacts._ask = lambda node_id, address: asked.append(node_id)
+    contacts._start_sync = lambda node_id, address: asked.append(node_id)
     calm_at = contacts.settle(1.0, -inf)
     assert (calm_at, asked) == (1.0 + timing.calm_s, [])
     again_at = contacts.settle(calm_at, -inf)
@@ -335,7 +335,7 @@ def test_one_node_is_asked_once_at_a_time_and_few_at_once() -> None:
     core.set_epochs(scope_epochs(NETWORK, 1))
 
     def start(scope: str, peer: str) -> list[SyncRequest]:
-        core._exchange.ask(scope, peer, address(peer))
+        core._exchange.start(scope, peer, address(peer))
         return core.take().syncs
 
     (first,) = start(NETWORK, "b")

@@ -35,16 +35,16 @@ def test_the_wait_fits_the_number_of_members(members: int, first: float) -> None
 
 
 def test_answers_that_take_long_are_waited_for() -> None:
-    awareness = Awareness(most=2)
+    awareness = Awareness(max_score=2)
     for _ in range(50):
-        awareness.answered(0.3)
+        awareness.record_rtt(0.3)
     assert awareness.patience(0.2) == pytest.approx(0.9, rel=0.01)
     awareness.add(1)
     assert awareness.patience(0.2) == pytest.approx(1.8, rel=0.01)
 
 
 def test_bad_health_makes_patient_within_bounds() -> None:
-    awareness = Awareness(most=2)
+    awareness = Awareness(max_score=2)
     assert awareness.scale(0.5) == 0.5
     for _ in range(5):
         awareness.add(1)

@@ -32,9 +32,9 @@ class Bench:
         self.events: list[Event] = []
         around = SwimCallbacks(
             send=lambda member, body: self.sent.append((member.address, *messages.cluster(body))),
-            ask=lambda member: self.asked.append(member.node_id),
-            happened=self.events.append,
-            meet=lambda rumor: self.met.append((rumor.node_id, rumor.boot)),
+            probe_tcp=lambda member: self.asked.append(member.node_id),
+            on_event=self.events.append,
+            on_member=lambda rumor: self.met.append((rumor.node_id, rumor.boot)),
             ping=lambda target, sequence: Ping(sequence),
         )
         rumors = Broadcast(Timing(), Pace(Timing(), Random(1)))

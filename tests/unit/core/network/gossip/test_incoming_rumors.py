@@ -32,7 +32,7 @@ def test_what_a_sync_brings_is_heard_a_few_at_a_time_and_whole() -> None:
     for rumor in map(member, range(MANY)):
         cluster.nodes["n000"].core._swim.on_rumor(rumor, cluster.now)
     before = len(core.members())
-    core._exchange.ask("gossip", "n000")
+    core._exchange.start("gossip", "n000")
     (request,) = core.take().syncs
     said = core.sync_begun(request.ticket, bytes(16))
     assert said is not None
@@ -51,6 +51,6 @@ def test_nobody_is_a_liar_who_remembers_the_dead_of_before_the_managers_replaced
     assert cluster.converges(3.0)
     hearsay, now = cluster.nodes["n001"].core._incoming_rumors, cluster.now
     former = SecretBytes(b"former".ljust(32))
-    hearsay.hear([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
-    hearsay.hear([member(9999)], now, "n000")
+    hearsay.apply([member(n, former).in_state(State.DEAD) for n in range(2 * MAX_FALSE_RUMORS)], now, "n000")
+    hearsay.apply([member(9999)], now, "n000")
     assert "m9999" in cluster.alive("n001")

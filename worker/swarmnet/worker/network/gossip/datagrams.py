@@ -1,4 +1,4 @@
-"""The gossip's UDP socket: many datagrams in one go, none of them ever in fragments."""
+"""Gossip's UDP socket, which reads in batches and never fragments datagrams."""
 
 from __future__ import annotations
 
@@ -24,8 +24,10 @@ _HEADER_BYTES: Final = {socket.AF_INET: 20 + 8, socket.AF_INET6: 40 + 8}
 
 
 class DatagramSocket:
-    """Bound to host and port; OSError if that cannot be. What the kernel refuses to send is counted: to the
-    protocol it is lost."""
+    """A non-blocking UDP socket bound to host and port. Creating it raises OSError if binding fails.
+
+    Send errors are counted, and look like packet loss to the protocol.
+    """
 
     def __init__(self, host: str, port: int, counters: Counter[str]) -> None:
         self._counters = counters
@@ -47,9 +49,9 @@ class DatagramSocket:
         self._socket.close()
 
     def receive(self) -> Iterator[bytes]:
-        """What has come, at most MAX_BATCH_DATAGRAMS. A longer one than any member sends is dropped.
+        """Yield up to MAX_BATCH_DATAGRAMS pending datagrams, dropping oversized ones.
 
-        Into a buffer that stays: a block of 1 KiB and more makes glibc sort all that is free, each time.
+        The buffer is reused, because each allocation of 1 KiB or more makes glibc consolidate its free lists.
         """
         buffer, receive = self._buffer, self._socket.recv_into
         for _ in range(MAX_BATCH_DATAGRAMS):
@@ -58,7 +60,7 @@ class DatagramSocket:
             except BlockingIOError:
                 return
             except OSError:
-                self._counters["send_errors"] += 1  # nobody listens where an earlier one went
+                self._counters["send_errors"] += 1  # an ICMP error for an earlier datagram
                 continue
             if size > MAX_DATAGRAM_BYTES:
                 self._counters["dropped_oversized"] += 1
@@ -66,18 +68,18 @@ class DatagramSocket:
                 yield buffer[:size].tobytes()
 
     def send(self, datagrams: Iterable[Datagram]) -> list[int]:
-        """How long a datagram may be on the paths for which one of these is too long."""
-        sendto, most_bytes = self._socket.sendto, []
+        """Send datagrams. For each one that exceeds its path's MTU, return the largest payload that fits."""
+        sendto, limits = self._socket.sendto, []
         for address, payload in datagrams:
             try:
                 sendto(payload, split_address(address))
             except OSError as error:
                 self._counters["send_errors"] += 1
-                if error.errno == errno.EMSGSIZE and (fits := self._path_bytes(address)) is not None:
-                    most_bytes.append(fits)
-        return most_bytes
+                if error.errno == errno.EMSGSIZE and (fits := self._max_payload(address)) is not None:
+                    limits.append(fits)
+        return limits
 
-    def _path_bytes(self, address: str) -> int | None:
+    def _max_payload(self, address: str) -> int | None:
         with socket.socket(self._family, socket.SOCK_DGRAM) as probe:
             try:
                 never_fragment(probe, PMTUDISC_DO)
@@ -93,15 +95,15 @@ class DatagramSocket:
                 return None
 
 
-def never_fragment(sock: socket.socket, how: int) -> None:
-    """PMTUDISC_DO heeds what the kernel knows of the path; PMTUDISC_PROBE only the interface (ip(7))."""
+def never_fragment(sock: socket.socket, mode: int) -> None:
+    """Set the don't-fragment mode: PMTUDISC_DO obeys the path MTU, PMTUDISC_PROBE only the interface's."""
     if sock.family == socket.AF_INET6:
-        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, how)
+        sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, mode)
     else:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, how)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, mode)
 
 
 @lru_cache(65_536)
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port: asked for each datagram."""
+    """Split IP:port into host and port. Results are cached because this runs for every datagram."""
     return hostport.split(address, 0)

@@ -1,7 +1,7 @@
-"""Gossip's syncs over TCP, both sides, each by a connection of its own; gossip.proto says what is sent.
+"""The TCP client and server for gossip syncs, one connection per sync. gossip.proto describes the format.
 
-By plain sockets: a thousand nodes that start together make thousands of syncs of some hundred bytes, and
-asyncio's streams cost several times what those do.
+This uses plain sockets: a thousand nodes that start together make thousands of small syncs, and asyncio's
+streams cost several times as much.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from swarmnet.core.network.gossip.seal import CHALLENGE_BYTES
 from swarmnet.worker.network.gossip.datagrams import split_address
 
 Answer: TypeAlias = Callable[[bytes, bytes], bytes | None]
-"""The reply to a request, made for that challenge; None: nothing for whoever asked."""
+"""A function from a sync request and its challenge to the reply, or to None if the request is rejected."""
 _LENGTH: Final = struct.Struct("!I")
 _CHUNK_BYTES: Final = 64 * 1024
 _PAUSE_S: Final = 0.1
-"""After a connection could not be taken in, for want of file descriptors say: it goes on waiting."""
+"""The pause after accept fails, for example for lack of file descriptors. The connection stays queued."""
 
 
 class Listener:
-    """Answers whoever connects, one request each. OSError if the address cannot be bound."""
+    """A TCP server that answers one sync request per connection. Raises OSError if it cannot bind."""
 
     def __init__(self, host: str, port: int, answer: Answer, counters: Counter[str]) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -62,7 +62,7 @@ class Listener:
         try:
             connection, (host, *_) = self._socket.accept()
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
-            return  # gone again
+            return  # the client has already disconnected
         except OSError:
             self._counters["refused_connections"] += 1
             self._loop.remove_reader(self._socket)
@@ -80,7 +80,7 @@ class Listener:
         task.add_done_callback(lambda _: connection.close())  # a task cancelled before it starts runs no code
 
     async def _serve(self, connection: socket.socket, host: str) -> None:
-        """Whoever is not of the cluster gets nothing but a closed connection."""
+        """Send a challenge and answer one request. An unauthenticated client's connection is just closed."""
         try:
             async with asyncio.timeout(SYNC_TIMEOUT_S):
                 challenge = secrets.token_bytes(CHALLENGE_BYTES)
@@ -97,14 +97,16 @@ class Listener:
 
 
 async def ask(address: str, begin: Callable[[bytes], bytes | None]) -> bytes | None:
-    """The reply of the one at IP:port to what `begin` makes of its challenge; None if that is nothing.
-    OSError, EOFError or TimeoutError if there is no reply."""
+    """Connect to IP:port, send the request that `begin` builds from the challenge, and return the reply.
+
+    Return None if `begin` does. Raise OSError, EOFError or TimeoutError if no reply arrives.
+    """
     host, port = split_address(address)
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as connection:
         connection.setblocking(False)
         async with asyncio.timeout(SYNC_TIMEOUT_S):
             await asyncio.get_running_loop().sock_connect(connection, (host, port))
-            request = begin(await _exactly(connection, CHALLENGE_BYTES))
+            request = begin(await _read_exactly(connection, CHALLENGE_BYTES))
             if request is None:
                 return None
             await _write(connection, request)
@@ -116,20 +118,20 @@ async def _write(connection: socket.socket, message: bytes) -> None:
 
 
 async def _read(connection: socket.socket) -> bytes:
-    """One message with its length before it. EOFError if it is not whole, or longer than any."""
-    (length,) = _LENGTH.unpack(await _exactly(connection, _LENGTH.size))
+    """Read a length-prefixed message. Raise EOFError if it is truncated or exceeds MAX_SYNC_BYTES."""
+    (length,) = _LENGTH.unpack(await _read_exactly(connection, _LENGTH.size))
     if length > MAX_SYNC_BYTES:
-        raise EOFError("longer than any message")
-    return await _exactly(connection, length)
+        raise EOFError(f"sync message is longer than {MAX_SYNC_BYTES} bytes")
+    return await _read_exactly(connection, length)
 
 
-async def _exactly(connection: socket.socket, size: int) -> bytes:
-    """Memory is taken for what has come, not for what was promised."""
+async def _read_exactly(connection: socket.socket, size: int) -> bytes:
+    """Read `size` bytes, or raise EOFError. Memory is allocated as data arrives, not up front."""
     loop, parts = asyncio.get_running_loop(), []
     while size:
         part = await loop.sock_recv(connection, min(size, _CHUNK_BYTES))
         if not part:
-            raise EOFError("the connection was closed")
+            raise EOFError("connection closed by the peer")
         parts.append(part)
         size -= len(part)
     return parts[0] if len(parts) == 1 else b"".join(parts)

@@ -1,7 +1,7 @@
-"""Gossip on the wire: the protocol of core/gossip with a UDP socket, a TCP port and a timer around it.
+"""The I/O shell around core/network/gossip: a UDP socket, a TCP listener and one timer.
 
-Every input ends in `_transmit`: let the protocol see the time, send all it has to say, re-arm the one timer.
-What comes in is junk until the protocol has opened it: it is dropped there, and counted.
+Every input ends in `_transmit`, which ticks the protocol, sends its output and re-arms the timer. Received
+bytes are untrusted: the protocol authenticates them, and drops and counts the invalid ones.
 """
 
 from __future__ import annotations
@@ -37,12 +37,14 @@ from swarmnet.worker.network.gossip.syncs import Listener, ask
 log = structlog.get_logger()
 
 GOODBYE_S: Final = 0.5
-"""How long a leaving node still speaks: its goodbye and two repeats."""
+"""The time for which a leaving node keeps running, to send its leave announcement and repeat it twice."""
 
 
 class Gossip:
-    """One worker's gossip. `bind` and `advertise` are IP:port; `changed(network_id)` is called on the loop
-    whenever that network's endpoints of other nodes have changed; `meta` is what it says of itself."""
+    """A worker's gossip service. `bind` and `advertise` are IP:port, and `meta` is the node's metadata.
+
+    `changed(network_id)` is called on the event loop whenever other nodes' endpoints on that network change.
+    """
 
     def __init__(
         self,
@@ -61,7 +63,7 @@ class Gossip:
             advertise,
             boot=secrets.randbits(32),
             started_ms=int(time.time() * 1000),
-            randomness=random.Random(),  # noqa: S311 - it chooses whom to talk to
+            randomness=random.Random(),  # noqa: S311 - only chooses peers
             meta=meta,
             pair_key=pair_key,
         )
@@ -72,7 +74,7 @@ class Gossip:
         self._counters: Counter[str] = Counter()
 
     async def start(self) -> None:
-        """FailedPrecondition if the address cannot be bound."""
+        """Open the sockets and start gossiping. Raise FailedPrecondition if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         host, port = split_address(self._bind)
         try:
@@ -82,14 +84,14 @@ class Gossip:
             await self.stop()
             raise FailedPrecondition(
                 f"cannot listen for gossip on {self._bind}: {error.strerror or error}",
-                hint="Give another address with --gossip-addr, or stop what uses this one.",
+                hint="Choose another address with --gossip-addr, or stop the process that uses this one.",
             ) from error
-        loop.add_reader(self._udp, self._readable)
+        loop.add_reader(self._udp, self._on_readable)
         self._core.start(loop.time())
         self._transmit()
 
     async def stop(self) -> None:
-        """Fall silent without a word: to the others this is a failure, or a restart."""
+        """Close the sockets without announcing a leave. Peers see this as a failure or a restart."""
         if self._timer is not None:
             self._timer.cancel()
         if self._tcp is not None:
@@ -103,16 +105,16 @@ class Gossip:
         self._udp = self._tcp = self._timer = None
 
     async def leave(self) -> None:
-        """Say goodbye, then stop."""
+        """Announce that this node leaves the cluster, then stop."""
         self._core.leave(self._now())
         self._transmit()
         await asyncio.sleep(GOODBYE_S)
         await self.stop()
 
-    # -- what the agent says -------------------------------------------------------------------------------
+    # Commands
 
     def set_epochs(self, epochs: Epochs) -> None:
-        """The keys of "gossip" or of a network, whole."""
+        """Replace the keys of a scope, which is "gossip" or a network."""
         self._core.set_epochs(epochs)
         self._transmit()
 
@@ -123,85 +125,85 @@ class Gossip:
         self._core.set_endpoint_key(*public_keys)
 
     def set_pair_keys(self, voucher: bytes, others: Mapping[str, bytes]) -> None:
-        """The managers' of this node's keys, and the pair keys of the seeds."""
+        """Set this node's voucher (its public keys, signed by the managers) and the seeds' pair keys."""
         self._core.set_pair_keys(voucher, others)
 
     def join(self, seeds: Sequence[tuple[str, str]]) -> None:
-        """(node id, IP:port) of workers that may be there; they are tried until they are."""
+        """Set the seed workers, as (node id, IP:port). They are retried until they answer."""
         self._core.join(seeds)
         self._transmit()
 
     def set_peers(self, network_id: str, node_ids: frozenset[str]) -> None:
-        """The nodes on a network, by the managers' word: only they are told of its endpoints."""
+        """Set the nodes on a network, as assigned by the managers. Only they are sent its endpoints."""
         self._core.set_peers(network_id, node_ids)
         self._transmit()
 
     def publish(self, network_id: str, endpoints: Sequence[tuple[Endpoint, bytes]]) -> None:
-        """This node's own endpoints and their signatures, whole; also joins that network's table."""
+        """Replace this node's signed endpoints on a network, and join the network's table if necessary."""
         self._core.publish(network_id, endpoints, self._now())
         self._transmit()
 
     def leave_network(self, network_id: str) -> None:
-        """Withdraw this node's endpoints, drop the table. Call `forget` after it: without keys it is mute."""
+        """Withdraw this node's endpoints and drop the table. This needs the keys, so call `forget` later."""
         self._core.leave_network(network_id, self._now())
         self._transmit()
 
     def restart(self) -> None:
-        """This host was put back to an earlier moment: it takes another boot, as after a restart."""
+        """Switch to a new boot id, to prevent nonce reuse after the host was restored from a snapshot."""
         self._core.rebind(secrets.randbits(32), self._now())
         self._transmit()
 
-    # -- what the agent asks -------------------------------------------------------------------------------
+    # Queries
 
     def endpoints(self, network_id: str) -> tuple[Endpoint, ...]:
-        """Other nodes' endpoints, verified."""
+        """Return the other nodes' verified endpoints on a network."""
         return self._core.endpoints(network_id)
 
     def members(self) -> tuple[Rumor, ...]:
-        """This node first."""
+        """Return the latest rumor about every known member, this node first."""
         return self._core.members()
 
     def counters(self) -> dict[str, int]:
         return self._core.counters() | dict(self._counters)
 
     def installed(self, scope: str) -> tuple[tuple[int, ...], int]:
-        """(epochs accepted, epoch used to send or 0)."""
+        """Return the scope's epochs that are accepted, and the epoch used for sending, or 0 if none is."""
         return self._core.installed(scope)
 
-    # -- the wire ------------------------------------------------------------------------------------------
+    # I/O
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()
 
     def _transmit(self) -> None:
         if self._udp is None:
-            return  # not started: it will all be said then
+            return  # `start` sends the pending output
         self._core.tick(self._now())
         out = self._core.take()
-        for most_bytes in self._udp.send(out.datagrams):
-            self._core.limit_datagrams(most_bytes)
+        for max_bytes in self._udp.send(out.datagrams):
+            self._core.limit_datagrams(max_bytes)
         for request in out.syncs:
             sync = asyncio.create_task(self._sync(request))
             self._syncs.add(sync)
             sync.add_done_callback(self._syncs.discard)
         self._arm(self._core.next_deadline())
         if out.events:
-            self._tell(out.events)
+            self._dispatch(out.events)
 
     def _arm(self, deadline: float) -> None:
-        """The one timer; mostly it is right already."""
+        """Set the timer to `deadline`, unless it is already set to that time."""
         if self._timer is not None:
             if self._timer.when() == deadline:
                 return
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(deadline, self._due)
+        self._timer = asyncio.get_running_loop().call_at(deadline, self._on_timer)
 
-    def _due(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._transmit()
 
-    def _tell(self, events: Sequence[Event]) -> None:
-        """Each network once, and one line for all members that came together."""
+    def _dispatch(self, events: Sequence[Event]) -> None:
+        """Log one line per kind of membership event, and call `changed` once per changed network."""
         networks, members = dict[str, None](), defaultdict[str, list[str]](list)
         for event in events:
             match event:
@@ -213,13 +215,13 @@ class Gossip:
                     members["member changed"].append(node_id)
                 case MemberDown(node_id, left):
                     members["member left" if left else "member failed"].append(node_id)
-        for what, node_ids in members.items():
-            log.info(what, node=", ".join(node_ids))
+        for message, node_ids in members.items():
+            log.info(message, node=", ".join(node_ids))
         for network_id in networks:
             self._changed(network_id)
 
-    def _readable(self) -> None:
-        """Some of what has come, then what follows from all of it: the socket stays readable for the rest."""
+    def _on_readable(self) -> None:
+        """Process one batch of received datagrams. The socket stays readable if there are more."""
         if self._udp is None:
             return
         now = self._now()
@@ -228,7 +230,7 @@ class Gossip:
         self._transmit()
 
     async def _sync(self, request: SyncRequest) -> None:
-        """Ask one node by TCP; the protocol is told how it went, whatever happens."""
+        """Run one outgoing sync over TCP, and pass the reply or the failure to the protocol."""
         reply = None
         try:
             reply = await ask(request.address, partial(self._core.sync_begun, request.ticket))
