@@ -51,7 +51,7 @@ class Attachments:
     """This node's attachments, from the request to the managers until they are detached.
 
     `ask` calls a manager through the dispatcher stub, and `statuses` returns the status of every local task.
-    `read_container` reads a task's log, or returns None for a process task. `wait_until_unused` waits until the
+    `read_container` reads a task's log, or gives None for a process task. `wait_until_unused` waits until the
     standalone container that uses a holder is gone.
     """
 
