@@ -245,7 +245,7 @@ def test_a_flow_of_udp_follows_though_the_worker_was_killed_meanwhile(
         task.put(VirtualIp(WEB, TASKS[:1]))
         assert heard(client, WEB, one)
         with monkeypatch.context() as killed:
-            killed.setattr(balancers, "forget_udp", lambda *_: True)
+            killed.setattr(balancers, "delete_udp_flows", lambda *_: True)
             task.balancers.put("t-1", wanted)
         task.balancers = task.process()
         assert task.balancers.read(["t-1"]) != {"t-1": wanted}
@@ -269,7 +269,7 @@ def test_what_the_host_tracks_is_listed_only_for_tasks_that_have_udp(
             task.put(VirtualIp(WEB, (target,)))
         return len(listed)
 
-    monkeypatch.setattr(balancers, "forget_udp", forget)
+    monkeypatch.setattr(balancers, "delete_udp_flows", forget)
     task.put(VirtualIp(WEB, TASKS))
     with task.inside(lambda: socket.create_server(("0.0.0.0", 80))) as server:
         answered_by(task, server)

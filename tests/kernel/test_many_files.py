@@ -8,7 +8,7 @@ from typing import Final
 
 _MANY: Final = """
 import os, resource, socket, threading
-from swarmnet.core.network.datapath.balancing import Virtual, balancer
+from swarmnet.core.network.datapath.balancing import VirtualIp, balancer
 from swarmnet.host.system.libc import check
 from swarmnet.host.system.libc import libc
 from swarmnet.worker.network.firewall.libnftables import NftablesNat
@@ -21,7 +21,7 @@ assert files[-1] > 1024
 def work():
     check(libc.unshare(0x40000000), "unshare")
     for mark in ("one", "two"):
-        NftablesNat().put(balancer([Virtual("10.0.1.2", ("10.0.1.3", "10.0.1.4"))]), mark)
+        NftablesNat().put(balancer([VirtualIp("10.0.1.2", ("10.0.1.3", "10.0.1.4"))]), mark)
         print(*NftablesNat().names())
 
 thread = threading.Thread(target=work)
@@ -56,7 +56,7 @@ def noting(future):
     return result(future)
 
 Future.result = noting
-nftables._apart().submit(nftables._closing().submit, free.wait).result()
+nftables._runner().submit(nftables._closing().submit, free.wait).result()
 for _ in range(1100):
     nftables.run("add table inet some")
 os._exit(0)

@@ -129,7 +129,9 @@ def test_an_upgrade_replaces_the_program_at_the_way_out(host: Host, monkeypatch:
     """Earlier workers left the host's loopback to the firewall alone."""
     with monkeypatch.context() as earlier:
         earlier.setattr(
-            links, "barred", lambda others: tuple(e for e in blocked_subnets(others) if e != LOOPBACK)
+            links,
+            "blocked_subnets",
+            lambda others: tuple(e for e in blocked_subnets(others) if e != LOOPBACK),
         )
         host.restart()
         assert host.apply(wish(host)).sandboxes == {}

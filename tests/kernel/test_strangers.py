@@ -69,7 +69,7 @@ def speak_to_strangers(task: socket.socket, first: str) -> None:
 def test_ipv6(lab: Lab, monkeypatch: pytest.MonkeyPatch, bounded: bool) -> None:
     """The control has the route that the kernel makes by itself."""
     if not bounded:
-        monkeypatch.setattr(links, "members_of", lambda *_: ())
+        monkeypatch.setattr(links, "neighbour_subnets", lambda *_: ())
     one, two = lab.host("w1"), lab.host("w2")
     for host, other in ((one, two), (two, one)):
         wanted = with_ipv6(desired(host, other, encrypted=False))

@@ -1,10 +1,10 @@
-"""What release 0.1.0 left in tasks' namespaces: IPVS for TCP to virtual addresses, if the kernel had it.
+"""Migration from IPVS, which release 0.1.0 used for TCP to virtual IPs where the kernel had it.
 
-Rules marked such packets and kept the kernel from tracking them. Their connections are handed to the other
-translation, each with the target that it has, so an upgrade ends none. This module goes when nobody upgrades
-from that release any more.
+Its rules marked these packets and exempted them from conntrack. Each open connection is turned into a
+conntrack entry with the same backend, so an upgrade breaks none. Remove this module when upgrades from 0.1.0
+are no longer supported.
 
-Numbers are of linux/ip_vs.h, linux/genetlink.h and linux/netfilter/nfnetlink_conntrack.h.
+Constants are from linux/ip_vs.h, linux/genetlink.h and linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -36,22 +36,22 @@ from swarmnet.worker.network.netlink.netlink import (
 
 _MARK, _MARKS = "ipvs-", "swarmnet-marks"
 _CONNECTIONS: Final = Path("/proc/thread-self/net/ip_vs_conn")
-_OVER: Final = ("TIME_WAIT", "CLOSE", "NONE")
+_CLOSED_STATES: Final = ("TIME_WAIT", "CLOSE", "NONE")
 _CONTROLLER, _GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = 16, 3, 1, 2
 _FLUSH: Final = 17
 _PROTOCOL_STATE, _TIMEOUT, _STATUS, _NAT_DESTINATION = 4, 7, 3, 13
 _TCP, _STATE, _FLAGS, _REPLY_FLAGS = 1, 1, 4, 5
 _ESTABLISHED: Final = 3
 _LIBERAL: Final = b"\x08\x08"
-"""Nobody knows the windows that its ends have told each other."""
+"""The flag that turns off TCP window checks, because the windows of these connections are unknown."""
 _SEEN_AND_ASSURED: Final = 1 << 1 | 1 << 2 | 1 << 3
 _IDLE_S: Final = 5 * 24 * 3600
 _TRIES: Final = 10
-"""An answer that comes between two messages takes the place of the connection that it belongs to."""
+"""A reply that arrives between the delete and the create gets its own entry, which blocks the create."""
 
 
 class Connection(NamedTuple):
-    """A TCP connection: each end as the kernel has it in packets, address and port."""
+    """A TCP connection through IPVS. Each field is a packed address and port."""
 
     client: bytes
     virtual: bytes
@@ -59,18 +59,18 @@ class Connection(NamedTuple):
 
 
 def was_used(names: Iterable[str]) -> bool:
-    """Whether a namespace has chains with the names that came with IPVS."""
+    """Report whether a namespace's chain names show that release 0.1.0 set up IPVS there."""
     return any(each.startswith(_MARK) for each in names)
 
 
 def clear() -> None:
-    """Removes IPVS from the calling thread's network namespace. The other translation is there already."""
+    """Remove IPVS from the calling thread's network namespace, and move its connections to conntrack."""
     if not _CONNECTIONS.exists():
         return
-    handed_over = _connections()
-    _hand_over(handed_over)
+    migrated = _connections()
+    _migrate(migrated)
     _clear_marks()
-    _hand_over(_connections() - handed_over)  # those that began meanwhile
+    _migrate(_connections() - migrated)  # connections opened in the meantime
     with closing(Netlink(NETLINK_GENERIC)) as netlink:
         netlink.execute(Message(_family(netlink), _header(_FLUSH)))
 
@@ -78,7 +78,7 @@ def clear() -> None:
 def _clear_marks() -> None:
     if "raw" in xtables.IPV4.used_tables():
         xtables.replace("raw", {})
-    with suppress(OSError):  # a kernel, or a host, without nftables has none there
+    with suppress(OSError):  # without nftables there is no such table
         libnftables.run(f"add table ip {_MARKS}\ndelete table ip {_MARKS}")
 
 
@@ -87,29 +87,31 @@ def _connections() -> set[Connection]:
     return {
         Connection(*(bytes.fromhex(row[at] + row[at + 1]) for at in (1, 3, 5)))
         for row in rows
-        if row[0] == "TCP" and len(row[1]) == 8 and row[7] not in _OVER
+        if row[0] == "TCP" and len(row[1]) == 8 and row[7] not in _CLOSED_STATES
     }
 
 
-def _hand_over(connections: Collection[Connection]) -> None:
+def _migrate(connections: Collection[Connection]) -> None:
     with closing(Netlink(NETLINK_NETFILTER)) as netlink:
         left = list(connections)
         for _ in range(_TRIES):
-            messages = [message for each in left for message in (_forget_answers(each), _tracked(each))]
+            messages = [
+                message for each in left for message in (_delete_reply_entry(each), _create_entry(each))
+            ]
             answers = netlink.batch(messages)[1::2]
             left = [each for each, refusal in zip(left, answers, strict=True) if refusal is not None]
             if not left:
                 return
 
 
-def _forget_answers(of: Connection) -> Message:
-    """The kernel tracks them as a connection of their own."""
+def _delete_reply_entry(of: Connection) -> Message:
+    """Return the message that deletes the separate conntrack entry of a connection's replies."""
     return Message(
         conntrack.DELETE, conntrack.header(AF_INET) + _tuple(conntrack.ORIGINAL, of.target, of.client)
     )
 
 
-def _tracked(connection: Connection) -> Message:
+def _create_entry(connection: Connection) -> Message:
     client, virtual, target = connection
     state = nested(
         _TCP, u8(_STATE, _ESTABLISHED), attribute(_FLAGS, _LIBERAL), attribute(_REPLY_FLAGS, _LIBERAL)
@@ -145,7 +147,7 @@ def _tuple(kind: int, source: bytes, destination: bytes) -> bytes:
 
 
 def _family(netlink: Netlink) -> int:
-    """The number of this kernel's IPVS among the families of generic netlink."""
+    """Return the generic netlink family ID of IPVS."""
     (answer,) = netlink.ask(_CONTROLLER, _header(_GET_FAMILY) + text(_FAMILY_NAME, "IPVS"))
     return number(attributes(answer[4:]), _FAMILY_ID)
 

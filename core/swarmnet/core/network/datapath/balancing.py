@@ -1,11 +1,11 @@
-"""Services' virtual addresses and published ports, as they are in tasks' network namespaces.
+"""Load balancing of virtual IPs and published ports, as configured in each sandbox.
 
-A connection to one is turned to one of the service's tasks where it begins, in the client's own namespace. So
-the tasks see who it comes from, and it stays with its task whatever becomes of the rest.
+A connection to a virtual IP is translated to one backend in the client's own namespace. So the backend sees
+the client's real address, and the connection keeps its backend when the others change.
 
-A published port is answered by each node's own task of the routing mesh, in its namespace: connections to the
-port go on to a task of the service, as if they were the mesh's own, so that the answers come back this way.
-It forwards no connection that begins on the ingress network: tasks could use it to reach each other.
+A published port is served by each node's routing mesh sandbox, which masquerades connections to a backend so
+that replies return through it. It forwards no connection that starts on the ingress network, because
+containers could use it to reach each other.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 INGRESS_LINK: Final = "eth0"
-"""The interface of a mesh task on the ingress network, which is its first network."""
+"""The routing mesh sandbox's interface on the ingress network, which is its first network."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class VirtualIp:
-    """New connections to `address` go to one of the `targets`, at random; without any they are refused."""
+    """A virtual IP. New connections go to a random one of `targets`, or are refused if there is none."""
 
     address: str
     targets: tuple[str, ...]
@@ -29,10 +29,10 @@ class VirtualIp:
 
 @dataclass(frozen=True, slots=True, order=True)
 class MeshPort:
-    """New connections from outside to port `number` go to port `target` of one of the `targets`, at random:
-    to one of the IP version that they come by.
+    """A port published through the routing mesh. `protocol` is "tcp" or "udp".
 
-    `protocol` is "tcp" or "udp".
+    New connections to port `number` go to port `target` of a random one of `targets` with the same IP
+    version.
     """
 
     protocol: str
@@ -41,13 +41,13 @@ class MeshPort:
     targets: tuple[str, ...]
 
     def of_version(self, version: int) -> tuple[str, ...]:
-        """The targets that have such addresses."""
+        """Return the target addresses of one IP version."""
         return tuple(each for each in self.targets if (":" in each) == (version == 6))
 
 
 @dataclass(frozen=True, slots=True)
 class HostPort:
-    """What comes to port `number` of the host goes to port `target` of the task that has it."""
+    """A mapping from port `number` of the host to port `target` of a sandbox."""
 
     protocol: str
     number: int
@@ -56,7 +56,7 @@ class HostPort:
 
 @dataclass(frozen=True, slots=True)
 class Balancer:
-    """All that a namespace does with connections. Of one that is there only the mark can be read."""
+    """A sandbox's load balancing configuration. Only `mark`, its digest, can be read from the kernel."""
 
     mark: str
     virtuals: tuple[VirtualIp, ...] = field(default=(), compare=False)
@@ -64,16 +64,18 @@ class Balancer:
 
 
 def balancer(virtuals: Iterable[VirtualIp], ports: Iterable[MeshPort] = ()) -> Balancer:
-    """A balancer whose mark is derived from these services and ports."""
+    """Return the balancer for these virtual IPs and ports, with a digest of them as its mark."""
     virtuals, ports = tuple(sorted(virtuals)), tuple(sorted(ports))
-    said = [f"{each.address}={','.join(each.targets)}" for each in virtuals]
-    said += [f"{p.protocol}{p.number}={','.join(p.targets)}:{p.target}" for p in ports]
-    return Balancer(sha256(";".join(said).encode()).hexdigest()[:16], virtuals, ports)
+    parts = [f"{each.address}={','.join(each.targets)}" for each in virtuals]
+    parts += [f"{p.protocol}{p.number}={','.join(p.targets)}:{p.target}" for p in ports]
+    return Balancer(sha256(";".join(parts).encode()).hexdigest()[:16], virtuals, ports)
 
 
 class Flow(NamedTuple):
-    """UDP as the kernel tracks it: sent to port `number` of `destination`, it is answered from port `target` of
-    `reply_source`. The two are the same if nobody translates it."""
+    """A UDP conntrack entry: sent to `destination`:`number`, answered from `reply_source`:`target`.
+
+    The two are equal if the flow is not translated.
+    """
 
     destination: str
     number: int
@@ -82,26 +84,30 @@ class Flow(NamedTuple):
 
 
 def leaves_stale_flows(before: Balancer, after: Balancer) -> bool:
-    """Whether a UDP flow that was right with `before` can have a stale target with `after`. It cannot where
-    tasks only came to others."""
-    was, is_ = _ways(before), _ways(after)
-    lost = any(way not in is_ or not targets <= is_[way] for way, targets in was.items())
-    return lost or any(targets and not was.get(way) for way, targets in is_.items())
+    """Report whether changing the balancer from `before` to `after` can make a UDP flow stale.
+
+    Adding targets to a service that already has some cannot.
+    """
+    old, new = _targets_by_frontend(before), _targets_by_frontend(after)
+    lost = any(frontend not in new or not targets <= new[frontend] for frontend, targets in old.items())
+    return lost or any(targets and not old.get(frontend) for frontend, targets in new.items())
 
 
-def _ways(balancer: Balancer) -> Mapping[object, frozenset[str]]:
-    ways: dict[object, frozenset[str]] = {each.address: frozenset(each.targets) for each in balancer.virtuals}
+def _targets_by_frontend(balancer: Balancer) -> Mapping[object, frozenset[str]]:
+    targets_of: dict[object, frozenset[str]] = {
+        each.address: frozenset(each.targets) for each in balancer.virtuals
+    }
     for port in balancer.ports:
         if port.protocol == "udp":
             for version in (4, 6):
-                ways[port.number, port.target, version] = frozenset(port.of_version(version))
-    return ways
+                targets_of[port.number, port.target, version] = frozenset(port.of_version(version))
+    return targets_of
 
 
 def stale_flow_test(balancer: Balancer) -> Callable[[Flow], bool]:
-    """Tells which flows in a namespace do not go where new ones go: something else was there when they began.
+    """Return a predicate for UDP flows whose translation `balancer` would no longer choose.
 
-    Where there is no task at all, one that is not translated is right: it is refused as others are.
+    An untranslated flow to a service without targets is not stale: it is refused, like new ones.
     """
     virtuals = {each.address: frozenset(each.targets) for each in balancer.virtuals}
     ports = {

@@ -1,7 +1,7 @@
-"""What a worker's data path is to be: the whole of it, as plain values.
+"""The desired state of a worker's data path, as plain values.
 
-A worker's agent makes one `Desired` of its assignment, the epochs it holds and the endpoints it heard of by
-gossip; `plan.py` turns it and what the kernel has into steps. Addresses are strings as people write them.
+The network reconciler builds one `Desired` from its assignment, its key epochs and the endpoints learned by
+gossip. plan.py compares it with the kernel's state. Addresses are in their usual text form.
 """
 
 from __future__ import annotations
@@ -15,14 +15,15 @@ from swarmnet.core.network.keys.epochs import Epochs
 from swarmnet.core.network.keys.pair_key import PairKey
 
 SHORT_ID: Final = 12
-"""Names of namespaces and links contain this many characters of an id."""
+"""The number of characters of an ID that appear in the names of namespaces and links."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another node that runs tasks of the network. `address` is the source of its ESP and VXLAN packets.
+    """Another node with endpoints on a network. `address` is the source of its ESP and VXLAN packets.
 
-    `encap`: it wants them as ESP in UDP (RFC 3948), both ways. `pair_key`: its public one, if it has any.
+    `encap` means that it needs ESP in UDP (RFC 3948) in both directions. `pair_key` is its public pair key,
+    if any.
     """
 
     node_id: str
@@ -34,9 +35,9 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class LocalEndpoint:
-    """A task's place on a network. `addresses` are CIDRs (10.0.1.3/24), at most one of each IP version.
+    """A local sandbox's interface on one network. `addresses` are CIDRs, at most one per IP version.
 
-    `mac` is that of the IPv4 address if there is one (`endpoints.mac_of`); other ARP is dropped.
+    `mac` must derive from the IPv4 address, if there is one (`endpoints.mac_of`), or ARP is dropped.
     `signature` is the managers' signature, which gossip needs and the data path ignores.
     """
 
@@ -48,13 +49,15 @@ class LocalEndpoint:
 
 @dataclass(frozen=True, slots=True)
 class DesiredSandbox:
-    """A task of this node; its n-th attachment is its interface eth<n>.
+    """The network namespace of one local container. Its n-th endpoint is the interface eth<n>.
 
-    `egress`: it has a way out as well (egress.py), as the interface after those; `open_egress`: one that
-    leads everywhere.
-    `ports`: published ones that its namespace leads on to other tasks; `host_ports`: those of the host that
-    lead to it. `answers`: questions for names are led to this worker's resolver. `is_mesh`: it is this
-    node's task of the routing mesh; `ingress_ports`: the protocols and ports at which the mesh may reach it.
+    egress          add an interface for egress (egress.py) after those of the endpoints
+    open_egress     exempt that interface from the egress restrictions
+    ports           published ports that this sandbox balances across other endpoints
+    host_ports      ports of the host that are forwarded to this sandbox
+    uses_resolver   redirect DNS queries to this worker's resolver, and balance virtual IPs
+    is_mesh         this is the node's routing mesh sandbox
+    ingress_ports   the (protocol, port) pairs at which the routing mesh may reach this sandbox
     """
 
     id: str
@@ -70,12 +73,12 @@ class DesiredSandbox:
 
 @dataclass(frozen=True, slots=True)
 class DesiredNetwork:
-    """A network that this node has tasks on. `port` is the UDP destination port of its VXLAN packets.
+    """A network on which this node has endpoints. `port` is the UDP port of its VXLAN packets.
 
-    `epochs` are those of its scope: ESP is made of them if `encrypted`, else they matter to gossip only.
-    `endpoints` are other nodes' tasks; their signatures have been verified.
-    `mtu` is that of its tasks in bytes; 0: as large as the underlay allows. `virtuals`: of services on it.
-    `mesh` has the MACs of other nodes' tasks of the routing mesh; it is None except on the ingress network.
+    epochs      the network's keys: for gossip, and for ESP if it is `encrypted`
+    endpoints   the endpoints of other nodes, with verified signatures
+    mtu         the MTU of its endpoints in bytes; 0 for the largest that the underlay allows
+    mesh        the MACs of other nodes' routing mesh endpoints; None except on the ingress network
     """
 
     id: str
@@ -94,9 +97,10 @@ class DesiredNetwork:
 
 @dataclass(frozen=True, slots=True)
 class Desired:
-    """Everything. `address` is this node's data-path address on the underlay, IPv4 or IPv6 as all peers' are.
+    """The complete desired state of this node's data path.
 
-    `encap`: this node wants ESP in UDP, both ways, with every peer. `pair_key`: its own, if it has any.
+    `address` is the node's underlay address, of the same IP version as its peers'. `encap` requests ESP in
+    UDP with every peer. `pair_key` is the node's own pair key, if any.
     """
 
     node_id: str
@@ -109,15 +113,15 @@ class Desired:
 
 
 def needs_encap(desired: Desired, network: DesiredNetwork) -> bool:
-    """Whether some of the network's packets are ESP in UDP, should it be encrypted."""
+    """Report whether this node or any peer on the network asks for ESP in UDP."""
     return desired.encap or any(peer.encap for peer in network.peers)
 
 
 def without_stale_peers(desired: Desired) -> Desired:
-    """One peer per address: the one with the highest index, and none at our own.
+    """Return `desired` with only the newest peer at each address, and none at this node's.
 
-    A host that left and joined again is another node at the same address, and until the managers have given
-    up the old one they name both. SAs and policies go by addresses, so only one of the two can be meant.
+    A host that rejoins is a new node at the same address, and managers list both until the old one is
+    declared down. SAs and policies are keyed by address, so only one can be used.
     """
     networks = tuple(replace(each, peers=_distinct(each.peers, desired.address)) for each in desired.networks)
     return replace(desired, networks=networks)
@@ -132,10 +136,10 @@ def _distinct(peers: tuple[Peer, ...], own_address: str) -> tuple[Peer, ...]:
 
 
 def network_name(network_id: str) -> str:
-    """The name of a network's namespace on a worker."""
+    """Return the name of a network's namespace on a worker."""
     return f"sn-{network_id[:SHORT_ID]}"
 
 
 def sandbox_name(sandbox_id: str) -> str:
-    """The name of a task's namespace on its worker."""
+    """Return the name of a sandbox's namespace on its worker."""
     return f"t-{sandbox_id[:SHORT_ID]}"

@@ -1,10 +1,10 @@
-"""Programs for the kernel's extended BPF: RFC 9669, on machines that are little-endian.
+"""An assembler for eBPF (RFC 9669) on little-endian machines, and the eBPF form of the port filter.
 
-Besides those written for it, the one of frames.py: it reads the frame where that is, not by a call for each
-value, and takes a third of the time where the kernel has no compiler for BPF.
+The port filter is translated from frames.py. It reads frames directly, without a helper call for each field,
+and takes a third of the time on kernels without a BPF JIT. It has two paths:
 
-    fast    while the first bytes of the frame lie in one piece, as those of nearly all do
-    slow    else: the kernel puts them together first, and what is missing then is not in the frame
+    fast    the headers are in the linear part of the buffer, as in nearly all frames
+    slow    the kernel first pulls the headers into the linear part
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from swarmnet.core.network.datapath import frames
 
 INSTRUCTION: Final = struct.Struct("<BBhI")
 _VALUE: Final = struct.Struct("<I")
-"""The end of an instruction."""
+"""The immediate operand, at the end of an instruction."""
 _HOST: Final = "host"
-"""The label of the step that names the link to which a frame is handed."""
-_NOBODY: Final = "02:42:00:00:00:00"
+"""The label of the instruction that holds the index of the link to redirect to."""
+_PLACEHOLDER_MAC: Final = "02:42:00:00:00:00"
 
 WORD, HALF, BYTE, PUT_HALF = 0x61, 0x69, 0x71, 0x6A
 _POINTER, _PUT_WORD, _EQUAL_64 = 0x79, 0x63, 0x15
@@ -31,7 +31,7 @@ EQUAL, OTHER, EQUAL_X, OTHER_X = 0x16, 0x56, 0x1E, 0x5E
 _ABOVE, _AT_MOST, _AT_LEAST, _BELOW = 0x26, 0xB6, 0x36, 0xA6
 
 RESULT, CONTEXT, FRAME, END, NEXT = 0, 1, 2, 3, 4
-"""Registers. The program is called with the context, and ends with the answer."""
+"""Registers. A program starts with the context in CONTEXT and returns the value in RESULT."""
 _X: Final = 5
 _LENGTH, _MARK, _DATA, _DATA_END, _SOCKET = 0, 8, 76, 80, 168
 """Offsets in struct __sk_buff of linux/bpf.h."""
@@ -39,20 +39,21 @@ _FAMILY, _TYPE = 4, 8
 """Offsets in struct bpf_sock."""
 _AF_INET, _AF_INET6, _SOCK_RAW = 2, 10, 3
 FROM_PACKET_SOCKET, FROM_RAW_SOCKET = 0x53, 0x54
-"""Marks that tell the host's firewall of packets whose headers a task may have written itself. They have none
-of the bits that Kubernetes and Tailscale look at."""
-_KEPT: Final = 6
-"""The context, as a call takes the other registers."""
+"""Packet marks that tell the host's firewall that a container may have written the headers itself. They avoid
+the bits that Kubernetes and Tailscale use."""
+_SAVED_CONTEXT: Final = 6
+"""The register that preserves the context across helper calls."""
 _REDIRECT, _PULL_DATA, _FULL_SOCKET = 23, 39, 95
-_COMES_IN: Final = 1
+_BPF_F_INGRESS: Final = 1
 _COMMON_BYTES: Final = 54
-"""Up to the addresses of IPv6."""
-_MOST_BYTES: Final = 90
-"""That are ever looked at."""
+"""The length of an Ethernet header and an IPv6 header."""
+_MAX_BYTES: Final = 90
+"""The most bytes of a frame that the filter reads."""
 
 
 class Step(NamedTuple):
-    """An instruction on register `to`, from register `of`. `at`: an offset, or the label to go on at."""
+    """An eBPF instruction with destination register `to`, source register `of`, and an offset or label
+    `at`."""
 
     operation: int
     to: int = 0
@@ -62,12 +63,12 @@ class Step(NamedTuple):
 
 
 Line: TypeAlias = Step | str
-"""A string labels what follows."""
+"""An instruction, or a label for the next one."""
 
 BEGIN: Final = (Step(WORD, FRAME, CONTEXT, _DATA), Step(WORD, END, CONTEXT, _DATA_END))
 
-_NOTE_SOCKET: Final[tuple[Line, ...]] = (
-    Step(_POINTER, CONTEXT, _KEPT, _SOCKET),
+_MARK_BY_SOCKET: Final[tuple[Line, ...]] = (
+    Step(_POINTER, CONTEXT, _SAVED_CONTEXT, _SOCKET),
     Step(_EQUAL_64, CONTEXT, at="noted", value=0),
     Step(CALL, value=_FULL_SOCKET),
     Step(_EQUAL_64, RESULT, at="noted", value=0),
@@ -80,20 +81,23 @@ _NOTE_SOCKET: Final[tuple[Line, ...]] = (
     Step(WORD, _X, RESULT, _TYPE),
     Step(OTHER, _X, at="noted", value=_SOCK_RAW),
     "note",
-    Step(_PUT_WORD, _KEPT, NEXT, _MARK),
+    Step(_PUT_WORD, _SAVED_CONTEXT, NEXT, _MARK),
     "noted",
-    Step(COPY, CONTEXT, _KEPT),
+    Step(COPY, CONTEXT, _SAVED_CONTEXT),
 )
-"""A frame still belongs to the socket that sent it when it comes out of a veth."""
+"""Instructions that mark frames from raw and packet sockets. A frame keeps its socket across a veth."""
 
 
 def require_bytes(size: int, otherwise: str = "pass") -> tuple[Step, ...]:
-    """Go there unless that many bytes lie in one piece; the kernel wants that seen before they are read."""
+    """Return instructions that jump to `otherwise` unless `size` bytes of the frame are readable.
+
+    The verifier requires this check before any direct read.
+    """
     return Step(COPY, NEXT, FRAME), Step(ADD, NEXT, value=size), Step(PAST, NEXT, END, otherwise)
 
 
 def assemble(lines: Iterable[Line]) -> bytes:
-    """The instructions, as the kernel takes them."""
+    """Return the instructions as eBPF bytecode, with their labels resolved."""
     steps, places = frames.resolve_labels(lines)
     return b"".join(
         INSTRUCTION.pack(
@@ -107,55 +111,57 @@ def assemble(lines: Iterable[Line]) -> bytes:
 
 
 def program(blocked: tuple[str, ...] = (), owner: str = "", host: int = 0) -> bytes:
-    """The program that `frames.program` describes, as eBPF.
+    """Return the port filter of `frames.program` as eBPF bytecode.
 
-    What passes is handed to the link with the index `host`, if there is one, as if it had come in there,
-    with a mark that tells of a raw or packet socket.
+    If `host` is a link index, accepted frames are redirected to that link's ingress, and marked if they come
+    from a raw or packet socket.
     """
-    template, places = _template(blocked, owned=bool(owner), handed_on=bool(host))
-    values = {frames.OWNER: _turned(frames.address_in(owner), 4)} if owner else {}
+    template, places = _template(blocked, owned=bool(owner), redirect=bool(host))
+    values = {frames.OWNER: _swap_bytes(frames.address_in(owner), 4)} if owner else {}
     if host:
         values[_HOST] = host
     code = bytearray(template)
     for label, value in values.items():
-        for way in ("fast", "slow"):
-            _VALUE.pack_into(code, INSTRUCTION.size * (places[f"{way} {label}"] + 1) - _VALUE.size, value)
+        for path in ("fast", "slow"):
+            _VALUE.pack_into(code, INSTRUCTION.size * (places[f"{path} {label}"] + 1) - _VALUE.size, value)
     return bytes(code)
 
 
 @lru_cache(maxsize=256)
-def _template(blocked: tuple[str, ...], *, owned: bool, handed_on: bool) -> tuple[bytes, dict[str, int]]:
-    """The program without its owner and host, and the places of its labels. Each task has a program of its
-    own, and to assemble one would be a twentieth of its start."""
-    lines = frames.lines(blocked, _NOBODY if owned else "")
+def _template(blocked: tuple[str, ...], *, owned: bool, redirect: bool) -> tuple[bytes, dict[str, int]]:
+    """Return the port filter with placeholders for owner and host, and the positions of its labels.
+
+    Each sandbox has its own program, and assembling it from scratch would take 5% of its start time.
+    """
+    lines = frames.lines(blocked, _PLACEHOLDER_MAC if owned else "")
     steps = (
-        Step(COPY, _KEPT, CONTEXT),
-        *(_NOTE_SOCKET if handed_on else ()),
+        Step(COPY, _SAVED_CONTEXT, CONTEXT),
+        *(_MARK_BY_SOCKET if redirect else ()),
         *BEGIN,
         *require_bytes(_COMMON_BYTES, "slow"),
-        *_translated(lines, "fast", handed_on=handed_on, known=_COMMON_BYTES, lacking="slow"),
+        *_translate(lines, "fast", redirect=redirect, known=_COMMON_BYTES, lacking="slow"),
         "slow",
-        Step(WORD, FRAME, _KEPT, _LENGTH),
-        Step(_AT_MOST, FRAME, at="put together", value=_MOST_BYTES),
-        Step(SET, FRAME, value=_MOST_BYTES),
-        "put together",
-        Step(COPY, CONTEXT, _KEPT),
+        Step(WORD, FRAME, _SAVED_CONTEXT, _LENGTH),
+        Step(_AT_MOST, FRAME, at="pull", value=_MAX_BYTES),
+        Step(SET, FRAME, value=_MAX_BYTES),
+        "pull",
+        Step(COPY, CONTEXT, _SAVED_CONTEXT),
         Step(CALL, value=_PULL_DATA),
         Step(EQUAL, RESULT, 0, "read", 0),
         Step(SET, RESULT, value=frames.DROP),
         Step(EXIT),
         "read",
-        Step(COPY, CONTEXT, _KEPT),
+        Step(COPY, CONTEXT, _SAVED_CONTEXT),
         *BEGIN,
-        *_translated(lines, "slow", handed_on=handed_on),
+        *_translate(lines, "slow", redirect=redirect),
     )
     return assemble(steps), frames.resolve_labels(steps)[1]
 
 
 @cache
 def legacy_program() -> bytes:
-    """The program of release 0.1.0, which read only the linear part of a frame's buffer."""
-    return assemble((*BEGIN, *_translated(frames.lines((), legacy=True), "")))
+    """Return the port filter of release 0.1.0, which read only the linear part of a frame."""
+    return assemble((*BEGIN, *_translate(frames.lines((), legacy=True), "")))
 
 
 _SIZES: Final = {frames.BYTE: 1, frames.HALF: 2, frames.WORD: 4}
@@ -165,16 +171,16 @@ _TESTS: Final = {
     frames.ABOVE: (_ABOVE, _AT_MOST),
     frames.AT_LEAST: (_AT_LEAST, _BELOW),
 }
-"""Each test, and its opposite."""
+"""The eBPF jump for each classic one, and its negation."""
 
 
-def _translated(
-    lines: Sequence[frames.Line], name: str, *, handed_on: bool = False, known: int = 0, lacking: str = ""
+def _translate(
+    lines: Sequence[frames.Line], name: str, *, redirect: bool = False, known: int = 0, lacking: str = ""
 ) -> Iterator[Line]:
-    """Numbers stay as they are in the frame; what they are compared with is turned round instead.
+    """Translate classic BPF to eBPF, with `name` as the prefix of its labels.
 
-    `name` tells these labels from others. `known` bytes can be read; where more are needed and are not there,
-    go to `lacking`, or let the frame pass.
+    Loaded values stay in network byte order; the constants are swapped instead. `known` bytes are readable.
+    If a load needs more than the frame has, the program jumps to `lacking` or passes the frame.
     """
     size = 0
     at_labels: dict[str, int] = {}
@@ -196,21 +202,21 @@ def _translated(
         elif operation == frames.TO_X:
             yield Step(COPY, _X, RESULT)
         elif operation == frames.AND:
-            yield Step(AND, RESULT, value=_turned(operand, size))
+            yield Step(AND, RESULT, value=_swap_bytes(operand, size))
         elif operation == frames.RETURN:
-            yield from _end(operand, name, handed_on=handed_on)
+            yield from _end(operand, name, redirect=redirect)
         elif operation == frames.GO_TO:
             yield Step(GO_TO, at=yes)
         else:
-            yield from _test(operation, _turned(operand, size), yes, no)
+            yield from _test(operation, _swap_bytes(operand, size), yes, no)
 
 
-def _end(verdict: int, name: str, *, handed_on: bool) -> Iterator[Line]:
-    if handed_on and verdict == frames.PASS:
+def _end(verdict: int, name: str, *, redirect: bool) -> Iterator[Line]:
+    if redirect and verdict == frames.PASS:
         yield from (
             f"{name} {_HOST}",
             Step(SET, CONTEXT),
-            Step(SET, FRAME, value=_COMES_IN),
+            Step(SET, FRAME, value=_BPF_F_INGRESS),
             Step(CALL, value=_REDIRECT),
         )
     else:
@@ -219,7 +225,7 @@ def _end(verdict: int, name: str, *, handed_on: bool) -> Iterator[Line]:
 
 
 def _load(at: int, size: int) -> Iterator[Step]:
-    """A word that lies across two, as the kernel has frames in memory, is put together."""
+    """Yield instructions that load a field. An unaligned word is loaded as two halves."""
     if size == 4 and (at + 2) % 4:
         yield Step(HALF, RESULT, FRAME, at)
         yield Step(HALF, NEXT, FRAME, at + 2)
@@ -240,5 +246,5 @@ def _test(operation: int, value: int, yes: str, no: str) -> Iterator[Step]:
         yield Step(opposite, RESULT, of, no, value)
 
 
-def _turned(value: int, size: int) -> int:
+def _swap_bytes(value: int, size: int) -> int:
     return int.from_bytes(value.to_bytes(size), "little")

@@ -1,18 +1,17 @@
-"""Which frames may reach a task at its port, as a program of classic BPF (linux/bpf_common.h).
+"""The port filter: a classic BPF program (linux/bpf_common.h) that drops frames with a forged source.
 
-A MAC of ours is 02:42 and the last four bytes of its owner's IP address, so the program needs no table. That
-the MAC is at the port where its frames come in is the bridge's and the VXLAN device's own matter; this ties
-the IP address to the MAC:
+An endpoint's MAC is 02:42 followed by the last four bytes of its IP address, so the program needs no table.
+The bridge and the VXLAN device bind each MAC to its port; this filter binds the IP address to the MAC:
 
-    IPv4    the source address is the MAC's
-    IPv6    likewise; of neighbour discovery (RFC 4861) only solicitations, and advertisements of that
-            address, and both only within a network
-    ARP     the sender's MAC and address are the frame's own
-    else    dropped: what has VLAN tags, for one, could be any of these
+    IPv4    the source address must match the MAC
+    IPv6    likewise; of neighbour discovery (RFC 4861), only solicitations and advertisements of that
+            address pass, and only within one network
+    ARP     the sender's MAC and address must match the frame's MAC
+    other   dropped: a VLAN tag, for example, could hide any of the above
 
-At the way out (egress.py) it stands where a task's frames come in: there it drops whatever has not the task's
-own MAC as well, and packets to the subnets of its networks.
-A frame that is too short for what it says to be passes, and ends in the receiver's checks.
+On an egress port (egress.py) the filter sees frames from the sandbox. There it also drops other source MACs
+than the sandbox's, and packets to the subnets of its networks. A truncated frame passes, and fails the
+receiver's own checks.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from swarmnet.core.network.datapath.headers import (
 )
 
 INSTRUCTION: Final = struct.Struct("=HBBI")
-"""Operation, instructions to skip if true, if false, operand."""
+"""struct sock_filter: operation, jump if true, jump if false, operand."""
 PASS: Final = 0xFFFFFFFF
 DROP: Final = 2
 """TC_ACT_UNSPEC and TC_ACT_SHOT of linux/pkt_cls.h."""
@@ -49,7 +48,7 @@ BYTE_AT_X, HALF_AT_X, SET_X, IPV4_LENGTH_TO_X, STORE, RECALL_X = 0x50, 0x48, 0x0
 ADD, ADD_X, SHIFT, ANY_BIT = 0x04, 0x0C, 0x64, 0x45
 """ebpf.py cannot translate the operations of the last two lines."""
 
-_OURS: Final = 0x0242
+_MAC_PREFIX: Final = 0x0242
 _SOLICITATION, _ADVERTISEMENT = 135, 136
 _FIRST_ND, _LAST_ND = 133, 137
 _ND_BYTES: Final = 24
@@ -57,12 +56,12 @@ _ARP_MAC, _ARP_MAC_ADDRESS, _ARP_IP = 22, 24, 28
 _IPV4_SOURCE, _IPV4_TO = 26, 30
 _IPV6_LENGTH, _IPV6_SOURCE, _IPV6_TO = 18, 34, 38
 _ND_TYPE, _ND_TARGET, _ND_OPTION, _ND_MAC, _ND_MAC_ADDRESS = 54, 74, 78, 80, 82
-"""Offsets in a frame, in bytes. Of IPv6 addresses only the last four bytes are compared, except for the
-destination."""
+"""Byte offsets in a frame. Except for the destination, IPv6 offsets point to an address's last four bytes."""
 
 
 class Step(NamedTuple):
-    """An instruction. `yes` and `no` name the labels to go on at; empty: at the next one."""
+    """A classic BPF instruction. `yes` and `no` are the labels to jump to; empty means the next
+    instruction."""
 
     operation: int
     operand: int = 0
@@ -72,61 +71,64 @@ class Step(NamedTuple):
 
 StepT = TypeVar("StepT", bound=tuple[object, ...])
 Line: TypeAlias = Step | str
-"""A string labels what follows."""
+"""An instruction, or a label for the next one."""
 VERDICTS: Final[tuple[Line, ...]] = ("pass", Step(RETURN, PASS), "drop", Step(RETURN, DROP))
 """The end of every program."""
 
 
-def _is_the_macs(at: int) -> tuple[Step, ...]:
-    """Drop the frame unless its source MAC is made of the four bytes there."""
+def _must_match_mac(at: int) -> tuple[Step, ...]:
+    """Return instructions that drop the frame unless the word at `at` equals the end of its source MAC."""
     return Step(WORD, at), Step(TO_X), Step(WORD, MAC_ADDRESS), Step(EQUAL_X, no="drop")
 
 
 OWNER: Final = "owner"
-"""The label of the step that compares with the owner's MAC."""
+"""The label of the instruction that compares the source MAC with the owner's."""
 
 
 def lines(blocked: tuple[str, ...], owner: str = "", *, legacy: bool = False) -> tuple[Line, ...]:
-    """The program; nothing may go to the subnets that are `blocked`, or come from another MAC than the `owner`
-    if there is one. `legacy`: the program of release 0.1.0."""
+    """Return the port filter's instructions.
+
+    The filter drops packets to the `blocked` subnets and, if `owner` is set, frames from any other MAC.
+    `legacy` selects the filter of release 0.1.0.
+    """
     subnets = [ip_network(each) for each in blocked]
     return (
         Step(HALF, SOURCE_MAC),
-        Step(EQUAL, _OURS, no="drop"),
-        *_only(owner),
+        Step(EQUAL, _MAC_PREFIX, no="drop"),
+        *_require_owner(owner),
         Step(HALF, TYPE),
         Step(EQUAL, IPV4, "ipv4"),
         Step(EQUAL, IPV6, "ipv6"),
         Step(EQUAL, ARP, no="drop"),
         Step(HALF, _ARP_MAC),
-        Step(EQUAL, _OURS, no="drop"),
-        *_is_the_macs(_ARP_MAC_ADDRESS),
-        *_is_the_macs(_ARP_IP),
+        Step(EQUAL, _MAC_PREFIX, no="drop"),
+        *_must_match_mac(_ARP_MAC_ADDRESS),
+        *_must_match_mac(_ARP_IP),
         Step(GO_TO, yes="pass"),
         "ipv4",
-        *_is_the_macs(_IPV4_SOURCE),
-        *_bar(each for each in subnets if isinstance(each, IPv4Network)),
+        *_must_match_mac(_IPV4_SOURCE),
+        *_drop_to(each for each in subnets if isinstance(each, IPv4Network)),
         Step(GO_TO, yes="pass"),
         "ipv6",
-        *_is_the_macs(_IPV6_SOURCE),
-        *_bar(each for each in subnets if isinstance(each, IPv6Network)),
+        *_must_match_mac(_IPV6_SOURCE),
+        *_drop_to(each for each in subnets if isinstance(each, IPv6Network)),
         *_discovery(legacy=legacy),
         *VERDICTS,
     )
 
 
-def _only(owner: str) -> Iterator[Line]:
+def _require_owner(owner: str) -> Iterator[Line]:
     if owner:
         yield from (Step(WORD, MAC_ADDRESS), OWNER, Step(EQUAL, address_in(owner), no="drop"))
 
 
 def address_in(mac: str) -> int:
-    """The last four bytes of a MAC, as a number."""
+    """Return the last four bytes of a MAC as a number."""
     return int(mac.replace(":", "")[4:], 16)
 
 
 _DISCOVERY: Final[tuple[Line, ...]] = (
-    # Neighbour discovery counts only with 255 hops left. Such a packet must not hide it behind other headers.
+    # Neighbour discovery is valid only with hop limit 255. It must not hide behind extension headers.
     Step(BYTE, IPV6_HOPS),
     Step(EQUAL, 255, no="pass"),
     Step(BYTE, IPV6_NEXT),
@@ -138,9 +140,9 @@ _DISCOVERY: Final[tuple[Line, ...]] = (
     Step(ABOVE, _LAST_ND, "pass"),
     Step(EQUAL, _SOLICITATION, "option"),
     Step(EQUAL, _ADVERTISEMENT, no="drop"),
-    *_is_the_macs(_ND_TARGET),
+    *_must_match_mac(_ND_TARGET),
     "option",
-    # None, or the one that says the sender's MAC: 1 or 2, and one unit of 8 bytes long.
+    # Allow no option, or one link-layer address option (type 1 or 2, 8 bytes) with the sender's MAC.
     Step(HALF, _IPV6_LENGTH),
     Step(EQUAL, _ND_BYTES, "pass"),
     Step(EQUAL, _ND_BYTES + 8, no="drop"),
@@ -149,12 +151,12 @@ _DISCOVERY: Final[tuple[Line, ...]] = (
     Step(EQUAL, 0x0201, no="drop"),
     "mac",
     Step(HALF, _ND_MAC),
-    Step(EQUAL, _OURS, no="drop"),
-    *_is_the_macs(_ND_MAC_ADDRESS),
+    Step(EQUAL, _MAC_PREFIX, no="drop"),
+    *_must_match_mac(_ND_MAC_ADDRESS),
 )
 
 
-_OF_ONE_NETWORK: Final[tuple[Line, ...]] = tuple(
+_SAME_NETWORK: Final[tuple[Line, ...]] = tuple(
     step
     for before in (12, 8, 4)
     for step in (
@@ -164,17 +166,17 @@ _OF_ONE_NETWORK: Final[tuple[Line, ...]] = tuple(
         Step(EQUAL_X, no="drop"),
     )
 )
-"""Who is asked remembers who asks. Addresses of a network differ in their last four bytes alone: with others
-before them, a task could make up as many neighbours as it likes."""
+"""Instructions that require the source and target of neighbour discovery to share their first 12 bytes. The
+receiver caches the source, so forged prefixes could fill its neighbour table."""
 
 
 def _discovery(*, legacy: bool) -> tuple[Line, ...]:
     at = _DISCOVERY.index("option") + 1
-    return (*_DISCOVERY[:at], *(() if legacy else _OF_ONE_NETWORK), *_DISCOVERY[at:])
+    return (*_DISCOVERY[:at], *(() if legacy else _SAME_NETWORK), *_DISCOVERY[at:])
 
 
-def _bar(subnets: Iterable[IPv4Network | IPv6Network]) -> Iterator[Line]:
-    """Drop what goes to one of the subnets."""
+def _drop_to(subnets: Iterable[IPv4Network | IPv6Network]) -> Iterator[Line]:
+    """Yield instructions that drop packets to any of the subnets."""
     for subnet in subnets:
         at = _IPV4_TO if subnet.version == 4 else _IPV6_TO
         masks = struct.iter_unpack("!I", subnet.netmask.packed)
@@ -188,7 +190,7 @@ def _bar(subnets: Iterable[IPv4Network | IPv6Network]) -> Iterator[Line]:
 
 
 def resolve_labels(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str, int]]:
-    """The steps alone, and by label the number of the one that follows it."""
+    """Split a program into its instructions and the instruction index of each label."""
     places: dict[str, int] = {}
     steps: list[StepT] = []
     for line in lines:
@@ -201,12 +203,12 @@ def resolve_labels(lines: Iterable[StepT | str]) -> tuple[list[StepT], dict[str,
 
 @lru_cache(maxsize=256)
 def program(blocked: tuple[str, ...] = (), owner: str = "", *, legacy: bool = False) -> bytes:
-    """Assemble the program that `lines` describes."""
+    """Return the port filter that `lines` describes as classic BPF bytecode."""
     return assemble(lines(blocked, owner, legacy=legacy))
 
 
 def assemble(source: Iterable[Line]) -> bytes:
-    """Return the instructions, as the kernel takes them and gives them back."""
+    """Return the instructions as classic BPF bytecode, with their labels resolved."""
     steps, places = resolve_labels(source)
 
     def skip(at: int, label: str) -> int:

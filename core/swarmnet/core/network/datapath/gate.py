@@ -1,11 +1,10 @@
-"""The egress gate: two classic BPF programs at the bridge `sn-egress`, which no firewall command removes.
+"""The egress gate: two classic BPF filters on the egress bridge, which no firewall command can remove.
 
-    to tasks     only packets that carry the mark ADMITTED, and ARP and neighbour discovery
-    from tasks   everything but UDP to the VXLAN port of plain networks
+    to sandboxes     pass only packets marked ADMITTED, ARP and neighbour discovery
+    from sandboxes   pass everything except UDP to the VXLAN port of plain networks
 
-The rule set that filters egress traffic also sets the mark. If that rule set is flushed, nothing is marked:
-nothing reaches a task, and no connection that a task opens gets an answer. VXLAN needs no answer to do harm,
-so it has a check of its own.
+The rule set that filters egress traffic also sets the mark. If it is flushed, nothing is marked, so no packet
+or reply reaches a sandbox. VXLAN can do harm without a reply, so it has its own check.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from swarmnet.core.network.datapath.matching import find_transport
 
 ADMITTED: Final = 0x55
 MARK_MASK: Final = 0xFF
-"""The mark leaves alone the bits that Kubernetes, Calico and Tailscale use."""
+"""The mask excludes the bits that Kubernetes, Calico and Tailscale use."""
 _MARK: Final = 0xFFFFF014
 """SKF_AD_OFF + SKF_AD_MARK of linux/filter.h."""
 
@@ -44,7 +43,7 @@ TO_SANDBOXES: Final = assemble(
         Step(BYTE, at.IPV6_NEXT),
         Step(EQUAL, at.ICMPV6, no="drop"),
         Step(BYTE, at.IPV6_HOPS),
-        Step(EQUAL, 255, "pass", "drop"),  # a forwarded packet has fewer hops left
+        Step(EQUAL, 255, "pass", "drop"),  # a forwarded packet has a lower hop limit
         *VERDICTS,
     )
 )

@@ -1,11 +1,11 @@
-"""Filters of the ingress network: only the routing mesh reaches a task there, and only on published ports.
+"""Filters of the ingress network: only the routing mesh can reach a container there, on published ports.
 
-    VXLAN device   takes in frames from a mesh task, and frames for this node's mesh task
-    a task's port  is isolated from the other tasks' ports, and lets out what `port_filter` passes
-    a mesh task    forwards no connection that begins on the ingress network (its balancer's rules)
+    VXLAN device       accepts frames from a mesh sandbox, and frames for this node's mesh sandbox
+    a sandbox's port   is isolated from the other ports, and delivers only what `port_filter` passes
+    a mesh sandbox     forwards no connection that starts on the ingress network (firewall/balancer.py)
 
-The receiving node decides, so the rule holds whatever release the sender runs. The filters are classic BPF,
-and work with any firewall.
+The receiving node enforces this, whichever release the sender runs. The filters are classic BPF and work with
+any firewall.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ _FIRST_ICMPV6_QUERY, _SOLICITATION, _ADVERTISEMENT = 128, 135, 136
 
 @lru_cache(maxsize=4)
 def tunnel_filter(local: frozenset[str], remote: frozenset[str]) -> bytes:
-    """Return the filter for frames from other nodes, given the MACs of the mesh tasks here and there.
+    """Return the filter for frames from other nodes, given the local and remote routing mesh MACs.
 
-    With more than MAX_MESH_TASKS it passes every sender, and only the ports' filters apply.
+    With more than MAX_MESH_TASKS remote MACs it passes every sender, and only the ports' filters apply.
     """
     if len(remote) > MAX_MESH_TASKS:
         return assemble([Step(RETURN, PASS)])
@@ -63,10 +63,10 @@ def tunnel_filter(local: frozenset[str], remote: frozenset[str]) -> bytes:
 
 @lru_cache(maxsize=256)
 def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
-    """Return the filter for frames to a task that publishes these ports, each a protocol and a number.
+    """Return the filter for frames to a sandbox that publishes these (protocol, port) pairs.
 
-    ICMP errors and neighbour discovery pass too. So does TCP that opens no connection: requests in progress
-    can finish when a port is no longer published.
+    ICMP errors and neighbour discovery also pass. So do TCP segments without SYN, which lets open connections
+    finish after a port is unpublished.
     """
     return assemble(
         (
@@ -86,7 +86,7 @@ def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
             "udp",
             Step(GO_TO, yes="udp port"),
             "tcp",
-            *_if_fragment("tcp port"),  # the flags could be in the next one
+            *_if_fragment("tcp port"),  # the flags could be in the next fragment
             Step(BYTE_AT_X, at.IP + at.TCP_FLAGS),
             Step(ANY_BIT, at.SYN, "tcp port"),
             *VERDICTS,
@@ -97,7 +97,7 @@ def port_filter(ports: Collection[tuple[str, int]]) -> bytes:
 
 
 def _if_fragment(label: str) -> Iterator[Line]:
-    """Go to the label if a TCP packet may be a first fragment."""
+    """Yield instructions that jump to `label` if a TCP packet may be a first fragment."""
     yield from (
         Step(HALF, at.TYPE),
         Step(EQUAL, at.IPV4, "tcp in ipv4"),

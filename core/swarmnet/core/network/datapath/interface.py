@@ -1,8 +1,7 @@
-"""Which part of an IPv6 subnet a task looks for neighbours in.
+"""A sandbox's network interface, and the subnets in which it resolves neighbours.
 
-The kernel remembers each address that a task asks for, in one table for all network namespaces. An IPv6
-subnet has far more addresses than that has places. Beside an IPv4 subnet, a task's IPv6 address ends in its
-IPv4 address: so nobody has any other, and nobody needs to be asked for it.
+The kernel keeps the neighbours of all network namespaces in one table, far smaller than an IPv6 subnet. On a
+dual-stack network each IPv6 address ends in an IPv4 address, so only that part of the subnet is on-link.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from typing import Final
 from swarmnet.core.text.cidr import subnet_of
 
 _BEFORE_IPV4: Final = 96
-"""The bits of an IPv6 address before the IPv4 address that it ends in."""
+"""The prefix length of an IPv6 address that ends in an IPv4 address."""
 
 
 @dataclass(frozen=True, slots=True)
 class Interface:
-    """One interface of a task. `network` is the namespace's name of its network.
+    """One interface of a sandbox. `network` is the name of its network's namespace.
 
-    `routes`: the network's other subnets, which are on the link as well; `gateways`: for everything else.
+    `routes` are the network's other subnets, which are also on-link. `gateways` are the default gateways.
     """
 
     network: str
@@ -36,33 +35,34 @@ class Interface:
 
 @lru_cache(1024)
 def neighbour_subnets(address: str, others: tuple[str, ...], routes: tuple[str, ...]) -> tuple[str, ...]:
-    """The subnets that have all neighbours of this address; empty if its own subnet is the one to use.
+    """Return the parts of an IPv6 address's subnet that can hold endpoints; () if all of it can.
 
-    `others`: all addresses of the same interface; `routes`: further subnets of its network.
+    `others` are all addresses of the interface, and `routes` the other subnets of its network.
 
-    >>> members_of("fd00:1::a00:103/64", ("10.0.1.3/24", "fd00:1::a00:103/64"), ("10.0.2.0/24",))
+    >>> neighbour_subnets("fd00:1::a00:103/64", ("10.0.1.3/24", "fd00:1::a00:103/64"), ("10.0.2.0/24",))
     ('fd00:1::a00:100/120', 'fd00:1::a00:200/120')
-    >>> members_of("10.0.1.3/24", ("10.0.1.3/24", "fd00:1::a00:103/64"), ())
+    >>> neighbour_subnets("10.0.1.3/24", ("10.0.1.3/24", "fd00:1::a00:103/64"), ())
     ()
-    >>> members_of("fd00:1::3/64", ("fd00:1::3/64",), ())
+    >>> neighbour_subnets("fd00:1::3/64", ("fd00:1::3/64",), ())
     ()
     """
     if ":" not in address:
         return ()
-    beside = [subnet_of(each) for each in others if ":" not in each]
-    return _beside(subnet_of(address), (*beside, *(each for each in routes if ":" not in each)))
+    ipv4_subnets = [subnet_of(each) for each in others if ":" not in each]
+    return _embedded_subnets(
+        subnet_of(address), (*ipv4_subnets, *(each for each in routes if ":" not in each))
+    )
 
 
 def on_link(addresses: tuple[str, ...], routes: tuple[str, ...], *, narrow: bool) -> Iterator[str]:
-    """The subnets in which an interface with these looks for neighbours, each as any address in it with the
-    prefix length. `narrow`: by `neighbour_subnets`."""
+    """Yield an interface's on-link subnets as CIDRs. `narrow` limits IPv6 ones to `neighbour_subnets`."""
     yield from routes
     for address in addresses:
         yield from (narrow and neighbour_subnets(address, addresses, routes)) or (address,)
 
 
 @lru_cache(1024)
-def _beside(subnet: str, ipv4: tuple[str, ...]) -> tuple[str, ...]:
+def _embedded_subnets(subnet: str, ipv4: tuple[str, ...]) -> tuple[str, ...]:
     whole = IPv6Network(subnet)
     if whole.prefixlen > _BEFORE_IPV4:
         return ()

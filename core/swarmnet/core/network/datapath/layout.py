@@ -1,16 +1,16 @@
-"""The data path as objects of the kernel: the same shape for what is wanted and for what is there.
+"""The data path as kernel objects, in one form for both the desired and the actual state.
 
-Per network: a namespace `sn-<id>` with a bridge `br0` and a VXLAN device `vx0`. Per task: a namespace
-`t-<id>` with eth0, eth1, ... and for each of them a port of the task's name at the network's bridge. The last
-one may be the way out (egress.py), whose bridge is in the host's own namespace.
+Each network has a namespace `sn-<id>` with a bridge `br0` and a VXLAN device `vx0`. Each sandbox has a
+namespace `t-<id>` with eth0, eth1, ..., whose peers are ports of the networks' bridges, named after the
+sandbox. The last interface may lead to the egress bridge in the host's namespace (egress.py).
 
-MTU (`endpoint_mtu`): what fits into one underlay packet, so that no tunnel packet is ever fragmented.
+An endpoint's MTU (`endpoint_mtu`) is chosen so that no tunnel packet is fragmented:
 
-    plain       IP 20 | UDP 8 | VXLAN 8 | Ethernet 14 | task's packet                        = packet + 50
-    encrypted   IP 20 | ESP 8 | IV 8 | UDP 8 | VXLAN 8 | Ethernet 14 | task's packet | padding | 2 | ICV 16
-                what is encrypted, the 2 trailer bytes included, is padded to a multiple of 4 (RFC 4303, 2.4)
+    plain       IP 20 | UDP 8 | VXLAN 8 | Ethernet 14 | packet                               = packet + 50
+    encrypted   IP 20 | ESP 8 | IV 8 | UDP 8 | VXLAN 8 | Ethernet 14 | packet | padding | 2 | ICV 16
+                the ciphertext, with the 2 trailer bytes, is padded to a multiple of 4 (RFC 4303, 2.4)
 
-On an IPv6 underlay IP has 40 bytes. ESP in UDP (RFC 3948) puts 8 bytes of UDP before ESP.
+On an IPv6 underlay the IP header has 40 bytes. ESP in UDP (RFC 3948) adds 8 bytes before ESP.
 """
 
 from __future__ import annotations
@@ -58,17 +58,17 @@ _ESP_OUTSIDE_BYTES: Final = 8 + 8 + 16
 _ESP_INSIDE_BYTES: Final = 8 + 8 + 14 + 2
 """UDP, VXLAN and Ethernet headers, and ESP's pad length and next header."""
 _ESP_IN_UDP_BYTES: Final = 8
-_ADDRESSES_KNOWN: Final = 1 << 16
-"""Endpoints that are looked at once only, however often others come and go."""
+_CACHED_ADDRESSES: Final = 1 << 16
+"""The size of the cache of subnet checks on endpoint addresses."""
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkLinks:
-    """A network's bridge and VXLAN device. `local` is the source address of its packets.
+    """The settings of a network's bridge and VXLAN device. `local` is the tunnel's source address.
 
-    Without a `checksum` its UDP checksums are zero: ESP authenticates more than they cover, and they would
-    not survive address translation on the way. `bound`: frames count only from the node that has their MAC.
-    ESP proves which node that is; on a plain network anybody can write its address.
+    Encrypted networks have no UDP `checksum`: ESP already authenticates the packet, and the checksum would
+    not survive NAT. They are also `bound`: a MAC is accepted only from its own node. That needs ESP, because
+    on a plain network any host can forge a node's address.
     """
 
     vni: int
@@ -80,7 +80,7 @@ class NetworkLinks:
 
 
 class Forward(NamedTuple):
-    """The place of a remote endpoint: the answer to ARP for `ip`, and the node behind `mac`."""
+    """The forwarding entry of a remote endpoint: `ip` resolves to `mac`, which is at the node `vtep`."""
 
     ip: str
     mac: str
@@ -89,7 +89,7 @@ class Forward(NamedTuple):
 
 @dataclass(slots=True)
 class Layout:
-    """Kernel objects by what the kernel, or their name, tells them apart by."""
+    """All kernel objects of the data path, keyed by their kernel identity or their name."""
 
     sas: dict[SaId, Sa] = field(default_factory=dict)
     policies: dict[PolicyId, Policy] = field(default_factory=dict)
@@ -99,28 +99,31 @@ class Layout:
     egress: Gateway | None = None
     balancers: dict[str, Balancer] = field(default_factory=dict)
     filters: dict[str, dict[str, bytes]] = field(default_factory=dict)
-    """The programs of ingress.py, by network and link."""
+    """The ingress network's filters (ingress.py), by network and link."""
 
 
 def endpoint_mtu(
     underlay_mtu: int, *, encrypted: bool, ip_version: int = 4, encap: bool = False, least: int = MIN_TASK_MTU
 ) -> int:
-    """The largest MTU of tasks on a network, in bytes. FailedPrecondition if that is not the `least`."""
+    """Return the largest endpoint MTU that fits the underlay. Raise FailedPrecondition if below `least`."""
     outside = _IP_BYTES[ip_version] + (_ESP_OUTSIDE_BYTES + _ESP_IN_UDP_BYTES * encap if encrypted else 0)
     inside, unit = (_ESP_INSIDE_BYTES, 4) if encrypted else (_VXLAN_BYTES, 1)
     mtu = (underlay_mtu - outside) // unit * unit - inside
     if mtu < least:
         needed = outside - (least + inside) // -unit * unit
         raise FailedPrecondition(
-            f"an underlay MTU of {underlay_mtu} bytes leaves {mtu} to tasks; {least} are needed",
+            f"an underlay MTU of {underlay_mtu} bytes leaves {mtu} for containers, which need {least}",
             hint=f"Raise the MTU of the interface that has the data-path address to {needed} or more.",
         )
     return mtu
 
 
 def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) -> int:
-    """The MTU of the network's tasks on this node. FailedPrecondition if what was asked for does not fit, or
-    IPv6 does not, which the kernel takes off links that are too narrow for it."""
+    """Return the MTU of a network's endpoints on this node.
+
+    Raise FailedPrecondition if the configured MTU does not fit the underlay, or if the network has IPv6 and
+    the MTU is too small for it.
+    """
     largest = endpoint_mtu(
         underlay_mtu,
         encrypted=network.encrypted,
@@ -131,46 +134,47 @@ def network_mtu(desired: Desired, network: DesiredNetwork, underlay_mtu: int) ->
     if network.mtu > largest:
         raise FailedPrecondition(
             f"the network's MTU of {network.mtu} bytes does not fit: an underlay MTU of {underlay_mtu} "
-            f"leaves {largest} to tasks",
-            hint="Raise the MTU of the interface that has the data-path address, or create the network anew "
+            f"leaves {largest} for containers",
+            hint="Raise the MTU of the interface that has the data-path address, or recreate the network "
             f"with --opt mtu={largest} or less.",
         )
     return network.mtu or largest
 
 
 def fit_mtu(desired: Desired, underlay_mtu: int, built: Collection[str]) -> tuple[Desired, dict[str, str]]:
-    """The wish without the networks whose MTU does not fit, and why it does not, by namespace.
+    """Return `desired` without the networks whose MTU does not fit, and the reasons by namespace name.
 
-    One that is built already stays, with the MTU that does: the underlay's has changed, and its tasks run. If
-    none does, it is refused as well, and the others go on.
+    A network that is already `built` has running containers, so it stays with a smaller MTU if one fits.
     """
     networks, refused = [], {}
     for network in desired.networks:
         name = network_name(network.id)
-        wishes = (network, replace(network, mtu=0)) if name in built else (network,)
-        for wish in wishes:
+        candidates = (network, replace(network, mtu=0)) if name in built else (network,)
+        for candidate in candidates:
             try:
-                network_mtu(desired, wish, underlay_mtu)
+                network_mtu(desired, candidate, underlay_mtu)
             except FailedPrecondition as error:
                 refused[name] = str(error)
             else:
                 refused.pop(name, None)
-                networks.append(wish)
+                networks.append(candidate)
                 break
     return replace(desired, networks=tuple(networks)), refused
 
 
 def layout(desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
-    """The kernel objects that `desired` is made of. FailedPrecondition if the underlay's MTU is too small,
-    ResourceExhausted if the way out has no address left; `pool` is needed if a task has one."""
+    """Return the kernel objects that implement `desired`. `pool` is required if a sandbox has egress.
+
+    Raise FailedPrecondition if the underlay MTU is too small, ResourceExhausted if egress addresses run out.
+    """
     return LayoutCache().of(desired, underlay_mtu, pool)
 
 
 class LayoutCache:
-    """The layouts of one wish after the other: what has not changed is taken from the last one.
+    """A builder of successive layouts that reuses the unchanged parts of the previous one.
 
-    Keys of networks and epochs that are no longer wished for are not kept. `pause` is called now and then
-    during long work.
+    It keeps no keys of networks or epochs that are no longer desired. `pause` is called periodically during
+    long work.
     """
 
     def __init__(self, pause: Callable[[], None] = lambda: None) -> None:
@@ -180,7 +184,7 @@ class LayoutCache:
         self._forwards = ResultCache(forwards)
 
     def of(self, desired: Desired, underlay_mtu: int, pool: EgressPool | None = None) -> Layout:
-        """Not to be changed. Raises as `layout`."""
+        """Return the layout of `desired`, which the caller must not modify. Raise as `layout` does."""
         of = desired, underlay_mtu, pool
         if self._last is None or self._last[0] != of:
             ids = {each.id for each in desired.networks}
@@ -193,8 +197,11 @@ class LayoutCache:
     def fit_egress(
         self, desired: Desired, underlay_mtu: int, pool: EgressPool
     ) -> tuple[Layout, Desired, dict[str, str]]:
-        """The layout of as much of the wish as the way out has addresses for, that part of the wish, and by
-        name why other tasks have to wait. Those that are out already do not. Raises as `layout`."""
+        """Lay out `desired`, leaving out new sandboxes for which no egress address is left.
+
+        Return the layout, the remaining desired state, and the reason for each omitted sandbox by name. Raise
+        as `layout` does.
+        """
         try:
             return self.of(desired, underlay_mtu, pool), desired, {}
         except ResourceExhausted as error:
@@ -237,8 +244,8 @@ class LayoutCache:
             if sandbox.uses_resolver:
                 wanted.balancers[sandbox_name(sandbox.id)] = balancer(virtuals, sandbox.ports)
         if any(sandbox.egress for sandbox in desired.sandboxes):
-            assert pool is not None, "nobody said where the way out leads"
-            _let_out(wanted, desired.sandboxes, pool, underlay_mtu)
+            assert pool is not None, "a sandbox has egress, but there is no egress pool"
+            _add_egress(wanted, desired.sandboxes, pool, underlay_mtu)
         return wanted
 
 
@@ -257,8 +264,8 @@ def _ingress_filters(
     return {VXLAN: tunnel_filter(local, mesh), **ports}
 
 
-def _let_out(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPool, mtu: int) -> None:
-    """Give the tasks that are to have a way out the interface that it is."""
+def _add_egress(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPool, mtu: int) -> None:
+    """Add the egress bridge to `wanted`, and an egress interface to each sandbox that asks for one."""
     names = {sandbox_name(sandbox.id): sandbox.open_egress for sandbox in sandboxes if sandbox.egress}
     others = {name: wanted.sandboxes[name] for name in names}
     bridge = gateway(pool.subnets, mtu, ipv6=any(map(has_ipv6, others.values())))
@@ -274,7 +281,7 @@ def _let_out(wanted: Layout, sandboxes: Iterable[DesiredSandbox], pool: EgressPo
 def interfaces(
     sandbox: DesiredSandbox, networks: Iterable[DesiredNetwork], links: Mapping[str, NetworkLinks]
 ) -> tuple[Interface, ...]:
-    """A task's interfaces in order; one on a network not among `networks` has MTU 0 and is never built."""
+    """Return a sandbox's interfaces in order. One on an unknown network has MTU 0 and is never built."""
     subnets = {each.id: each.subnets for each in networks}
     joined = []
     for endpoint in sandbox.endpoints:
@@ -289,11 +296,10 @@ def interfaces(
 def forwards(
     endpoints: Iterable[Endpoint], peers: Iterable[Peer], subnets: tuple[str, ...], own: frozenset[str]
 ) -> dict[str, Forward]:
-    """An entry for each IP of a network's remote endpoints: an IPv4 one implies its IPv6 one (endpoints.py).
-    `own` are the IPs and MACs of this node's tasks on the network.
+    """Return the forwarding entries for a network's remote endpoints, by IP address.
 
-    Left out: endpoints of nodes that are no peers (they hold no key), addresses outside the network, and
-    whatever claims the IP or MAC of one of our own tasks.
+    An IPv4 address implies an IPv6 one (endpoints.py). Skip endpoints on nodes that are not peers and so have
+    no key, addresses outside the network, and endpoints that claim an IP or MAC in `own`, the local ones.
     """
     vteps = {peer.node_id: peer.address for peer in peers}
     ipv6 = next((each for each in _parsed(subnets) if isinstance(each, IPv6Network)), None)
@@ -305,7 +311,7 @@ def forwards(
     return entries
 
 
-@lru_cache(_ADDRESSES_KNOWN)
+@lru_cache(_CACHED_ADDRESSES)
 def _is_within(ip: str, subnets: tuple[str, ...]) -> bool:
     address = ip_address(ip)
     return any(address in subnet for subnet in _parsed(subnets))

@@ -1,4 +1,4 @@
-"""Pieces of classic BPF that the egress gate and the filters of the ingress network are made of."""
+"""Classic BPF fragments shared by the egress gate and the filters of the ingress network."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ from swarmnet.core.network.datapath.frames import (
 _MAX_EXTENSIONS: Final = 4
 """IPv6 packets with more extension headers are dropped: classic BPF has no loops."""
 _GROUP: Final = 64
-"""The values that share one range check. A conditional jump skips at most 255 instructions."""
+"""The number of values that share one range check. A conditional jump skips at most 255 instructions."""
 
 
 def find_transport() -> Iterator[Line]:
-    """Load the transport protocol into A, and the offset of its header in the IP packet into X.
+    """Yield instructions that load the transport protocol into A and its header's IP offset into X.
 
-    Goes to "pass" for a frame that is not IP, and for a later fragment, which is useless without the first.
+    They jump to "pass" for a frame that is not IP, and for a later fragment, which is useless without the
+    first.
     """
     yield from (
         Step(HALF, at.TYPE),
@@ -59,7 +60,7 @@ def find_transport() -> Iterator[Line]:
 
 
 def _skip_extension(number: int) -> Iterator[Line]:
-    """Step over the IPv6 extension header of type A at offset X, or go to "transport" if it is none."""
+    """Yield instructions that skip the IPv6 extension header of type A at X, or jump to "transport"."""
     options, skip = f"options {number}", f"skip {number}"
     yield from (Step(EQUAL, kind, options) for kind in at.IPV6_OPTIONS)
     yield from (
@@ -81,7 +82,7 @@ def _skip_extension(number: int) -> Iterator[Line]:
 
 
 def pass_if_among(values: Iterable[int], name: str) -> Iterator[Line]:
-    """Pass the frame if A is one of the values, and otherwise go on. `name` makes the labels unique."""
+    """Yield instructions that pass the frame if A is one of `values`. `name` makes labels unique."""
     ordered = sorted(set(values))
     for start in range(0, len(ordered), _GROUP):
         group, found, higher = ordered[start : start + _GROUP], f"{name} in {start}", f"{name} past {start}"

@@ -1,14 +1,13 @@
-"""From what is there to what is wanted: kernel operations in an order that never opens a gap.
+"""Planning of the kernel operations that turn the actual layout into the desired one, in a safe order.
 
-    1. tasks, forwarding entries, then VXLAN devices that are to go    nothing uses what goes next
-    2. guards, then SAs, then peer policies that are to come           a policy finds its SAs there
-       before the SAs, those of a node that missed several rotations   at no time more than three epochs
-    3. networks, forwarding entries, the way out, then tasks to come   a device finds its guards there
-    4. peer policies, then SAs, then guards that are to go             an SA outlives the policy that named it
-       the way out                                                     the tasks that had it have been changed
+    1. remove sandboxes, forwarding entries, networks        nothing uses what is removed next
+    2. add guard policies, SAs, peer policies                a policy finds its SAs installed
+       (first remove SAs that are several rotations old)     never more than three epochs
+    3. add networks, forwarding entries, egress, sandboxes   a device finds its guards installed
+    4. remove peer policies, SAs, guard policies, egress     an SA outlives the policy that names it
 
-So a key rotation is make before break in one plan as well as over several, and a plan that breaks off
-anywhere has left no VXLAN device without its two guards.
+So a key rotation is make-before-break, within one plan and across several, and an interrupted plan never
+leaves a VXLAN device without its two guard policies.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True, slots=True)
 class PutPolicy:
-    """Add the policy, or replace the one with its selector, at one stroke."""
+    """A step that adds an XFRM policy, or atomically replaces the one with the same selector."""
 
     policy: Policy
 
@@ -44,7 +43,7 @@ class DropPolicy:
 
 @dataclass(frozen=True, slots=True)
 class PutSa:
-    """Add the SA. One of another key that has its id goes first."""
+    """A step that adds an SA. If it `replaces` an SA with the same ID, that one is deleted first."""
 
     sa: Sa
     replaces: bool = False
@@ -57,7 +56,7 @@ class DropSa:
 
 @dataclass(frozen=True, slots=True)
 class BuildNetwork:
-    """Make the namespace, the bridge and the VXLAN device, whatever of them is there already."""
+    """A step that creates a network's namespace, bridge and VXLAN device, some of which may exist."""
 
     network: str
     links: NetworkLinks
@@ -65,7 +64,7 @@ class BuildNetwork:
 
 @dataclass(frozen=True, slots=True)
 class ResizeNetwork:
-    """Give the bridge and the VXLAN device another MTU, and keep all that hangs on them."""
+    """A step that changes the MTU of a network's bridge and VXLAN device, and keeps their ports."""
 
     network: str
     links: NetworkLinks
@@ -90,7 +89,7 @@ class DropForward:
 
 @dataclass(frozen=True, slots=True)
 class BuildEgress:
-    """Make the bridge of tasks' way out, or put right what of it is there."""
+    """A step that creates or repairs the egress bridge."""
 
     gateway: Gateway
 
@@ -102,7 +101,7 @@ class RemoveEgress:
 
 @dataclass(frozen=True, slots=True)
 class BuildSandbox:
-    """Make the namespace and its interfaces; interfaces that are there already are made anew."""
+    """A step that creates a sandbox's namespace and interfaces. Existing interfaces are recreated."""
 
     sandbox: str
     interfaces: tuple[Interface, ...]
@@ -110,7 +109,7 @@ class BuildSandbox:
 
 @dataclass(frozen=True, slots=True)
 class ResizeSandbox:
-    """Give the interfaces other MTUs; connections live on."""
+    """A step that changes the MTUs of a sandbox's interfaces without breaking connections."""
 
     sandbox: str
     interfaces: tuple[Interface, ...]
@@ -118,7 +117,7 @@ class ResizeSandbox:
 
 @dataclass(frozen=True, slots=True)
 class RemoveSandbox:
-    """Take the interfaces and the namespace's name away; `interfaces` as they were seen."""
+    """A step that deletes a sandbox's interfaces and unmounts its namespace."""
 
     sandbox: str
     interfaces: tuple[Interface, ...]
@@ -126,7 +125,7 @@ class RemoveSandbox:
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """Replace, at one stroke, what the task's namespace does with virtual addresses."""
+    """A step that atomically replaces a sandbox's load balancer."""
 
     sandbox: str
     balancer: Balancer
@@ -134,7 +133,7 @@ class Balance:
 
 @dataclass(frozen=True, slots=True)
 class PutFilter:
-    """Install or atomically replace the filter of a link of the ingress network."""
+    """A step that installs or atomically replaces the filter of a link of the ingress network."""
 
     network: str
     link: str
@@ -162,13 +161,13 @@ Step = (
 
 
 def plan(wanted: Layout, actual: Layout) -> list[Step]:
-    """The steps in order; none if the two are the same. Executing them twice does no harm."""
-    outlived = _outlived(wanted, actual)
+    """Return the ordered, idempotent steps that turn `actual` into `wanted`; none if they are equal."""
+    outdated = _outdated_sas(wanted, actual)
     return [
         *_clear(wanted, actual),
-        *_secure(wanted, actual, outlived),
+        *_secure(wanted, actual, outdated),
         *_connect(wanted, actual),
-        *_retire(wanted, actual, outlived),
+        *_retire(wanted, actual, outdated),
     ]
 
 
@@ -184,10 +183,10 @@ def _clear(wanted: Layout, actual: Layout) -> Iterator[Step]:
         yield RemoveNetwork(network)
 
 
-def _secure(wanted: Layout, actual: Layout, outlived: Mapping[SaId, Sa]) -> Iterator[Step]:
+def _secure(wanted: Layout, actual: Layout, outdated: Mapping[SaId, Sa]) -> Iterator[Step]:
     new = [policy for _, policy in _new(wanted.policies, actual.policies)]
     yield from (PutPolicy(policy) for policy in new if policy.guard)
-    yield from (DropSa(sa) for sa in outlived.values())
+    yield from (DropSa(sa) for sa in outdated.values())
     yield from (PutSa(sa, replaces=id_ in actual.sas) for id_, sa in _new(wanted.sas, actual.sas))
     yield from (PutPolicy(policy) for policy in new if not policy.guard)
 
@@ -200,7 +199,7 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
         else:
             rebuilt.add(network)
             yield BuildNetwork(network, links)
-    # Before the forwarding entries, which let a new mesh task's frames in.
+    # Before the forwarding entries, which admit frames from a new mesh sandbox.
     yield from (step for step in _filters(wanted, actual, rebuilt) if step.link == VXLAN)
     for network, after in wanted.forwards.items():
         before = {} if network in rebuilt else actual.forwards.get(network, {})
@@ -208,7 +207,7 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
     if wanted.egress is not None and wanted.egress != actual.egress:
         yield BuildEgress(wanted.egress)
     for sandbox, interfaces in _new(wanted.sandboxes, actual.sandboxes):
-        if sandbox in actual.sandboxes and _resized(actual.sandboxes[sandbox], interfaces):
+        if sandbox in actual.sandboxes and _only_mtu_differs(actual.sandboxes[sandbox], interfaces):
             yield ResizeSandbox(sandbox, interfaces)
         else:
             rebuilt.add(sandbox)
@@ -218,7 +217,7 @@ def _connect(wanted: Layout, actual: Layout) -> Iterator[Step]:
 
 
 def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterator[PutFilter]:
-    """Yield the filters that differ, and those of networks and tasks whose links were `rebuilt`."""
+    """Yield steps for the filters that differ, and for those whose links were `rebuilt`."""
     for network, filters in wanted.filters.items():
         present = actual.filters.get(network, {})
         for link, code in filters.items():
@@ -226,25 +225,27 @@ def _filters(wanted: Layout, actual: Layout, rebuilt: Collection[str]) -> Iterat
                 yield PutFilter(network, link, code)
 
 
-def _resized(before: tuple[Interface, ...], after: tuple[Interface, ...]) -> bool:
-    """Whether nothing but MTUs is different, of interfaces that are all there."""
+def _only_mtu_differs(before: tuple[Interface, ...], after: tuple[Interface, ...]) -> bool:
+    """Report whether two lists of interfaces differ only in their MTUs."""
     return len(before) == len(after) and all(
         replace(old, mtu=new.mtu) == new for old, new in zip(before, after, strict=True)
     )
 
 
-def _retire(wanted: Layout, actual: Layout, outlived: Mapping[SaId, Sa]) -> Iterator[Step]:
+def _retire(wanted: Layout, actual: Layout, outdated: Mapping[SaId, Sa]) -> Iterator[Step]:
     old = [policy for _, policy in _gone(wanted.policies, actual.policies)]
     yield from (DropPolicy(policy) for policy in old if not policy.guard)
-    yield from (DropSa(sa) for id_, sa in _gone(wanted.sas, actual.sas) if id_ not in outlived)
+    yield from (DropSa(sa) for id_, sa in _gone(wanted.sas, actual.sas) if id_ not in outdated)
     yield from (DropPolicy(policy) for policy in old if policy.guard)
     if actual.egress is not None and wanted.egress is None:
         yield RemoveEgress()
 
 
-def _outlived(wanted: Layout, actual: Layout) -> dict[SaId, Sa]:
-    """SAs that would make four epochs of one network with those that are to come. Nobody who is not as far
-    behind has them any more, so nothing is lost with them."""
+def _outdated_sas(wanted: Layout, actual: Layout) -> dict[SaId, Sa]:
+    """Return the obsolete SAs that would give a network more than three epochs together with the new ones.
+
+    Up-to-date peers have dropped them already, so removing them early loses no packet.
+    """
     if not (gone := dict(_gone(wanted.sas, actual.sas))):
         return gone
     epochs: dict[int, set[int]] = defaultdict(set)
@@ -258,7 +259,7 @@ def _gone(wanted: Mapping[Key, Value], actual: Mapping[Key, Value]) -> list[tupl
 
 
 def _new(wanted: Mapping[Key, Value], actual: Mapping[Key, Value]) -> list[tuple[Key, Value]]:
-    """What is missing or different."""
+    """Return the items of `wanted` that are missing from `actual` or differ there."""
     return [
         (key, value)
         for key, value in wanted.items()

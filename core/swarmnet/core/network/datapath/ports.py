@@ -1,4 +1,4 @@
-"""Ports of hosts that no service can publish and that no task reaches: the swarm's own packets come there."""
+"""Host ports that the swarm itself uses. Services cannot publish them and containers cannot reach them."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from swarmnet.core.limits import (
 )
 
 _USES: Final = {
-    ("tcp", MANAGER_PORT): "managers answer there",
-    ("tcp", BOOTSTRAP_PORT): "hosts join the swarm there",
-    ("tcp", RAFT_PORT): "managers agree with each other there",
-    ("tcp", GOSSIP_PORT): "workers hear of each other there",
-    ("udp", GOSSIP_PORT): "workers hear of each other there",
-    ("udp", PLAIN_VXLAN_PORT): "packets of networks come there",
+    ("tcp", MANAGER_PORT): "it is reserved for the manager API",
+    ("tcp", BOOTSTRAP_PORT): "it is reserved for joining the swarm",
+    ("tcp", RAFT_PORT): "it is reserved for Raft",
+    ("tcp", GOSSIP_PORT): "it is reserved for gossip",
+    ("udp", GOSSIP_PORT): "it is reserved for gossip",
+    ("udp", PLAIN_VXLAN_PORT): "it is reserved for VXLAN",
 }
 
 
@@ -34,11 +34,11 @@ DAEMON_PORTS: Final = {
 
 
 def reserved_port_use(protocol: str, number: int) -> str:
-    """What the swarm has the port for, "tcp" or "udp", on its hosts; empty if for nothing.
+    """Return the reason why a "tcp" or "udp" host port is reserved, or "" if it is free.
 
-    >>> use_by_swarm("udp", 4789), use_by_swarm("tcp", 4789)
-    ('packets of networks come there', '')
+    >>> reserved_port_use("udp", 4789), reserved_port_use("tcp", 4789)
+    ('it is reserved for VXLAN', '')
     """
     if protocol == "udp" and ENCRYPTED_PORT_FIRST <= number <= ENCRYPTED_PORT_LAST:
-        return "packets of encrypted networks come there"
+        return "it is reserved for encrypted networks"
     return _USES.get((protocol, number), "")

@@ -1,4 +1,4 @@
-"""What a hand undid in the kernel, told of the steps that mend it."""
+"""Summaries for operators of the steps that repaired kernel state which another program changed."""
 
 from __future__ import annotations
 
@@ -27,34 +27,34 @@ from swarmnet.core.network.datapath.plan import (
     Step,
 )
 
-_WORDS: Final[Mapping[type[Step], str]] = {
-    PutSa: "SA put back",
+_DESCRIPTIONS: Final[Mapping[type[Step], str]] = {
+    PutSa: "SA reinstalled",
     DropSa: "stray SA removed",
-    PutPolicy: "policy put back",
+    PutPolicy: "policy reinstalled",
     DropPolicy: "stray policy removed",
-    PutForward: "forwarding entry put back",
+    PutForward: "forwarding entry reinstalled",
     DropForward: "stray forwarding entry removed",
     PutFilter: "ingress filter reinstalled",
-    BuildNetwork: "bridge or VXLAN device put back",
-    ResizeNetwork: "MTU of the network set again",
+    BuildNetwork: "bridge or VXLAN device reinstalled",
+    ResizeNetwork: "MTU of the network restored",
     RemoveNetwork: "stray network removed",
-    BuildEgress: "way out put back",
-    RemoveEgress: "stray way out removed",
-    BuildSandbox: "task connected again",
-    ResizeSandbox: "MTU of a task set again",
-    RemoveSandbox: "stray task namespace removed",
-    Balance: "virtual addresses of a task put back",
+    BuildEgress: "egress bridge reinstalled",
+    RemoveEgress: "stray egress bridge removed",
+    BuildSandbox: "container reconnected",
+    ResizeSandbox: "MTU of a container restored",
+    RemoveSandbox: "stray container namespace removed",
+    Balance: "load balancer of a container reinstalled",
 }
 
 
 def repairs(steps: Iterable[Step], of: Iterable[DesiredNetwork]) -> dict[str, str]:
-    """What was repaired, in words, by network id; "" has what belongs to none of these networks."""
+    """Return a summary of repair steps by network ID. The key "" holds steps of none of these networks."""
     of = list(of)
     networks = {network_name(each.id): each.id for each in of}
     ports = {each.port: each.id for each in of if each.encrypted}
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for step in steps:
-        counts[_network(step, networks, ports)][_WORDS[type(step)]] += 1
+        counts[_network(step, networks, ports)][_DESCRIPTIONS[type(step)]] += 1
     return {
         network: ", ".join(f"{what}: {n}" for what, n in sorted(counts[network].items()))
         for network in counts

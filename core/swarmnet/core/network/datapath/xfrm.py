@@ -1,17 +1,16 @@
-"""The IPsec part of a worker's data path: which SAs and policies an encrypted network is made of.
+"""The IPsec SAs and XFRM policies that make up an encrypted network.
 
-Each encrypted network has its own UDP destination port, so selectors alone tell networks apart:
+Each encrypted network has its own UDP destination port, so selectors alone distinguish networks:
 
-    guard out   any  -> any   udp dport P   block                                 nothing leaves in clear
-    guard in    any  -> any   udp dport P   ESP, reqid = network index            nothing else comes in
-    peer out    self -> peer  udp dport P   ESP, SPI of the current epoch         what is sent, and how
+    guard out   any  -> any   udp dport P   block                           no plaintext leaves
+    guard in    any  -> any   udp dport P   ESP, reqid = network index      no plaintext enters
+    peer out    self -> peer  udp dport P   ESP, SPI of the current epoch   selects the sending key
 
-    epochs      1 previous      2 current     3 next
-    inbound     SA of each live epoch, of each peer: whatever is still on its way can be read
-    outbound    SA of each live epoch, to each peer: a switch needs nothing but a new SPI in the policy
+Each peer has an inbound and an outbound SA for every live epoch (previous, current, next). So packets in
+flight stay readable, and switching epochs only changes the SPI in the peer policy.
 
-An SA is AES-256-GCM in transport mode with extended sequence numbers (RFC 4106, RFC 4303). Its selector names
-both nodes and the port: an SA carries this network's VXLAN between these two nodes and nothing else.
+An SA uses AES-256-GCM in transport mode with extended sequence numbers (RFC 4106, RFC 4303). Its selector
+names both nodes and the port, so it carries only this network's VXLAN between these two nodes.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ from swarmnet.core.secret import SecretBytes
 PEER_PRIORITY: Final = 1000
 GUARD_OUT_PRIORITY: Final = 2000
 GUARD_IN_PRIORITY: Final = 1000
-"""The kernel takes the matching policy with the lowest number."""
+"""The kernel applies the matching policy with the lowest number."""
 _LABEL: Final = b"swarmnet/1 fingerprint"
 _PAIRS_BETWEEN_PAUSES: Final = 16
-ANY: Final = "0.0.0.0"  # noqa: S104 (a selector, nothing binds to it)
+ANY: Final = "0.0.0.0"  # noqa: S104 (a selector, not a bind address)
 ANY_V6: Final = "::"
 
 
 class SaId(NamedTuple):
-    """What the kernel tells SAs apart by."""
+    """The fields by which the kernel identifies an SA."""
 
     destination: str
     spi: int
@@ -47,10 +46,11 @@ class SaId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sa:
-    """One direction between two nodes in one epoch. Equal if the kernel would do the same with both.
+    """A security association: one direction between two nodes in one epoch.
 
-    `encap`: its packets are ESP in UDP. `fingerprint` stands for the key; it is empty for an SA that differs
-    from ours in cipher, mode or window. One read from the kernel has none of the fields after it.
+    `encap` selects ESP in UDP. `fingerprint` identifies the key; it is empty for an SA with an unexpected
+    cipher, mode or replay window. The fields from `scope` on are not compared, and are unset in an SA read
+    from the kernel.
     """
 
     source: str
@@ -71,7 +71,7 @@ class Sa:
 
 
 class Direction(Enum):
-    """Values as in linux/xfrm.h."""
+    """The direction of an XFRM policy, with the values of linux/xfrm.h."""
 
     IN = 0
     OUT = 1
@@ -83,7 +83,7 @@ class Action(Enum):
 
 
 class PolicyId(NamedTuple):
-    """What the kernel tells policies apart by: direction and selector."""
+    """The fields by which the kernel identifies a policy: direction and selector."""
 
     direction: Direction
     source: str
@@ -93,11 +93,9 @@ class PolicyId(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """What must have happened to packets from `source` to `destination` at UDP port `port`.
+    """An XFRM policy for UDP packets from `source` to `destination` at `port`.
 
-    0.0.0.0 is any IPv4 address, :: any IPv6 address.
-
-    `spi` 0: any SA with that reqid.
+    0.0.0.0 and :: match any address. An `spi` of 0 allows any SA with the `reqid`.
     """
 
     direction: Direction
@@ -119,14 +117,14 @@ class Policy:
 
 
 def fingerprint(key: bytes) -> str:
-    """128 bits of SHA-256 of an SA's key material; safe to keep: the key has 288 random bits."""
+    """Return a 128-bit hash of an SA's key. It is safe to store, because the key has 288 random bits."""
     return sha256(_LABEL + key).hexdigest()[:32]
 
 
 def guards(desired: Desired, network: DesiredNetwork) -> tuple[Policy, Policy]:
-    """What stands before the network's first packet and goes after its last one.
+    """Return the two policies that block a network's plaintext packets, outbound and inbound.
 
-    Of the underlay's address family: a VXLAN device with an address of one has no socket of the other.
+    They cover only the underlay's IP version, because the VXLAN device has no socket of the other.
     """
     any_ = ANY if ip_address(desired.address).version == 4 else ANY_V6
     return (
@@ -136,7 +134,7 @@ def guards(desired: Desired, network: DesiredNetwork) -> tuple[Policy, Policy]:
 
 
 def peer_policy(desired: Desired, network: DesiredNetwork, peer: Peer) -> Policy | None:
-    """How packets to the peer leave; None without a current epoch: then the guard blocks them."""
+    """Return the policy that encrypts packets to a peer, or None if the network has no current epoch."""
     current = network.epochs.current
     if current is None:
         return None
@@ -153,7 +151,7 @@ def peer_policy(desired: Desired, network: DesiredNetwork, peer: Peer) -> Policy
 
 
 def policies(desired: Desired, network: DesiredNetwork) -> list[Policy]:
-    """All policies of an encrypted network, guards first."""
+    """Return all policies of an encrypted network, guards first."""
     found = (peer_policy(desired, network, peer) for peer in network.peers)
     return [*guards(desired, network), *(policy for policy in found if policy is not None)]
 
@@ -167,7 +165,7 @@ def inbound_id(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: int
 
 
 def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | None:
-    """Return the secret that the peer derives as well, from the same assignment."""
+    """Return the secret shared only with `peer` in this epoch, or None if the two use no pair keys."""
     if desired.pair_key is None or not peer.pair_key or not epoch.secret.pairs(desired.node_id, peer.node_id):
         return None
     own = epoch.own_pair_key or desired.pair_key
@@ -175,7 +173,7 @@ def _pair_secret(desired: Desired, peer: Peer, epoch: Epoch) -> SecretBytes | No
 
 
 def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -> Iterator[Sa]:
-    """The peer's SA to us, then ours to it."""
+    """Yield the inbound SA from a peer, then the outbound SA to it."""
     ends = (
         (peer.node_id, desired.node_id, peer.address, inbound_id(desired, network, peer, epoch.number)),
         (desired.node_id, peer.node_id, desired.address, outbound_id(desired, network, peer, epoch.number)),
@@ -183,14 +181,14 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
     pair_secret = _pair_secret(desired, peer, epoch)
     for sender, receiver, source, (destination, number) in ends:
         key = esp_key(epoch.secret, sender, receiver, pair_secret)
-        print_ = fingerprint(key.reveal())
+        key_fingerprint = fingerprint(key.reveal())
         yield Sa(
             source,
             destination,
             number,
             network.index,
             network.port,
-            print_,
+            key_fingerprint,
             encap=desired.encap or peer.encap,
             scope=epoch.secret.scope,
             epoch=epoch.number,
@@ -200,12 +198,14 @@ def _pair(desired: Desired, network: DesiredNetwork, peer: Peer, epoch: Epoch) -
 
 
 _Pairs = dict[tuple[Peer, bytes | None], tuple[Sa, ...]]
-"""SAs by peer and its pair key of the epoch."""
+"""SAs by peer and the peer's pair key for the epoch."""
 
 
 class SaCache:
-    """The SAs of one encrypted network, wish after wish. Those that are wanted still are the same objects:
-    to derive a key takes longer than to install it. `pause` is called after every few new ones."""
+    """A cache of one encrypted network's SAs, because deriving a key takes longer than installing it.
+
+    `pause` is called after every few derivations.
+    """
 
     def __init__(self, pause: Callable[[], None] = lambda: None) -> None:
         self._pause = pause
@@ -213,7 +213,7 @@ class SaCache:
         self._by_epoch: dict[int, tuple[object, _Pairs]] = {}
 
     def of(self, desired: Desired, network: DesiredNetwork) -> list[Sa]:
-        """One inbound and one outbound SA for each peer and live epoch."""
+        """Return one inbound and one outbound SA for each peer and live epoch."""
         ends = (
             *(desired.node_id, desired.node_index, desired.address, desired.encap, desired.pair_key),
             *(network.id, network.index, network.port),

@@ -1,9 +1,8 @@
-"""The data path of a worker: makes the kernel as wanted, says what it has, and survives its own process.
+"""A worker's data path: it programs the kernel to match the desired state and reports the result.
 
-One thread writes (`Datapath._writer`): it alone talks to the kernel, enters namespaces and holds what is
-known of both. The kernel is listed when the first wish comes, after every failure and on `reconcile`; between
-those, a change costs only its difference. Nothing is undone when the worker ends: the next one lists the
-kernel and goes on.
+One thread (`Datapath._writer`) talks to the kernel, enters namespaces and caches their state. The kernel is
+read at the first `apply`, after any failure and on `reconcile`; otherwise a change costs only its difference.
+Nothing is undone when the worker exits, and the next worker adopts what it finds.
 """
 
 from __future__ import annotations
@@ -60,24 +59,23 @@ P = ParamSpec("P")
 T = TypeVar("T")
 _RETRIES: Final = "swarmnet-worker checks again every few seconds."
 _ATTEMPTS: Final = 2
-"""A step may fail because the kernel is not as remembered; the second plan is made of a fresh listing."""
+"""A step can fail because the cached state is outdated. The second attempt rereads the kernel."""
 
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """Whether this host can run encrypted networks; `reason` says why not and what to do about it."""
+    """This host's support for encrypted networks. If `esp` is false, `reason` says why and what to do."""
 
     esp: bool
     reason: str = ""
 
 
 class Datapath:
-    """Not started, it refuses; started, its methods may be called concurrently and take effect one by one.
+    """The kernel state of a worker's networks. After `start`, concurrent calls are applied one at a time.
 
-    `run_dir` holds the namespaces, `state_dir` the ledger of used keys; `egress_subnets` are for tasks' way
-    out, free ones by default.
-    `on_soft_limit` is called when an SA has come to its soft limit: then it is time for a
-    report; `on_flush` when somebody took away SAs or policies; `on_applied` after each wish, with it.
+    `run_dir` holds the namespaces and `state_dir` the ledger of used keys. Without `egress_subnets`, free
+    ones are chosen. The callback `on_soft_limit` runs when an SA reaches its soft limit, `on_flush` when
+    another program flushes SAs or policies, and `on_applied` after each `apply`.
     """
 
     def __init__(self, run_dir: Path, state_dir: Path, egress_subnets: Sequence[str] = ()) -> None:
@@ -90,9 +88,9 @@ class Datapath:
         self._guard: firewall.Firewall | None = None
         self._accept_ipsec: firewall.Firewall | None = None
         self._firewall_seen = ""
-        self._quiet, self._half_closed = run_dir / "quiet-links", run_dir / "half-closed"
+        self._non_forwarding, self._half_closed = run_dir / "quiet-links", run_dir / "half-closed"
         self._gateway = EgressGateway(
-            egress_subnets, lambda: self._run(read_host, self._sockets[0], self._quiet)
+            egress_subnets, lambda: self._run(read_host, self._sockets[0], self._non_forwarding)
         )
         self._ports = HostPorts(run_dir / "ports.json", self._run)
         self._sockets: list[Netlink] = []
@@ -105,10 +103,11 @@ class Datapath:
         self._layouts = LayoutCache(release_gil)
 
     async def start(self) -> Capability:
-        """Open the kernel, put the second guard in, try an SA. Touches nothing else that works.
+        """Open the netlink sockets, test ESP support and install the firewall guard, without disturbing
+        traffic.
 
-        Started already, it tries again what this host could not. Internal if the ledger is damaged; OSError
-        without the privilege to speak netlink.
+        A later call retries what failed. Raise Internal if the ledger is damaged, and OSError without the
+        privilege for netlink.
         """
         if not self._started:
             await self._run(self._open)
@@ -122,22 +121,22 @@ class Datapath:
         return self._capability
 
     async def prepare_egress(self) -> None:
-        """What the first task with a way out would wait for: that runs commands."""
+        """Set up the egress rules in advance, so that the first sandbox need not wait for them."""
         await self._gateway.open(beside=self._guard)
         await self._run(extend_half_closed_timeout, self._half_closed)
 
     async def apply(self, desired: Desired) -> Report:
-        """Make the kernel so; whatever of it fails is in the report, and the rest is done all the same."""
-        desired = replace(desired, sandboxes=tuple(map(self._modest, desired.sandboxes)))
+        """Program the kernel to match `desired`. Failures are listed in the report and do not stop the
+        rest."""
+        desired = replace(desired, sandboxes=tuple(map(self._without_foreign_parts, desired.sandboxes)))
         await self._gateway.update(desired, beside=self._guard)
         report = await self._run(self._apply, desired, [])
         await self._ports.update(desired, report.egress, self._gateway)
         self.on_applied(desired)
         return replace(report, unpublished=self._ports.unpublished, shadowed=self._gateway.shadowed)
 
-    def _modest(self, sandbox: DesiredSandbox) -> DesiredSandbox:
-        """The task without what others do for it: where they have interfaces the way out is theirs, and so is
-        the resolver if there is one."""
+    def _without_foreign_parts(self, sandbox: DesiredSandbox) -> DesiredSandbox:
+        """Return the sandbox without egress or the DNS redirect if its adopted namespace has its own."""
         adoption = self._namespaces.adoption(sandbox_name(sandbox.id))
         if adoption.is_alone and adoption.uses_resolver:
             return sandbox
@@ -146,29 +145,32 @@ class Datapath:
         )
 
     async def underlay_mtu(self, address: str) -> int | None:
-        """The MTU of the interface that has the address; None if none has it."""
+        """Return the MTU of the interface that has `address`, or None if there is none."""
         return await self._run(self._links.underlay_mtu, address)
 
     async def reconcile(self) -> Report:
-        """Mend what differs from the last wish, before the first only the firewall; tell of taken ports."""
-        mended = await self._mend_firewall()
+        """Reread the kernel and repair any drift from the last `apply`, or before that only the firewall.
+
+        The report also mentions conflicts over published ports.
+        """
+        repaired = await self._repair_firewall()
         report = await self._run(self._reconcile)
-        news = ", ".join(filter(None, (mended, report.repairs.get("", ""), *self._ports.look())))
-        repairs = report.repairs | ({"": news} if news else {})
+        notices = ", ".join(filter(None, (repaired, report.repairs.get("", ""), *self._ports.poll())))
+        repairs = report.repairs | ({"": notices} if notices else {})
         return replace(report, repairs=repairs, unpublished=self._ports.unpublished)
 
     async def counters(self) -> dict[str, int]:
-        """The kernel's own counts of what it encrypted, decrypted and refused, by name."""
+        """Return the kernel's counters of encrypted, decrypted and rejected packets, by name."""
         return await self._run(lambda: counters(self._ipsec.sas()))
 
     async def tunnels(self) -> tuple[NetworkTunnels, ...]:
-        """What the SAs of each encrypted network did; nothing before the first wish."""
+        """Return the SA statistics of each encrypted network; empty before the first `apply`."""
         return await self._run(self._tunnels)
 
     async def probe(self, network_id: str) -> list[PeerProbes]:
-        """Send probes to each peer on the network and watch the underlay, for some seconds.
+        """Send probes to each peer on a network and capture the underlay for a few seconds.
 
-        FailedPrecondition unless it is an encrypted network of this node.
+        Raise FailedPrecondition unless it is an encrypted network on this node.
         """
         desired, network = self._encrypted(network_id)
         interface = await self._run(self._links.underlay_link_name, desired.address)
@@ -179,7 +181,7 @@ class Datapath:
 
     @property
     def firewall(self) -> str:
-        """The one that has the second guard; empty if none has."""
+        """The name of the firewall back end that holds the guard, or "" if none does."""
         return self._guard.name if self._guard is not None else ""
 
     def _encrypted(self, network_id: str) -> tuple[Desired, DesiredNetwork]:
@@ -188,39 +190,45 @@ class Datapath:
                 assert self._desired is not None
                 return self._desired, network
         raise FailedPrecondition(
-            f"{network_id} is not an encrypted network on this node", hint="It may have just gone: try again."
+            f"{network_id} is not an encrypted network on this node",
+            hint="The network may have just been removed. Try again.",
         )
 
     @property
     def ledger_number(self) -> int:
-        """How many changes the ledger of used keys has had, on disk."""
+        """The sequence number of the last saved change to the ledger of used keys."""
         return self._ledger.number if self._started else 0
 
     async def handle_rollback(self, number: int) -> bool:
-        """This host was put back to an earlier moment: its SAs go, and new ones send no number that may have
-        been sent. False if that is done; `number` is what the ledger goes on from."""
-        return await self._run(self._doubt, number)
+        """Recover from a restored snapshot: delete all SAs, so that no sequence number is reused.
+
+        The ledger continues from `number`. Return False if this rollback was already handled.
+        """
+        return await self._run(self._handle_rollback, number)
 
     async def remove_all(self, *, comes_back: bool = False) -> None:
-        """Take away everything of ours, keys too; the ledger unless this node may be a worker again, with the
-        same id and so the same keys. FailedPrecondition names what would not go."""
+        """Remove all of swarmnet's kernel state, including keys. Raise FailedPrecondition if any remains.
+
+        `comes_back` keeps the ledger, for a node that may become a worker again with the same ID and keys.
+        """
         failures = await self._run(self._remove_all)
         if not comes_back:
             await self._run(self._ledger.erase)
         await self._ports.remove(self._gateway)
-        await self._run(lambda: stop_forwarding(self._sockets[0], self._quiet))
+        await self._run(lambda: stop_forwarding(self._sockets[0], self._non_forwarding))
         await self._run(restore_half_closed_timeout, self._half_closed)
         for rules in (self._guard, self._accept_ipsec, self._gateway):
             if rules is not None:
                 await rules.remove()
         if failures:
             raise FailedPrecondition(
-                "parts of the data path would not go: " + "; ".join(f"{k}: {v}" for k, v in failures.items()),
+                "cannot remove parts of the data path: "
+                + "; ".join(f"{k}: {v}" for k, v in failures.items()),
                 hint="Remove them with `ip netns` and `ip xfrm`, or restart the host.",
             )
 
     async def close(self) -> None:
-        """Let go of the kernel and leave all as it is: traffic goes on."""
+        """Close all sockets. The kernel state stays, so traffic continues."""
         if self._expiries is not None:
             self._expiries.close()
             self._expiries = None
@@ -229,38 +237,40 @@ class Datapath:
         self._writer.shutdown()
 
     def sandbox_namespace(self, sandbox_id: str) -> Path:
-        """The file of a task's network namespace; there once `apply` reported no error for the task."""
+        """Return the path of a sandbox's network namespace, which exists after a successful `apply`."""
         return self._namespaces.path(sandbox_name(sandbox_id))
 
     async def adopt_namespace(self, sandbox_id: str, pid: int) -> None:
-        """The task is to have the network namespace of a process that is there already, and one interface
-        more if it has some. FailedPrecondition if it is the host's, NotFound if there is no such process."""
+        """Use the network namespace of the running process `pid` for a sandbox.
+
+        Raise FailedPrecondition if it is the host's namespace, and NotFound if there is no such process.
+        """
         await self._run(self._namespaces.adopt_namespace, sandbox_name(sandbox_id), pid)
 
     def is_adopted(self, sandbox_id: str, pid: int) -> bool:
-        """Whether an earlier process of ours did so, and it is still there."""
+        """Report whether a previous worker adopted the namespace of `pid` for a sandbox, and resume if so."""
         return self._namespaces.resume_adoption(sandbox_name(sandbox_id), pid)
 
     async def run_in_sandbox(self, sandbox_id: str, work: Callable[[], T]) -> T:
-        """Do something short in a task's network namespace, e.g. open a socket. OSError if it has none."""
-        return await self._run(self._inside, sandbox_name(sandbox_id), work)
+        """Run a short function in a sandbox's network namespace. Raise OSError if it has none."""
+        return await self._run(self._run_in_sandbox, sandbox_name(sandbox_id), work)
 
     async def _run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return await asyncio.wrap_future(self._writer.submit(work, *args, **kwargs))
 
     def _listen(self) -> str:
         try:
-            self._expiries = Expiries(self._tell_worn, self._tell_flushed)
+            self._expiries = Expiries(self._notify_soft_limit, self._notify_flush)
         except NotSupportedHere as error:
             return str(error)
         self._expiries.listen(asyncio.get_running_loop())
         return ""
 
-    def _tell_worn(self) -> None:
+    def _notify_soft_limit(self) -> None:
         self._ipsec.invalidate_usage()
         self.on_soft_limit()
 
-    def _tell_flushed(self) -> None:
+    def _notify_flush(self) -> None:
         self._ipsec.invalidate_usage()
         self.on_flush()
 
@@ -269,15 +279,15 @@ class Datapath:
             self._guard = self._guard or await firewall.install_guard()
         except NotSupportedHere as error:
             return str(error)
-        with suppress(NotSupportedHere):  # nobody drops anything by iptables where there is none
+        with suppress(NotSupportedHere):  # without iptables, these rules are not needed
             self._accept_ipsec = await firewall.install_beside(self._guard, ACCEPT_IPSEC)
-        log.info("second guard in place", firewall=self._guard.name)
+        log.info("firewall guard installed", firewall=self._guard.name)
         return ""
 
-    async def _mend_firewall(self) -> str:
-        """What was done about our rules, if anything. While nobody touches any, they are not listed."""
+    async def _repair_firewall(self) -> str:
+        """Repair the firewall rules if any rule on the host has changed. Return a summary of repairs."""
         state = ""
-        with suppress(OSError):  # then the firewall itself is asked, and may say why
+        with suppress(OSError):  # fall back to listing the rules, which reports its own error
             state = await self._run(firewall_state)
         if state and state == self._firewall_seen:
             return ""
@@ -300,21 +310,21 @@ class Datapath:
         self._kernel = Kernel(self._links, self._ipsec, Balancers(self._namespaces))
 
     def _probe(self) -> str:
-        """Why there can be no encryption, or nothing."""
+        """Return the reason why this kernel cannot do ESP, or "" if it can."""
         try:
             self._ipsec.probe()
         except NotSupportedHere as error:
             return str(error)
-        self._actual = None  # IPsec's part may not have been seen yet
+        self._actual = None  # SAs and policies may not have been read yet
         return ""
 
-    def _doubt(self, number: int) -> bool:
+    def _handle_rollback(self, number: int) -> bool:
         if number <= self._ledger.number:
-            return False  # the managers say it as long as the session lasts
+            return False  # managers repeat the notice for the whole session
         self._actual = None
         return self._ipsec.handle_rollback(number)
 
-    def _inside(self, name: str, work: Callable[[], T]) -> T:
+    def _run_in_sandbox(self, name: str, work: Callable[[], T]) -> T:
         with self._namespaces.entered(name):
             return work()
 
@@ -327,7 +337,7 @@ class Datapath:
             self._ipsec.close()
 
     def _reconcile(self) -> Report:
-        raise_neighbour_limits()  # `sysctl --system` may have set them back
+        raise_neighbour_limits()  # `sysctl --system` may have lowered them
         if (desired := self._desired) is None:
             return Report()
         was_settled, self._actual = self._actual is not None, None
@@ -336,41 +346,43 @@ class Datapath:
         return replace(found, repairs=repairs(planned, desired.networks)) if was_settled else found
 
     def _apply(self, desired: Desired, planned: list[Step]) -> Report:
-        """`planned` gets the steps of the first plan. They have keys in them: nobody may keep them."""
+        """Apply `desired`, and add the first plan's steps to `planned`. They hold keys, so do not keep
+        them."""
         self._desired = desired = without_stale_peers(desired)
         mtu = self._links.underlay_mtu(desired.address) if desired.networks or desired.sandboxes else 0
         if mtu is None:
             return all_failed(desired, f"no interface has the data-path address {desired.address}")
-        fitting, too_large = fit_mtu(desired, mtu, self._known().networks)
+        fitting, too_large = fit_mtu(desired, mtu, self._cached_layout().networks)
         allowed, refused = self._allowed(fitting, too_large)
         assigned = {name: each[0] for name, each in self._egress().items()}
         pool = EgressPool(self._gateway.subnets, assigned, gated=self._gateway.isolation is not None)
         try:
-            wanted, allowed, crowded = self._layouts.fit_egress(allowed, mtu, pool)
+            wanted, allowed, no_address = self._layouts.fit_egress(allowed, mtu, pool)
         except (FailedPrecondition, ResourceExhausted) as error:
             return all_failed(desired, str(error))
         self._ledger.forget({each.id: frozenset(each.epochs.numbers()) for each in allowed.networks})
-        failures = refused | crowded | self._converge(wanted, allowed, planned)
+        failures = refused | no_address | self._converge(wanted, allowed, planned)
         return self._report(desired, wanted, failures)
 
     def _allowed(self, desired: Desired, refused: dict[str, str]) -> tuple[Desired, dict[str, str]]:
-        """The wish without what cannot be had, and why: networks, ways out, and tasks that need them."""
+        """Return `desired` without the networks and sandboxes that cannot be set up, and the reasons by
+        name."""
         encrypted = () if self._capability.esp else [each for each in desired.networks if each.encrypted]
         refused = refused | {network_name(each.id): self._capability.reason for each in encrypted}
         refused |= self._without_encapsulation(desired)
         networks = tuple(each for each in desired.networks if network_name(each.id) not in refused)
-        names, let_out = {network_name(each.id) for each in networks}, self._egress()
+        names, with_egress = {network_name(each.id) for each in networks}, self._egress()
         for sandbox in desired.sandboxes:
             name = sandbox_name(sandbox.id)
-            if sandbox.egress and (refusal := self._gateway.refuses(is_out=name in let_out)):
+            if sandbox.egress and (refusal := self._gateway.refusal_for(has_egress=name in with_egress)):
                 refused[name] = refusal
             if missing := _first_missing(sandbox, names):
-                refused[name] = refused.get(missing, f"{missing} is not on this node")
+                refused[name] = refused.get(missing, f"{missing} is not set up on this node")
         sandboxes = tuple(each for each in desired.sandboxes if sandbox_name(each.id) not in refused)
         return replace(desired, networks=networks, sandboxes=sandboxes), refused
 
     def _without_encapsulation(self, desired: Desired) -> dict[str, str]:
-        """The networks that need ESP in UDP, and why there is none; else nothing, and the port is open."""
+        """Open or close the ESP-in-UDP socket. Return an error for each network that lacks it."""
         needing = [each for each in desired.networks if each.encrypted and needs_encap(desired, each)]
         try:
             if needing and self._capability.esp:
@@ -378,19 +390,19 @@ class Datapath:
             else:
                 self._encapsulation.close()
         except OSError as error:
-            return {network_name(each.id): f"no ESP in UDP: {error}" for each in needing}
+            return {network_name(each.id): f"cannot set up ESP in UDP: {error}" for each in needing}
         return {}
 
     def _converge(self, wanted: Layout, desired: Desired, planned: list[Step]) -> dict[str, str]:
         owners = {each.port: network_name(each.id) for each in desired.networks if each.encrypted}
         failures: dict[str, str] = {}
         for attempt in range(_ATTEMPTS):
-            actual = self._known()
+            actual = self._cached_layout()
             release_gil()
             steps = plan(wanted, actual)
             if attempt == 0:
                 planned.extend(steps)
-            self._actual = None  # unknown, should this break off
+            self._actual = None  # stays unknown if this is interrupted
             failures = self._kernel.execute(steps, actual, owners)
             self._actual = actual if not failures else None
             if steps:
@@ -402,22 +414,22 @@ class Datapath:
         return failures
 
     def _egress(self) -> dict[str, tuple[str, ...]]:
-        """The addresses that tasks have at the way out, IPv4 first, by namespace."""
+        """Return the egress addresses of each sandbox by namespace name, IPv4 first."""
         return {
             name: tuple(address.partition("/")[0] for address in interface.addresses)
-            for name, interfaces in self._known().sandboxes.items()
+            for name, interfaces in self._cached_layout().sandboxes.items()
             for interface in interfaces
             if interface.network == EGRESS
         }
 
-    def _known(self) -> Layout:
+    def _cached_layout(self) -> Layout:
         if self._actual is None:
             self._actual = self._kernel.read()
         return self._actual
 
     def _report(self, desired: Desired, wanted: Layout, failures: dict[str, str]) -> Report:
         release_gil()
-        networks = report(desired, wanted, self._known(), failures, self._exhausted(desired, wanted))
+        networks = report(desired, wanted, self._cached_layout(), failures, self._exhausted(desired, wanted))
         names = {sandbox_name(sandbox.id): sandbox.id for sandbox in desired.sandboxes}
         return Report(
             networks,
@@ -426,20 +438,20 @@ class Datapath:
         )
 
     def _exhausted(self, desired: Desired, wanted: Layout) -> frozenset[str]:
-        """Networks whose current key is nearly used up, or whose ends do not go on where they stopped."""
-        used_up = self._ipsec.used_up()
+        """Return the networks that need a new key: the current one is nearly used up or lost its position."""
+        used_up = self._ipsec.exhausted_sas()
         current = {each.id: each.epochs.current.number for each in desired.networks if each.epochs.current}
 
-        def on_soft_limit(sa: Sa) -> bool:
+        def needs_new_key(sa: Sa) -> bool:
             return (sa.outbound and sa.id in used_up) or self._ledger.lost(sa)
 
         in_use = (sa for sa in wanted.sas.values() if current.get(sa.scope) == sa.epoch)
-        return frozenset(sa.scope for sa in in_use if on_soft_limit(sa))
+        return frozenset(sa.scope for sa in in_use if needs_new_key(sa))
 
     def _tunnels(self) -> tuple[NetworkTunnels, ...]:
         if self._desired is None:
             return ()
-        return network_tunnels(self._desired, self._known(), self._ipsec.sas())
+        return network_tunnels(self._desired, self._cached_layout(), self._ipsec.sas())
 
     def _remove_all(self) -> dict[str, str]:
         self._desired = None

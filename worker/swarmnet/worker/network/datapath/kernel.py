@@ -1,7 +1,4 @@
-"""The kernel as the data path sees it: read into a `Layout`, changed by the steps of a plan.
-
-All of it runs on the data path's own thread.
-"""
+"""Reading of the kernel's state into a `Layout`, and execution of plan steps, on the data path's thread."""
 
 from __future__ import annotations
 
@@ -39,18 +36,19 @@ from swarmnet.worker.network.overlay.links import NETWORK_PREFIX, SANDBOX_PREFIX
 _FORWARDING: Final = (PutForward, DropForward)
 _POLICIES: Final = (PutPolicy, DropPolicy)
 _BROKEN = NetworkLinks(0, 0, "", 0)
-"""A namespace whose bridge or VXLAN device is not whole: equal to nothing wanted."""
+"""The state of a network whose bridge or VXLAN device is incomplete. It equals no desired state."""
 
 
 def release_gil() -> None:
-    """Let go of Python's lock for a moment: the event loop, if it waits for it, would else get it only after
-    a thread's turn (host/runtime/switch_interval.py), and later still where a kernel counts threads'
-    time in coarse steps."""
+    """Release the GIL briefly, so that the event loop need not wait a whole switch interval for it.
+
+    See host/switch_interval.py. The wait is even longer on kernels with coarse timers.
+    """
     time.sleep(0)
 
 
 class Kernel:
-    """Reads and changes the kernel."""
+    """The reader and writer of the data path's kernel objects."""
 
     def __init__(self, links: Links, ipsec: Ipsec, balancers: Balancers) -> None:
         self._links = links
@@ -58,7 +56,7 @@ class Kernel:
         self._ipsec = ipsec
 
     def read(self) -> Layout:
-        """Everything of ours that is there, by our names, ports, SPIs and reqids."""
+        """Return all of swarmnet's kernel objects, recognised by their names, ports, SPIs and reqids."""
         seen = {name: self._links.read_network(name) for name in self._links.names(NETWORK_PREFIX)}
         gateway, ports = self._links.read_egress()
         everywhere = seen | {EGRESS: ports}
@@ -76,15 +74,16 @@ class Kernel:
         )
 
     def execute(self, steps: Sequence[Step], actual: Layout, owners: Mapping[int, str]) -> dict[str, str]:
-        """Take the steps, keep `actual` true; what failed, as in `Outcome`, by network or task."""
+        """Execute the steps and update `actual`. Return the first error of each network or sandbox by
+        name."""
         outcome = Outcome(actual, owners)
         for _, group in groupby(steps, key=_batch):
             release_gil()
-            self._take(list(group), outcome)
-        return outcome.told()
+            self._execute_batch(list(group), outcome)
+        return outcome.summary()
 
-    def _take(self, group: list[Any], outcome: Outcome) -> None:
-        """Steps of one kind, and of one network if they are forwarding entries."""
+    def _execute_batch(self, group: list[Any], outcome: Outcome) -> None:
+        """Execute a batch of steps of the same type."""
         match group[0]:
             case PutPolicy():
                 self._ipsec.put_policies([step.policy for step in group], outcome)
@@ -100,9 +99,9 @@ class Kernel:
                 self._drop_forwards(network, group, outcome)
             case _:
                 for step in group:
-                    self._take_one(step, outcome)
+                    self._execute_one(step, outcome)
 
-    def _take_one(self, step: Any, outcome: Outcome) -> None:
+    def _execute_one(self, step: Any, outcome: Outcome) -> None:
         match step:
             case BuildNetwork() | ResizeNetwork() | RemoveNetwork():
                 self._network_step(step, outcome)
@@ -157,7 +156,7 @@ class Kernel:
                 actual.forwards[name] = {}
 
     def _egress_step(self, step: BuildEgress | RemoveEgress, outcome: Outcome) -> None:
-        with outcome.recording_errors(EGRESS, "way out"):
+        with outcome.recording_errors(EGRESS, "egress"):
             if isinstance(step, BuildEgress):
                 self._links.build_egress(step.gateway)
                 outcome.actual.egress = step.gateway
@@ -173,7 +172,7 @@ class Kernel:
             self._balance(step, outcome)
             return
         if isinstance(step, RemoveSandbox):
-            with outcome.recording_errors(name, "task"):
+            with outcome.recording_errors(name, "container"):
                 self._links.remove_sandbox(name)
                 outcome.actual.sandboxes.pop(name, None)
                 outcome.actual.balancers.pop(name, None)
@@ -184,7 +183,7 @@ class Kernel:
         if down:
             outcome.failed(name, f"its network is not up: {outcome.failures[down[0]]}")
             return
-        with outcome.recording_errors(name, "task"):
+        with outcome.recording_errors(name, "container"):
             if isinstance(step, ResizeSandbox):
                 self._links.resize_sandbox(name, step.interfaces)
             else:
@@ -193,13 +192,13 @@ class Kernel:
 
     def _balance(self, step: Balance, outcome: Outcome) -> None:
         if step.sandbox not in outcome.failures:
-            with outcome.recording_errors(step.sandbox, "virtual addresses"):
+            with outcome.recording_errors(step.sandbox, "virtual IPs"):
                 self._balancers.put(step.sandbox, step.balancer)
                 outcome.actual.balancers[step.sandbox] = step.balancer
 
 
 def _batch(step: Step) -> tuple[type, object]:
-    """Neighbouring steps with the same value go to the kernel together; guards by themselves, before SAs."""
+    """Return the key by which adjacent steps are batched. Guard policies form their own batch."""
     if isinstance(step, _FORWARDING):
         return type(step), step.network
     if isinstance(step, _POLICIES):

@@ -1,4 +1,4 @@
-"""What became of a plan while it is executed."""
+"""The progress and failures of a plan during its execution."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ log = structlog.get_logger()
 
 @dataclass(slots=True)
 class Outcome:
-    """`actual` is kept true step by step; `failures`: of each network or task, the first thing that failed.
+    """The result of a plan so far: the `actual` state, and the first failure of each network or sandbox.
 
-    `owners` names the network of each UDP port. Once a step of a network has failed, no later step that would
-    build on it is taken: no device without guards, no policy without SAs, no task without its networks.
+    `owners` maps UDP ports to network names. After a failure, dependent steps are skipped: no device is built
+    without guards, no policy without SAs, and no sandbox without its networks.
     """
 
     actual: Layout
@@ -28,17 +28,17 @@ class Outcome:
     _refused: Counter[str] = field(default_factory=Counter)
 
     def owner(self, port: int) -> str:
-        """The network with that port, or the port, for what a network left that is no longer wanted."""
+        """Return the name of the network that uses a UDP port, or a label for the port if none does."""
         return self.owners.get(port) or f"udp port {port}"
 
     def failed(self, name: str, reason: str) -> None:
-        """Each is in the debug log; thousands may fail for one cause."""
-        log.debug("data path refused", where=name, reason=reason)
+        """Record a failed step. It is logged at debug level, because thousands can fail for one cause."""
+        log.debug("kernel rejected a data path step", where=name, reason=reason)
         self.failures.setdefault(name, reason)
         self._refused[name] += 1
 
-    def told(self) -> dict[str, str]:
-        """`failures`, each with how many more there were."""
+    def summary(self) -> dict[str, str]:
+        """Return `failures`, each with the number of further failures of the same network or sandbox."""
         more = {name: count - 1 for name, count in self._refused.items()}
         return {
             name: f"{reason} (and {more[name]} more)" if more[name] else reason
@@ -47,7 +47,7 @@ class Outcome:
 
     @contextmanager
     def recording_errors(self, name: str, what: str) -> Iterator[None]:
-        """The system's refusal of a step becomes the failure of its network or task."""
+        """Catch an OSError and record it as a failure of the network or sandbox `name`."""
         try:
             yield
         except OSError as error:

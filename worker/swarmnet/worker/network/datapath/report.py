@@ -1,4 +1,4 @@
-"""What the kernel really has of what was wanted: the worker's acknowledgement to the managers."""
+"""Reports of how much of the desired state the kernel has. Key acknowledgements are based on them."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from swarmnet.core.network.keys.derivation import spi
 
 @dataclass(frozen=True, slots=True)
 class NetworkReport:
-    """`installed`: epochs whose SAs are all there; `sending`: the epoch of all policies, 0 if they differ.
+    """The state of one network on this node. `error` is empty if it is set up as desired.
 
-    `error` is empty if all is as wanted. `exhausted`: the current epoch's key should not be used any longer.
+    `installed` lists the epochs whose SAs are all present. `sending` is the epoch that all policies use, or
+    0. `exhausted` means that the current key should be rotated.
     """
 
     installed: tuple[int, ...] = ()
@@ -32,10 +33,15 @@ class NetworkReport:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What became of each desired network; why a task is not connected, for each such task; and what a hand
-    had undone, by network ("": of none). `unpublished`: why a task's ports are not, though it is connected.
-    `egress`: for each task with a way out its addresses there, at which its host reaches it. `shadowed`: for
-    subnets of networks that overlap a route of this host, that route."""
+    """The result of applying or reconciling the desired state.
+
+    networks      the state of each network, by ID
+    sandboxes     the error of each sandbox that is not connected, by ID
+    repairs       a summary of repaired drift, by network ID; "" for drift of no network
+    unpublished   the error of each connected sandbox whose ports are not published, by ID
+    egress        the egress addresses of each sandbox, by ID
+    shadowed      the host route that a network's subnet overlaps, by subnet
+    """
 
     networks: dict[str, NetworkReport] = field(default_factory=dict)
     sandboxes: dict[str, str] = field(default_factory=dict)
@@ -46,7 +52,7 @@ class Report:
 
 
 def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual: Layout) -> tuple[int, ...]:
-    """The epochs that can be received and sent with, for each peer; all live ones on a plain network."""
+    """Return the epochs whose SAs are installed for every peer; on a plain network, all live epochs."""
     if network_name(network.id) not in actual.networks:
         return ()
     if not network.encrypted:
@@ -54,22 +60,22 @@ def installed(desired: Desired, network: DesiredNetwork, wanted: Layout, actual:
     if any(actual.policies.get(guard.id) != guard for guard in guards(desired, network)):
         return ()
 
-    def there(id_: SaId) -> bool:
+    def is_installed(id_: SaId) -> bool:
         return id_ in wanted.sas and actual.sas.get(id_) == wanted.sas[id_]
 
     return tuple(
         number
         for number in network.epochs.numbers()
         if all(
-            there(inbound_id(desired, network, peer, number))
-            and there(outbound_id(desired, network, peer, number))
+            is_installed(inbound_id(desired, network, peer, number))
+            and is_installed(outbound_id(desired, network, peer, number))
             for peer in network.peers
         )
     )
 
 
 def sending(desired: Desired, network: DesiredNetwork, actual: Layout, received: tuple[int, ...]) -> int:
-    """The epoch that packets to every peer leave with; without peers, the current one."""
+    """Return the epoch that packets to all peers are sent with, or 0 if there is no single one."""
     current = network.epochs.current
     if current is None or current.number not in received:
         return 0
@@ -90,7 +96,7 @@ def report(
     failures: Mapping[str, str],
     exhausted: frozenset[str],
 ) -> dict[str, NetworkReport]:
-    """The reports by network id. `failures` goes by namespace names, `exhausted` by network ids."""
+    """Return a report for each network by ID. `failures` is keyed by namespace name, `exhausted` by ID."""
     reports = {}
     for network in desired.networks:
         received = installed(desired, network, wanted, actual)
@@ -104,7 +110,7 @@ def report(
 
 
 def all_failed(desired: Desired, reason: str) -> Report:
-    """The report when everything has failed for one reason."""
+    """Return a report in which every network and sandbox has failed for the same reason."""
     return Report(
         {each.id: NetworkReport(error=reason) for each in desired.networks},
         {each.id: reason for each in desired.sandboxes if each.endpoints or each.egress},

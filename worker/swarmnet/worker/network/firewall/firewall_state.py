@@ -1,8 +1,7 @@
-"""Whether a firewall's rules changed, asked of the kernel: to list them takes a process for each command.
+"""Cheap detection of changes to firewall rules, without running a command to list them.
 
-nftables counts its transactions (NFT_MSG_GETGEN of linux/netfilter/nf_tables.h), those of iptables-nft too.
-Of iptables-legacy the tables themselves are read (IPT_SO_GET_ENTRIES of linux/netfilter_ipv4/ip_tables.h and
-its IPv6 twin), and looked at without their counters.
+nftables counts its transactions, including those of iptables-nft (NFT_MSG_GETGEN of
+linux/netfilter/nf_tables.h). The tables of iptables-legacy are read and hashed without their counters.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ _NO_NFTABLES: Final = (errno.EPROTONOSUPPORT, errno.EINVAL)
 
 
 def firewall_state() -> str:
-    """A digest of all rules in the calling thread's network namespace: it changes with any rule. OSError."""
-    seen = sha256(_generation())
+    """Return a digest that changes with any firewall rule in this thread's namespace. Raise OSError."""
+    digest = sha256(_generation())
     for family in (xtables.IPV4, xtables.IPV6):
         for name in family.used_tables():
-            seen.update(name.encode())
+            digest.update(name.encode())
             for entry in family.entries(name):
-                seen.update(entry[: family.volatile.start] + entry[family.volatile.stop :])
-    return seen.hexdigest()
+                digest.update(entry[: family.volatile.start] + entry[family.volatile.stop :])
+    return digest.hexdigest()
 
 
 def _generation() -> bytes:

@@ -1,8 +1,7 @@
-"""Notices at once that others have taken our rules out of the firewall, as many do when they load their own.
-Otherwise published ports and tasks' way out would be gone until the worker looks by itself.
+"""Notification when another program removes swarmnet's firewall rules, as many do when they reload.
 
-nftables tells what is removed, and iptables' usual kind is a part of it; iptables-legacy tells nobody.
-Numbers are of linux/netfilter/nfnetlink.h and nf_tables.h.
+Without it, egress and published ports would be down until the next periodic check. nftables, and so
+iptables-nft, reports removals; iptables-legacy does not. Constants are from linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -22,32 +21,34 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_NETFILTER, messages_
 log = structlog.get_logger()
 
 _GROUP: Final = 1 << 6
-"""NFNLGRP_NFTABLES, the seventh."""
+"""NFNLGRP_NFTABLES."""
 _REMOVALS: Final = frozenset(10 << 8 | each for each in (2, 5, 8))
 """NFT_MSG_DELTABLE, NFT_MSG_DELCHAIN and NFT_MSG_DELRULE."""
 _MARK: Final = b"swarmnet"
-"""Is in the name of each table of ours, and in the comment of each rule."""
-_LARGEST: Final = 1 << 17
-_TURN: Final = 32
-"""Notifications are read so many at a time: others may change thousands of rules."""
+"""The text in the name of every swarmnet table and in the comment of every swarmnet rule."""
+_BUFFER_BYTES: Final = 1 << 17
+_BATCH: Final = 32
+"""The most notifications to read at a time. Other programs may change thousands of rules."""
 _PAUSE_S: Final = 0.5
-"""Who removes rules loads others right afterwards. Ours are put back once, and behind these."""
+"""A program that flushes rules usually loads its own next. Waiting lets one repair follow both."""
 
 
 async def watch(removed: Callable[[], None]) -> None:
-    """Calls `removed` after each such change in the network namespace of the calling thread. Returns only
-    where the kernel tells nothing: then the worker finds it out when it looks."""
+    """Call `removed` whenever another program removes swarmnet's firewall rules in this namespace.
+
+    Return only if the kernel offers no notifications.
+    """
     loop, changed = asyncio.get_running_loop(), asyncio.Event()
     with ExitStack() as stack:
         try:
             kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
-            news = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER))
-            news.bind((0, _GROUP))
+            events = stack.enter_context(socket.socket(socket.AF_NETLINK, kind, NETLINK_NETFILTER))
+            events.bind((0, _GROUP))
         except OSError as error:
             log.info("cannot watch for removed firewall rules", reason=error.strerror)
             return
-        loop.add_reader(news, _hear, news, changed)
-        stack.callback(loop.remove_reader, news)
+        loop.add_reader(events, _read_events, events, changed)
+        stack.callback(loop.remove_reader, events)
         while True:
             await changed.wait()
             await asyncio.sleep(_PAUSE_S)
@@ -56,21 +57,21 @@ async def watch(removed: Callable[[], None]) -> None:
             removed()
 
 
-def _hear(news: socket.socket, changed: asyncio.Event) -> None:
+def _read_events(events: socket.socket, changed: asyncio.Event) -> None:
     try:
-        for _ in range(_TURN):
-            data = news.recv(_LARGEST)
+        for _ in range(_BATCH):
+            data = events.recv(_BUFFER_BYTES)
             if _MARK in data and _has_removal(data):
                 changed.set()
     except BlockingIOError:
         pass
     except OSError as error:
-        if error.errno != errno.ENOBUFS:  # some were lost: the worker will see it when it looks
+        if error.errno != errno.ENOBUFS:  # after an overflow, the periodic check finds it
             raise
 
 
 def _has_removal(data: bytes) -> bool:
-    """Whether somebody else has removed a rule of ours."""
+    """Report whether a netlink datagram says that another program removed one of swarmnet's rules."""
     return any(
         kind in _REMOVALS and _MARK in bytes(body) and not is_own_command(sender)
         for kind, _, _, sender, body in messages_of(memoryview(data))

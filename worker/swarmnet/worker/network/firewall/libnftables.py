@@ -1,10 +1,7 @@
-"""Virtual addresses by nftables: a table of ours in each task's namespace, written by libnftables.
+"""nftables inside sandboxes, through libnftables, because the nft command would cost a fork for each.
 
-The library runs in this process, as a command would cost a fork for each namespace. It waits by select(2),
-which ends the process at a file number above 1023: so it runs on threads that share no open files with the
-others, and has low numbers however many files the worker has.
-
-What is there is read by netlink; numbers are of linux/netfilter/nf_tables.h.
+The library uses select(2), which aborts the process on a descriptor above 1023. So it runs on threads with
+their own descriptor table. State is read by netlink, with constants from linux/netfilter/nf_tables.h.
 """
 
 from __future__ import annotations
@@ -47,40 +44,43 @@ _TABLE: Final = "swarmnet"
 _MARK_TABLE: Final = "swarmnet-marked"
 _CLONE_FILES: Final = 0x400
 _MAX_UNCLOSED: Final = 512
-"""Sockets open faster than they close, and the library ends the process at descriptor 1024."""
+"""Sockets open faster than they close, and the library aborts the process at descriptor 1024."""
 _unclosed: Final = deque[Future[None]]()
 
 
 class NftablesNat:
+    """The nftables implementation of `balancers.Translation`."""
+
     name = "nftables"
 
     def __init__(self) -> None:
-        self._bears_silence = True
+        self._has_ct_timeouts = True
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
         rules = balancer_transaction(balancer, mark)
-        if first and self._bears_silence:
+        if first and self._has_ct_timeouts:
             try:
                 run(rules + transaction(sandbox_udp_timeouts(conntrack.table_size())))
             except OSError:
-                self._bears_silence = False  # or there is no translation at all, as is seen now
+                self._has_ct_timeouts = False  # or NAT is missing too, which the next call shows
             else:
                 return
         run(rules)
 
     def names(self) -> list[str]:
-        """The names of the chains. The mark comes first: release 0.1.0 may have left its own."""
+        """Return the names of all inet chains, the mark's first, because release 0.1.0 may have left
+        another."""
         try:
             with closing(Netlink(NETLINK_NETFILTER)) as netlink:
                 chains = [attributes(each[4:]) for each in netlink.dump(_GET_CHAIN, _INET)]
         except NetlinkError:
-            return []  # a kernel without it
+            return []  # the kernel has no nftables
         if all(string(chain, _TABLE_NAME) != _TABLE for chain in chains):  # a mark without its rules
             chains = [chain for chain in chains if string(chain, _TABLE_NAME) != _MARK_TABLE]
         chains.sort(key=lambda chain: string(chain, _TABLE_NAME) != _MARK_TABLE)
         return [string(chain, _CHAIN_NAME) for chain in chains]
 
-    def begun(self, netlink: Netlink) -> int | None:
+    def udp_flow_count(self, netlink: Netlink) -> int | None:
         named = text(_OBJECT_TABLE, UDP_COUNTER.name) + text(_OBJECT_NAME, UDP_COUNTER_NAME)
         counter = attribute(_OBJECT_TYPE, _COUNTER.to_bytes(4, "big"))
         try:
@@ -91,50 +91,51 @@ class NftablesNat:
 
 
 def has_table(netlink: Netlink, name: str) -> bool:
-    """Whether there is such an inet table."""
+    """Report whether an inet table with this name exists."""
     with suppress(NetlinkError):
         return bool(netlink.ask(_GET_TABLE, _INET + text(_TABLE_NAME, name)))
     return False
 
 
 def run(rules: str) -> None:
-    """One transaction in the calling thread's namespace. OSError says why it was refused."""
-    _apart().submit(_run, rules, threading.get_native_id()).result()
+    """Run nft commands as one transaction in the calling thread's namespace. Raise OSError if refused."""
+    _runner().submit(_run, rules, threading.get_native_id()).result()
 
 
-def _run(rules: str, asker: int) -> None:
+def _run(rules: str, caller: int) -> None:
     library = _library()
-    with in_namespace_of(asker):
+    with in_namespace_of(caller):
         context = library.nft_ctx_new(0)
         library.nft_ctx_buffer_error(context)
         refused = library.nft_run_cmd_from_buffer(context, rules.encode())
-        said = library.nft_ctx_get_error_buffer(context).decode(errors="replace")
+        message = library.nft_ctx_get_error_buffer(context).decode(errors="replace")
     _unclosed.append(_closing().submit(library.nft_ctx_free, context))
     while _unclosed and (_unclosed[0].done() or len(_unclosed) > _MAX_UNCLOSED):
         _unclosed.popleft().result()
     if refused:
-        raise OSError(errno.EOPNOTSUPP, said.partition("\n")[0])
+        raise OSError(errno.EOPNOTSUPP, message.partition("\n")[0])
 
 
 @cache
-def _apart() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(1, thread_name_prefix="nftables", initializer=_leave_files)
+def _runner() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(1, thread_name_prefix="nftables", initializer=_unshare_descriptors)
 
 
 @cache
 def _closing() -> ThreadPoolExecutor:
-    """Closes sockets, which takes as long as the kernel needs to forget what was replaced. Its thread is
-    started by the one of `_apart`, and so has the same open files."""
+    """Return the executor that closes the library's sockets, which blocks until old rules are freed.
+
+    The thread of `_runner` starts its thread, so both share one descriptor table.
+    """
     return ThreadPoolExecutor(1, thread_name_prefix="nftables-closing")
 
 
-def _leave_files() -> None:
-    """The calling thread has a table of open files of its own from now on, with the standard ones alone, and
-    is in the process's namespace."""
+def _unshare_descriptors() -> None:
+    """Give the calling thread a private descriptor table and move it to the process's namespace."""
     check(libc.unshare(_CLONE_FILES), "unshare")
     for descriptor in map(int, os.listdir("/proc/thread-self/fd")):
         if descriptor > 2:
-            with suppress(OSError):  # the one that listed them
+            with suppress(OSError):  # the descriptor of the listing itself
                 os.close(descriptor)
     enter_namespace_of(os.getpid())
 
@@ -148,7 +149,7 @@ def balancer_transaction(balancer: Balancer, mark: str) -> str:
 
 @cache
 def _library() -> ctypes.CDLL:
-    """OSError if it is not installed."""
+    """Load libnftables. Raise OSError if it is not installed."""
     library = ctypes.CDLL("libnftables.so.1")
     context = ctypes.c_void_p
     library.nft_ctx_new.argtypes, library.nft_ctx_new.restype = [ctypes.c_uint32], context

@@ -1,8 +1,8 @@
-"""Virtual addresses by the kernel's older address translation: whole tables, each put in as one piece.
+"""Direct access to the tables of iptables-legacy, and load balancing for kernels without nftables NAT.
 
-For kernels whose nftables has no translation. Layouts and numbers are of linux/netfilter/x_tables.h and
-linux/netfilter_ipv4/ip_tables.h; the command would take as long for one namespace as this does for hundreds.
-It knows IPv4 only: IPv6 virtual addresses and the mesh's ports on IPv6 lead nowhere with it.
+Rules are encoded as binary structures (linux/netfilter/x_tables.h, linux/netfilter_ipv4/ip_tables.h),
+hundreds of times faster than the command. Only IPv4 is balanced: IPv6 virtual IPs and mesh ports do not work
+on such kernels.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ _BY_ADDRESS, _BY_PORT = 1, 2
 _STATISTIC: Final = struct.Struct("=HHI16x")
 _CERTAIN: Final = 1 << 31
 _PORTS: Final = struct.Struct("=HHHH8x")
-"""The first and the last port of the source, then of the destination."""
+"""struct xt_tcp or xt_udp: the source port range, then the destination port range."""
 _TO_LOCAL: Final = struct.pack("=HHI", 0, 1 << 2, 0)
-"""The match addrtype, revision 1: the destination is of the type RTN_LOCAL."""
+"""The addrtype match, revision 1, for a destination of type RTN_LOCAL."""
 _NAME_BYTES: Final = 30
 _MATCHES: Final = {"in_link": str, "destination": str, "to_local": bool, "protocol": str, "port": int}
 """The matches that `encode` supports, with the type of value that each may have."""
@@ -98,6 +98,8 @@ IPV6: Final = Family(
 
 
 class XtablesNat:
+    """The iptables-legacy implementation of `balancers.Translation`."""
+
     name = "iptables"
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
@@ -105,14 +107,14 @@ class XtablesNat:
         replace("nat", encode(rules), mark)
 
     def names(self) -> list[str]:
-        """The names of the chains."""
+        """Return the names of the user-defined chains in the nat table."""
         if "nat" not in IPV4.used_tables():
             return []  # creating the table would turn on connection tracking
         targets = (each[_ENTRY.unpack_from(each)[2] :] for each in IPV4.entries("nat"))
         heads = (each for each in targets if _EXTENSION.unpack_from(each)[1].rstrip(b"\0") == b"ERROR")
         return [each[_EXTENSION.size :].partition(b"\0")[0].decode(errors="replace") for each in heads]
 
-    def begun(self, netlink: Netlink) -> int | None:
+    def udp_flow_count(self, netlink: Netlink) -> int | None:
         return None
 
 
@@ -188,7 +190,7 @@ def _entry(
 
 
 def _extension(name: str, data: bytes = b"", revision: int = 0) -> bytes:
-    """A match or a target; its data are a multiple of 8 bytes."""
+    """Encode a match or a target. The length of `data` must be a multiple of 8."""
     return _EXTENSION.pack(_EXTENSION.size + len(data), name.encode(), revision) + data
 
 
@@ -197,7 +199,7 @@ def _verdict(verdict: int) -> bytes:
 
 
 def _chain(name: str) -> bytes:
-    """The head of a chain; the one that is called ERROR ends the table."""
+    """Encode the head of a user-defined chain. The name ERROR marks the end of the table."""
     return _extension("ERROR", struct.pack(f"={_NAME_BYTES}s2x", name.encode()))
 
 

@@ -1,8 +1,8 @@
-"""ESP in UDP (RFC 3948): the socket out of whose port the kernel takes ESP packets.
+"""The UDP socket that makes the kernel decapsulate ESP in UDP (RFC 3948).
 
-Nobody reads from it: the kernel only needs it to exist. So a process that does nothing else holds it, and
-traffic outlives the worker, whatever runs its tasks. That process waits for a byte from a pipe named by the
-address; who opens the pipe for writing learns whether it is there.
+The socket is never read; it only has to exist. A separate idle process holds it, so that traffic survives a
+worker restart. That process exits when it reads a byte from a FIFO named after the address, and opening the
+FIFO for writing shows whether it is alive.
 """
 
 from __future__ import annotations
@@ -22,26 +22,25 @@ from swarmnet.worker.network.netlink.netlink import family_of
 
 _UDP_ENCAP: Final = 100
 _ESP_IN_UDP: Final = 2
-"""linux/udp.h."""
-_SMALLEST: Final = 0
-"""Receive buffer, which the kernel rounds up: what is not ESP (keepalives, junk) is for nobody."""
+"""Constants of linux/udp.h."""
+_MIN_BUFFER: Final = 0
+"""The receive buffer size, which the kernel rounds up. Keepalives and other non-ESP data are never read."""
 _HOLD: Final = "import os; os.chdir('/'); os.read(0, 1); os.close(1)"
 _END_MS: Final = 2_000
-"""A holder that somebody stopped has not ended by then. Another one of ours can have the port even so."""
+"""The time to wait for the holder to exit. A suspended one may not; SO_REUSEPORT lets a new one bind."""
 
 
 class Encapsulation:
-    """At most one socket, at this node's data-path address. `folder` has the pipe of its holder."""
+    """The node's single ESP-in-UDP socket. `folder` holds the FIFO of the process that keeps it open."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._child = 0
 
     def open(self, address: str) -> None:
-        """Opens the socket in the calling thread's namespace; open at that address already, it stays. OSError
-        if it cannot be opened.
+        """Open the socket at `address` in the calling thread's namespace, unless it is open. Raise OSError.
 
-        The port may still have a socket of ours that is about to close, but nobody else's.
+        It can share the port with a previous socket of this worker that is still closing.
         """
         pipe = self._folder / address
         if _is_held(pipe):
@@ -53,13 +52,13 @@ class Encapsulation:
             self._child = _spawn_holder(pipe, receiver, address)
 
     def close(self) -> None:
-        """Closes the socket, also one that an earlier worker opened. The port is free then."""
+        """Close the socket and free its port, even if a previous worker opened it."""
         for pipe in self._folder.iterdir() if self._folder.exists() else ():
-            with suppress(OSError):  # nobody holds it
+            with suppress(OSError):  # the holder is gone
                 _end_holder(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
             pipe.unlink()
         if self._child:
-            os.kill(self._child, signal.SIGKILL)  # whatever became of its pipe
+            os.kill(self._child, signal.SIGKILL)  # in case its FIFO was deleted
             os.waitpid(self._child, 0)
             self._child = 0
 
@@ -68,7 +67,7 @@ def _encapsulating(address: str) -> socket.socket:
     receiver = socket.socket(family_of(address), socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
     try:
         receiver.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SMALLEST)
+        receiver.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _MIN_BUFFER)
         receiver.setsockopt(socket.IPPROTO_UDP, _UDP_ENCAP, _ESP_IN_UDP)
         receiver.bind((address, ESP_IN_UDP_PORT))
     except OSError as error:
@@ -81,13 +80,13 @@ def _encapsulating(address: str) -> socket.socket:
 def _is_held(pipe: Path) -> bool:
     try:
         os.close(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
-    except OSError:  # there is no pipe, or nobody at its other end
+    except OSError:  # the FIFO is missing or has no reader
         return False
     return True
 
 
 def _end_holder(writing: int) -> None:
-    """Tell it by its pipe, and wait until nobody is at the other end."""
+    """Ask the holder process to exit through its FIFO, and wait until it has closed its end."""
     with open(writing, "wb", buffering=0) as pipe:
         pipe.write(b".")
         ended = select.poll()
@@ -95,12 +94,15 @@ def _end_holder(writing: int) -> None:
         ended.poll(_END_MS)
 
 
-def _spawn_holder(pipe: Path, made: socket.socket, address: str) -> int:
-    """Starts the process that holds the socket, and returns its pid. It has the pipe and the socket before
-    this returns. It reads and writes the pipe, so that the pipe does not end when others close it."""
+def _spawn_holder(pipe: Path, sock: socket.socket, address: str) -> int:
+    """Start the process that holds the socket, and return its PID.
+
+    It has the FIFO and the socket when this returns. It opens the FIFO for reading and writing, so that it
+    sees no end of file when other writers close it.
+    """
     command = [sys.executable, "-I", "-S", "-c", _HOLD, f"holds ESP in UDP at {address}"]
     actions = [
-        (os.POSIX_SPAWN_DUP2, made.fileno(), 1),
+        (os.POSIX_SPAWN_DUP2, sock.fileno(), 1),
         (os.POSIX_SPAWN_OPEN, 0, str(pipe), os.O_RDWR, 0),
         (os.POSIX_SPAWN_OPEN, 2, "/dev/null", os.O_WRONLY, 0),
     ]

@@ -1,7 +1,6 @@
-"""What the kernel tells of IPsec by itself: once, that an SA has come to its soft limit; and that somebody
-has flushed SAs or policies, as scripts of other IPsec programs do.
+"""XFRM notifications from the kernel: an SA reached its soft limit, or SAs or policies were flushed.
 
-What that means for a network, the next report says; this only sees to it that one is made at once.
+A notification only triggers a new report, which determines the effect on each network.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, messages_of
 log = structlog.get_logger()
 
 EXPIRE: Final = 0x18
-"""XFRM_MSG_EXPIRE: an xfrm_usersa_info, then whether it was a hard limit."""
+"""XFRM_MSG_EXPIRE: an xfrm_usersa_info, followed by a flag for a hard limit."""
 _FLUSH_SAS: Final = 0x1C
 _FLUSH_POLICIES: Final = 0x1D
 """XFRM_MSG_FLUSHSA and XFRM_MSG_FLUSHPOLICY."""
@@ -42,20 +41,20 @@ _STEPS: Final = tuple(
         (0x06, 0, 0, 0xFFFFFFFF),
     )
 )
-"""The program that lets in these three types of messages (classic BPF). The kernel also tells of new SAs,
-with their keys, which are not to be read here."""
-_LARGEST: Final = 1 << 16
+"""A classic BPF socket filter that passes only these three message types. The same groups announce new SAs
+with their keys, which must not be read here."""
+_BUFFER_BYTES: Final = 1 << 16
 
 
 class Expiries:
-    """Listens in the network namespace in which it was made. On the loop, `on_soft_limit` is called once for each SA,
-    and `on_flush` when SAs or policies were flushed.
+    """A listener for XFRM notifications in the network namespace in which it is created.
 
-    NotSupportedHere if the kernel has no such events.
+    It calls `on_soft_limit` once for each SA, and `on_flush` after a flush, both on the event loop. Raise
+    NotSupportedHere if the kernel has no such notifications.
     """
 
     def __init__(self, on_soft_limit: Callable[[], None], on_flush: Callable[[], None]) -> None:
-        self._worn, self._flushed = on_soft_limit, on_flush
+        self._on_soft_limit, self._on_flush = on_soft_limit, on_flush
         self._loop: asyncio.AbstractEventLoop | None = None
         kind = socket.SOCK_RAW | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_XFRM)
@@ -67,7 +66,7 @@ class Expiries:
         except OSError as error:
             self._socket.close()
             raise NotSupportedHere(
-                f"this kernel does not say when an SA wears out: {error.strerror}"
+                f"this kernel cannot report the expiry of SAs: {error.strerror}"
             ) from error
 
     def listen(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -81,23 +80,23 @@ class Expiries:
 
     def _read(self) -> None:
         try:
-            data = memoryview(self._socket.recv(_LARGEST))
+            data = memoryview(self._socket.recv(_BUFFER_BYTES))
         except BlockingIOError:
             return
         except OSError as error:
             if error.errno != errno.ENOBUFS:
                 raise
-            self._flushed()  # some were lost: what they said is seen in the SAs
+            self._on_flush()  # notifications were lost, so reread the SAs
             return
         if any(kind != EXPIRE for kind, *_ in messages_of(data)):
-            log.warning("somebody has flushed IPsec's SAs or policies on this host")
-            self._flushed()
+            log.warning("another program flushed the IPsec SAs or policies")
+            self._on_flush()
         for spi in expired(data):
             log.warning("an SA has reached its soft limit", spi=f"{spi:#010x}")
-            self._worn()
+            self._on_soft_limit()
 
 
 def expired(data: memoryview) -> list[int]:
-    """The SPIs of our own SAs that one datagram of the kernel tells of."""
+    """Return the SPIs of swarmnet's SAs that a netlink datagram reports as expired."""
     expiries = (body for kind, *_, body in messages_of(data) if kind == EXPIRE and len(body) > SA_INFO_BYTES)
     return [spi for spi in map(is_own, expiries) if spi]

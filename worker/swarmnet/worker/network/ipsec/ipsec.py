@@ -1,4 +1,4 @@
-"""The IPsec steps of a plan, in batches, and what is there of it."""
+"""Batched installation, removal and listing of the data path's SAs and policies."""
 
 from __future__ import annotations
 
@@ -19,29 +19,30 @@ from swarmnet.worker.network.ipsec.ledger import Count, Ledger
 from swarmnet.worker.network.netlink.netlink import NETLINK_XFRM, Message, Netlink, NetlinkError
 
 _PROBE_SPI: Final = 0x000F_E57A
-"""An SPI of network index 0, which no network has; not below 256 (RFC 4303, section 2.1)."""
+"""An SPI of the unused network index 0, and not below 256 (RFC 4303, section 2.1)."""
 _LOOPBACK: Final = "127.0.0.1"
 _MODULES: Final = {
     errno.EPROTONOSUPPORT: "esp4",
     errno.ENOSYS: "gcm, seqiv and aes",
     errno.ENOENT: "gcm, seqiv and aes",
 }
-_AT_ONCE: Final = 64
+_BATCH_SIZE: Final = 64
 Owned = TypeVar("Owned", Policy, Sa)
-Ask = Callable[[Owned], tuple[Message, ...]]
+Encode = Callable[[Owned], tuple[Message, ...]]
 
 
 class Ipsec:
-    """SAs and policies of the underlay's namespace. `netlink` is None until `probe` has found XFRM."""
+    """The SAs and policies in the underlay's namespace. `netlink` is None until `probe` has opened XFRM."""
 
     def __init__(self, netlink: Netlink | None, ledger: Ledger) -> None:
         self._netlink = netlink
         self._ledger = ledger
-        self._used_up: frozenset[SaId] = frozenset()
-        self._look = True
+        self._exhausted: frozenset[SaId] = frozenset()
+        self._usage_is_stale = True
 
     def probe(self) -> None:
-        """Try an SA. NotSupportedHere says why there can be none, and what to do."""
+        """Test ESP support by adding and deleting an SA. Raise NotSupportedHere with the reason and a
+        remedy."""
         if self._netlink is None:
             self._netlink = _open_xfrm()
         _probe_esp(self._netlink)
@@ -51,21 +52,21 @@ class Ipsec:
             self._netlink.close()
 
     def sas(self) -> list[tuple[Sa, xfrm.SaUse]]:
-        """Ours, with what each has done so far."""
+        """Return swarmnet's SAs with their usage counters."""
         sas = xfrm.list_sas(self._netlink) if self._netlink else []
-        self._used_up = frozenset(sa.id for sa, use in sas if use.exhausted)
+        self._exhausted = frozenset(sa.id for sa, use in sas if use.exhausted)
         return sas
 
-    def used_up(self) -> frozenset[SaId]:
-        """Ours that had come to a soft limit when they were listed last."""
-        if self._look:
-            self._look = False
+    def exhausted_sas(self) -> frozenset[SaId]:
+        """Return the SAs that had reached a soft limit when they were last listed."""
+        if self._usage_is_stale:
+            self._usage_is_stale = False
             self.sas()
-        return self._used_up
+        return self._exhausted
 
     def invalidate_usage(self) -> None:
-        """The kernel said that one has come to its limit. For any thread."""
-        self._look = True
+        """Make the next `exhausted_sas` list the SAs again. Safe to call from any thread."""
+        self._usage_is_stale = True
 
     def policies(self) -> list[Policy]:
         return xfrm.list_policies(self._netlink) if self._netlink else []
@@ -79,7 +80,7 @@ class Ipsec:
         self._drop(policies, xfrm.delete_policy, outcome.actual.policies, outcome)
 
     def put_sas(self, steps: Iterable[PutSa], outcome: Outcome) -> None:
-        """The ledger has them before the kernel has."""
+        """Install SAs, after recording their keys in the ledger."""
         wanted = [step for step in steps if outcome.owner(step.sa.port) not in outcome.failures]
         replaced = {step.sa.id for step in wanted if step.replaces}
         sas = [step.sa for step in wanted]
@@ -88,19 +89,20 @@ class Ipsec:
             begins = self._ledger.begin(sas)
         except OSError as error:
             for sa in sas:
-                outcome.failed(outcome.owner(sa.port), f"ledger of used keys: {error}")
+                outcome.failed(outcome.owner(sa.port), f"cannot write the ledger of used keys: {error}")
             return
-        if self._used_up:
-            self._used_up -= {sa.id for sa in sas}
+        if self._exhausted:
+            self._exhausted -= {sa.id for sa in sas}
 
-        def ask(sa: Sa) -> tuple[Message, ...]:
+        def encode(sa: Sa) -> tuple[Message, ...]:
             new = xfrm.new_sa(sa, begins[sa.fingerprint])
             return (xfrm.delete_sa(sa), new) if replaced and sa.id in replaced else (new,)
 
-        outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, ask, outcome))
+        outcome.actual.sas.update((sa.id, sa) for sa in self._execute(sas, encode, outcome))
 
     def drop_sas(self, sas: Iterable[Sa], outcome: Outcome) -> None:
-        """The ledger has them after: what is in between is taken for lost."""
+        """Delete SAs, then record their final counters. After a crash in between, their keys count as
+        lost."""
         gone = list(sas)
         counts = self._counts({sa.id for sa in gone}) if self._ledger.knows(gone) else {}
         self._drop(gone, xfrm.delete_sa, outcome.actual.sas, outcome)
@@ -109,11 +111,13 @@ class Ipsec:
             self._ledger.end({key: count for key, count in counts.items() if key not in still})
         except OSError as error:
             for sa in gone:
-                outcome.failed(outcome.owner(sa.port), f"ledger of used keys: {error}")
+                outcome.failed(outcome.owner(sa.port), f"cannot write the ledger of used keys: {error}")
 
     def handle_rollback(self, number: int) -> bool:
-        """Does what `Ledger.doubt` says, but first removes the SAs that there are, as they count on from an
-        earlier moment. NetlinkError if one stays: then nothing is settled."""
+        """Delete all SAs, whose counters are outdated, then call `Ledger.handle_rollback`.
+
+        Raise NetlinkError if an SA remains; the ledger is then unchanged.
+        """
         if self._netlink is not None and (gone := [xfrm.delete_sa(sa) for sa, _ in self.sas()]):
             for refusal in self._netlink.batch(gone):
                 if refusal is not None and not refusal.missing:
@@ -121,7 +125,7 @@ class Ipsec:
         return self._ledger.handle_rollback(number)
 
     def _counts(self, ids: set[SaId]) -> dict[str, Count]:
-        """How far those of them are that the kernel has, by fingerprint."""
+        """Return the sequence numbers of those of the given SAs that are installed, by key fingerprint."""
         return {sa.fingerprint: use.count for sa, use in self.sas() if sa.id in ids} if ids else {}
 
     def _drop(
@@ -135,27 +139,26 @@ class Ipsec:
             known.pop(item.id, None)
 
     def _execute(
-        self, items: Iterable[Owned], ask: Ask[Owned], outcome: Outcome, *, removes: bool = False
+        self, items: Iterable[Owned], encode: Encode[Owned], outcome: Outcome, *, removes: bool = False
     ) -> Iterator[Owned]:
-        """The items that the kernel has taken; for one with several messages the last one decides. `removes`:
-        an item that is missing already counts as removed.
+        """Send the messages for each item and yield the items that succeeded. An item's last message decides.
 
-        One batch is sent after the other, and made when its turn comes: while the kernel is at work, the
-        event loop may have Python's lock.
+        With `removes`, an item that is already missing succeeds. Each batch is built just before it is sent,
+        so the event loop can take the GIL while the kernel works.
         """
-        coming = iter(items)
-        while batch := list(islice(coming, _AT_ONCE)):
+        remaining = iter(items)
+        while batch := list(islice(remaining, _BATCH_SIZE)):
             if self._netlink is None:
                 for item in batch:
                     outcome.failed(outcome.owner(item.port), f"{_describe(item)}: this kernel has no XFRM")
                 continue
-            asked = [ask(item) for item in batch]
-            answers = self._netlink.batch([message for each in asked for message in each])
+            requests = [encode(item) for item in batch]
+            answers = self._netlink.batch([message for each in requests for message in each])
             if not any(answers):
                 yield from batch
                 continue
             each_answer = iter(answers)
-            for item, messages in zip(batch, asked, strict=True):
+            for item, messages in zip(batch, requests, strict=True):
                 answer = [next(each_answer) for _ in messages][-1]
                 if answer is not None and answer.errno == errno.EEXIST:
                     answer = self._replace_acquire(item, messages, answer)
@@ -167,8 +170,10 @@ class Ipsec:
     def _replace_acquire(
         self, item: Policy | Sa, messages: tuple[Message, ...], refusal: NetlinkError
     ) -> NetlinkError | None:
-        """An SA's id may be taken by what the kernel keeps of a packet that found no SA, while some program
-        listens for that. What others made stays."""
+        """Retry an SA whose ID is held by an acquire placeholder. Other programs' real SAs are kept.
+
+        The kernel creates a placeholder for a packet without an SA while a key manager is listening.
+        """
         if self._netlink is None or isinstance(item, Policy) or not xfrm.is_acquire(self._netlink, item):
             return refusal
         return self._netlink.batch((xfrm.delete_sa(item), *messages))[-1]
@@ -181,7 +186,7 @@ def _describe(item: Policy | Sa) -> str:
 
 
 def _open_xfrm() -> Netlink:
-    """An XFRM socket in the calling thread's namespace. NotSupportedHere if the kernel has none."""
+    """Open an XFRM socket in the calling thread's namespace. Raise NotSupportedHere if there is no XFRM."""
     try:
         return Netlink(NETLINK_XFRM)
     except OSError as error:
@@ -192,10 +197,10 @@ def _open_xfrm() -> Netlink:
 
 
 def _probe_esp(netlink: Netlink) -> None:
-    """Add an SA as networks have them, delete it. NotSupportedHere: the kernel's words and what to load."""
+    """Add and delete an SA like those of networks. Raise NotSupportedHere with the modules to load."""
     key = SecretBytes(os.urandom(ESP_KEY_BYTES + ESP_SALT_BYTES))
     sa = Sa(_LOOPBACK, _LOOPBACK, _PROBE_SPI, 0, ENCRYPTED_PORT_FIRST, "", key=key)
-    netlink.batch([xfrm.delete_sa(sa)])  # one that a killed probe left
+    netlink.batch([xfrm.delete_sa(sa)])  # a killed worker may have left it
     try:
         netlink.execute(xfrm.new_sa(sa))
     except NetlinkError as error:

@@ -1,24 +1,21 @@
-"""How far this node has come with each key, across restarts of the worker and of the host.
+"""The ledger of used keys: each key's ESP sequence number, kept across restarts of the worker and the host.
 
-The nonces of an SA are made of its sequence numbers (RFC 4106, section 3.1), so no number may be sent twice
-under one key; and none may be received twice (RFC 4303, section 3.4.3). But SAs are made anew: the node left
-the network and came back, somebody flushed the kernel's tables, the host restarted. So the ledger keeps, for
-every key that an SA was made of, after which number the next SA of that key has to begin:
+An SA's nonces derive from its sequence numbers (RFC 4106, section 3.1), so none may be sent twice under one
+key, and none may be accepted twice (RFC 4303, section 3.4.3). But SAs are recreated when a node rejoins a
+network, after a flush and after a reboot. So the ledger records where the next SA of each key must start,
+depending on how the last one ended:
 
-    taken away by us    after what the kernel had counted; the other end follows
-    gone by itself      nobody knows how far it had come. An outbound one begins far out, at a random number
-                        where no SA comes by itself; the other end cannot follow, as only half of the number
-                        is on the wire. So the key is `lost`: the node asks for a rotation, and until then
-                        nothing gets through
-    put back            the ledger is from a backup, or the host from a snapshot. It may be older than the
-                        key, and was perhaps put back there before. So it is for all keys that there are, and
-                        for inbound SAs, too: they would take once more what was recorded since
+    deleted by the worker   after the kernel's last count; the peer follows
+    vanished                the count is unknown. An outbound SA starts at a random, unreachably high number.
+                            The peer cannot follow, because only half of the number is on the wire. The key is
+                            `lost`: the node requests a rotation, and no traffic passes until then
+    rolled back             the ledger is from a backup, or the host from a snapshot, and may predate the key.
+                            All current keys count as vanished, and inbound SAs jump too, because they would
+                            accept replays of packets recorded since
+    evicted                 when there are too many ended keys, some are dropped and then count as vanished
 
-    forgotten           of very many keys that have ended some are dropped. One of these that comes back is
-                        taken for one that is gone by itself
-
-By fingerprint: no key is in it. The file `home` beside it knows a copy (libc.birth). A host that was put back
-as a whole hears it from the managers, who know the highest `number` of the ledger.
+The ledger holds fingerprints, never keys. The file `home` beside it detects a copied directory (libc.birth).
+A host restored as a whole is notified by the managers, which know the ledger's highest `number`.
 """
 
 from __future__ import annotations
@@ -37,22 +34,22 @@ from swarmnet.host.system.files import replace_file
 
 _HOME: Final = "home"
 _OWN: Final = ""
-"""Stands in place of a scope for what is about the ledger itself."""
+"""The pseudo-scope under which the ledger stores its own metadata."""
 _MARGIN: Final = 1 << 20
-"""Packets that may have left between the kernel's count and the end of the SA."""
+"""An allowance for packets sent between reading an SA's counter and deleting it."""
 _FAR: Final = 1 << 62
-"""Further than a key ever comes, and as many numbers again are left behind the random one."""
-_PUT_BACK: Final = b"put back"
-"""The content of `home` on a host that was put back: no place has that name."""
-_MOST: Final = 20_000
-"""Keys that have ended and are remembered, with 60 bytes each. Networks that come and go leave them behind,
-and so does a peer that has another pair key all the time."""
+"""A sequence number that no key reaches in normal use. As many numbers remain after the random start."""
+_ROLLED_BACK: Final = b"put back"
+"""The content of `home` after a rollback. It matches no directory's birth time."""
+_MAX_ENDED_KEYS: Final = 20_000
+"""The most ended keys to remember, at 60 bytes each. Removed networks leave them behind, and so does a peer
+that keeps changing its pair key."""
 _FOLLOWED: Final = 1 << 32
-"""A new SA at the other end takes every number below this for what it is."""
+"""A new SA at the peer correctly interprets every sequence number below this."""
 
 
 class Count(NamedTuple):
-    """The last sequence numbers of an SA: an outbound one has only sent, an inbound one only received."""
+    """The last sequence numbers of an SA: `sent` for an outbound one, `received` for an inbound one."""
 
     sent: int = 0
     received: int = 0
@@ -60,7 +57,7 @@ class Count(NamedTuple):
 
 @dataclass(slots=True)
 class _Use:
-    """`begin`: the number after which the next SA begins; while one is `open`, this one began there."""
+    """A key's record. An SA starts after sequence number `begin`; `open` means that one may be installed."""
 
     begin: int = 0
     open: bool = False
@@ -68,36 +65,39 @@ class _Use:
 
 
 class Ledger:
-    """Scope, epoch, fingerprint -> how far its key was used. Kept in one file."""
+    """The usage record of each key, by scope, epoch and fingerprint, stored in one file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._uses: dict[str, dict[int, dict[str, _Use]]] = _load(path)
         own = self._uses.pop(_OWN, {0: {}})
         notes = own[0]
-        self._forgotten = {scope: use.begin for scope, use in own.get(1, {}).items()}
-        """The last epoch of each scope of which keys are forgotten."""
+        self._evicted = {scope: use.begin for scope, use in own.get(1, {}).items()}
+        """The newest epoch of each scope from which keys were evicted."""
         self.number = notes.pop("", _Use()).begin
-        """The number of the ledger's last change that is on disk."""
+        """The sequence number of the ledger's last saved change."""
         made = (each for epochs in self._uses.values() for each in epochs.values())
         self._by_key = {key: use for each in made for key, use in each.items()}
         self._is_copy = _is_copy(path.parent)
-        self._doubted = {} if self._is_copy else {scope: use.begin for scope, use in notes.items()}
-        """The last epoch of each scope whose keys may have been used further than this ledger knows."""
+        self._distrusted = {} if self._is_copy else {scope: use.begin for scope, use in notes.items()}
+        """The newest epoch of each scope whose keys may have been used beyond what this ledger records."""
         if self._is_copy:
-            self._forget_ends()
+            self._mark_all_lost()
 
     def begin(self, sas: Iterable[Sa]) -> dict[str, int]:
-        """Fingerprint -> the number after which each SA has to begin; on disk before the SAs are made."""
+        """Record that SAs are about to be installed. Return the sequence number to start after, by
+        fingerprint."""
         begins, sas = {}, tuple(sas)
         if self._is_copy:
-            self._doubt((sa.scope, sa.epoch) for sa in sas)
+            self._distrust((sa.scope, sa.epoch) for sa in sas)
         for sa in sas:
             uses = self._uses.setdefault(sa.scope, {}).setdefault(sa.epoch, {})
-            is_doubted = sa.epoch <= max(each.get(sa.scope, 0) for each in (self._doubted, self._forgotten))
-            unheard = _Use(open=is_doubted)
-            use = self._by_key[sa.fingerprint] = uses.setdefault(sa.fingerprint, unheard)
-            if use.open and (sa.outbound or is_doubted):
+            is_distrusted = sa.epoch <= max(
+                each.get(sa.scope, 0) for each in (self._distrusted, self._evicted)
+            )
+            unknown = _Use(open=is_distrusted)
+            use = self._by_key[sa.fingerprint] = uses.setdefault(sa.fingerprint, unknown)
+            if use.open and (sa.outbound or is_distrusted):
                 use.begin = _FAR + secrets.randbelow(_FAR)
             use.lost = use.lost or use.open or use.begin >= _FOLLOWED
             use.open = True
@@ -107,53 +107,56 @@ class Ledger:
         return begins
 
     def handle_rollback(self, number: int) -> bool:
-        """This host was put back to an earlier moment: nobody knows how far the keys that there are were
-        used. Its changes count from `number` on. False if it has heard so before."""
+        """Mark the position of all current keys as unknown after the host was restored from a snapshot.
+
+        Changes are numbered from `number` on. Return False if this rollback was already handled.
+        """
         if number <= self.number:
             return False
-        replace_file(self._path.parent / _HOME, _PUT_BACK)
-        self._is_copy, self._doubted = True, {}
-        self._forget_ends()
+        replace_file(self._path.parent / _HOME, _ROLLED_BACK)
+        self._is_copy, self._distrusted = True, {}
+        self._mark_all_lost()
         self._save(number)
         return True
 
-    def _forget_ends(self) -> None:
+    def _mark_all_lost(self) -> None:
         for use in self._by_key.values():
             use.open = use.lost = True
 
-    def _doubt(self, epochs: Iterable[tuple[str, int]]) -> None:
-        """Doubts the epochs that a scope has now, if it is new here: later ones are made after this copy."""
+    def _distrust(self, epochs: Iterable[tuple[str, int]]) -> None:
+        """Distrust the current epochs of scopes not yet seen since the rollback. Later epochs are safe."""
         newest: dict[str, int] = {}
         for scope, epoch in epochs:
             newest[scope] = max(newest.get(scope, 0), epoch)
-        self._doubted = newest | self._doubted
+        self._distrusted = newest | self._distrusted
 
     def _trust(self, live: Mapping[str, frozenset[int]]) -> None:
-        """No copy any more, once nothing doubtful is in use. What is not here may come back as it was."""
-        doubted = self._doubted.items()
-        late = {scope: last for scope, last in doubted if min(live.get(scope, ()), default=0) <= last}
-        if self._is_copy and self._doubted and late.keys().isdisjoint(live):
-            self._is_copy, self._doubted = False, late
+        """Leave the rollback state once no live network uses a distrusted epoch. Absent scopes stay
+        distrusted."""
+        distrusted = self._distrusted.items()
+        late = {scope: last for scope, last in distrusted if min(live.get(scope, ()), default=0) <= last}
+        if self._is_copy and self._distrusted and late.keys().isdisjoint(live):
+            self._is_copy, self._distrusted = False, late
             self._save()
 
     def knows(self, sas: Iterable[Sa]) -> bool:
-        """Whether it has to be told of any of them when they go."""
+        """Report whether the ledger has a record of any of these SAs."""
         return any(sa.fingerprint in self._by_key for sa in sas)
 
     def end(self, counts: Mapping[str, Count]) -> None:
-        """These SAs are gone from the kernel, or go next: fingerprint -> how far each had come."""
+        """Record the final sequence numbers, by fingerprint, of SAs that were or are about to be deleted."""
         known = counts.keys() & self._by_key.keys()
         for key in known:
             use, count = self._by_key[key], counts[key]
             last = count.sent + _MARGIN if count.sent else count.received
             use.begin, use.open = max(use.begin, last), False
         if known:
-            self._forget_some()
+            self._evict()
             self._save()
 
-    def _forget_some(self) -> None:
-        """Halves what is remembered of keys that have ended, if it is too much: first of absent networks."""
-        if len(self._by_key) <= _MOST:
+    def _evict(self) -> None:
+        """Evict half of the ended keys if there are too many, starting with networks no longer present."""
+        if len(self._by_key) <= _MAX_ENDED_KEYS:
             return
         ended = {
             (scope, epoch): [key for key, use in made.items() if not use.open]
@@ -161,13 +164,13 @@ class Ledger:
             for epoch, made in epochs.items()
         }
         left = sum(map(len, ended.values()))
-        if left <= _MOST:
+        if left <= _MAX_ENDED_KEYS:
             return
         for scope, epoch in sorted(ended, key=lambda at: len(ended[at]) < len(self._uses[at[0]][at[1]])):
-            if left <= _MOST // 2:
+            if left <= _MAX_ENDED_KEYS // 2:
                 break
             left -= len(ended[scope, epoch])
-            self._forgotten[scope] = max(self._forgotten.get(scope, 0), epoch)
+            self._evicted[scope] = max(self._evicted.get(scope, 0), epoch)
             for key in ended[scope, epoch]:
                 del self._uses[scope][epoch][key], self._by_key[key]
             if not self._uses[scope][epoch]:
@@ -176,15 +179,15 @@ class Ledger:
                 del self._uses[scope]
 
     def lost(self, sa: Sa) -> bool:
-        """Whether the two ends of this one's key do not go on where they stopped."""
+        """Report whether the position of this SA's key was lost, so that the key must be rotated."""
         use = self._by_key.get(sa.fingerprint)
         return use is not None and use.lost
 
     def forget(self, live: Mapping[str, frozenset[int]]) -> None:
-        """Drop the epochs that are over: of each scope in `live`, those older than its oldest live epoch."""
-        if self._is_copy:  # its SAs may be there already, from before a restart
+        """Drop the records of each scope in `live` that are older than its oldest live epoch."""
+        if self._is_copy:  # its SAs may already exist from before a restart
             here = live.keys() & self._uses.keys()
-            self._doubt((scope, epoch) for scope in here for epoch in live[scope])
+            self._distrust((scope, epoch) for scope in here for epoch in live[scope])
         over = [
             (scope, epoch)
             for scope, numbers in live.items()
@@ -196,18 +199,18 @@ class Ledger:
             for key in self._uses[scope].pop(epoch):
                 del self._by_key[key]
         for scope, numbers in live.items():
-            if numbers and min(numbers) > self._forgotten.get(scope, 0):
-                self._forgotten.pop(scope, None)
+            if numbers and min(numbers) > self._evicted.get(scope, 0):
+                self._evicted.pop(scope, None)
         if over:
             self._save()
         self._trust(live)
 
     def erase(self) -> None:
-        """Forget all: the node is no longer of the cluster."""
+        """Delete the ledger, for a node that has left the cluster."""
         self._uses.clear()
         self._by_key.clear()
-        self._doubted.clear()
-        self._forgotten.clear()
+        self._distrusted.clear()
+        self._evicted.clear()
         self.number = 0
         for path in (self._path, self._path.with_name(_HOME)):
             path.unlink(missing_ok=True)
@@ -221,19 +224,19 @@ class Ledger:
             }
             for scope, epochs in self._uses.items()
         }
-        own = {"": number} | self._doubted
+        own = {"": number} | self._distrusted
         content[_OWN] = {
             place: {key: [value, False, False] for key, value in notes.items()}
-            for place, notes in enumerate((own, self._forgotten))
+            for place, notes in enumerate((own, self._evicted))
         }
         replace_file(self._path, json.dumps(content).encode())
         self.number = number
         if not self._is_copy:
-            _settle(self._path.parent)
+            _record_home(self._path.parent)
 
 
 def _is_copy(folder: Path) -> bool:
-    """False for a ledger of release 0.1.0, and on file systems without birth times."""
+    """Report whether the ledger's directory is a copy. False for 0.1.0 ledgers or without birth times."""
     try:
         noted = (folder / _HOME).read_text()
     except FileNotFoundError:
@@ -241,7 +244,7 @@ def _is_copy(folder: Path) -> bool:
     return noted not in ("", libc.birth(str(folder)))
 
 
-def _settle(folder: Path) -> None:
+def _record_home(folder: Path) -> None:
     if not (home := folder / _HOME).exists() or home.read_text() != libc.birth(str(folder)):
         replace_file(home, libc.birth(str(folder)).encode())
 
@@ -262,6 +265,6 @@ def _load(path: Path) -> dict[str, dict[int, dict[str, _Use]]]:
         }
     except (ValueError, AttributeError, TypeError) as error:
         raise Internal(
-            f"the ledger of used keys at {path} cannot be read: {error}",
+            f"cannot read the ledger of used keys at {path}: {error}",
             hint="Delete the file, then run `swarmnet key rotate`, so that no key is used twice.",
         ) from error

@@ -1,7 +1,7 @@
-"""Do packets between two hosts of an encrypted network really go encrypted? Sent, and watched on the wire.
+"""Verification that traffic between two hosts is encrypted, by sending probes and capturing the underlay.
 
-Probes are what the network's VXLAN device would send to a peer, from a socket of the host: the same addresses
-and port, so the kernel treats them as it treats tasks' packets. Inside is a frame that bridges never forward.
+A probe is a VXLAN packet sent from a host socket with the network's addresses and port, so the kernel treats
+it like container traffic. It carries a frame that bridges never forward.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from swarmnet.worker.network.ipsec.xfrm import SaUse
 from swarmnet.worker.network.netlink.netlink import family_of
 
 WATCH_S: Final = 3.0
-"""How long the underlay is watched: all nodes are asked within a second of each other."""
+"""The capture duration. Managers ask all nodes within a second of each other."""
 _LONGEST_S: Final = 5.0
-"""The limit where the host has too much to do to send all probes within WATCH_S; managers wait longer."""
+"""The longest capture, for a host too busy to send all probes in WATCH_S. Managers wait longer."""
 _SETTLE_S: Final = 0.5
 _SEND_AFTER_S: Final = 1.0
 PROBES: Final = 10
 _PAUSE_S: Final = 0.02
 _FRAME: Final = bytes.fromhex("0180c200000e" + "024200000000" + "88b5") + b"swarmnet probe".ljust(46, b"\0")
-"""It goes to a group address that bridges never forward (IEEE 802.1Q, 8.6.3); the ethertype is for local
-experiments."""
+"""The probe frame: to a group address that bridges never forward (IEEE 802.1Q, 8.6.3), with an experimental
+EtherType."""
 _ETH_P_ALL: Final = 3
 _OUTGOING: Final = 4
 _BUFFER_BYTES: Final = 1 << 24
@@ -43,7 +43,7 @@ _UDP, _ESP = 17, 50
 
 @dataclass(frozen=True, slots=True)
 class CapturedPacket:
-    """One packet on the underlay: ESP with its `spi`, or UDP in clear to `port`; the other is 0."""
+    """An underlay packet to or from the host `other`: ESP with `spi`, or plaintext UDP to `port`."""
 
     outgoing: bool
     other: str
@@ -53,7 +53,7 @@ class CapturedPacket:
 
 @dataclass(frozen=True, slots=True)
 class PacketCounts:
-    """Counts of ESP packets and of those in clear, by the other host's address and whether they went out."""
+    """Counts of ESP and plaintext packets, keyed by (remote address, outgoing)."""
 
     esp: Counter[tuple[str, bool]]
     clear: Counter[tuple[str, bool]]
@@ -61,10 +61,10 @@ class PacketCounts:
 
 @dataclass(frozen=True, slots=True)
 class PeerProbes:
-    """Counts of packets, to and from one peer, while it was probed.
+    """Packet counts for one peer during a probe.
 
-    `sent` probes; `encrypted` and `decrypted` by the SAs with it; `seen_*` as ESP of these SAs on the
-    underlay; `plaintext_*` of the network there in clear.
+    `sent` counts probes. `encrypted` and `decrypted` come from the SAs' counters. `seen_*` are ESP packets of
+    these SAs on the underlay, and `plaintext_*` the network's unencrypted packets there.
     """
 
     peer: str
@@ -83,14 +83,14 @@ Uses = list[tuple[Sa, SaUse]]
 def peer_probes(
     desired: Desired, network: DesiredNetwork, seen: list[CapturedPacket], before: Uses, after: Uses
 ) -> list[PeerProbes]:
-    """What came of the probes, by peer."""
+    """Return the probe results for each peer, from the capture and the SA counters before and after."""
     spis = frozenset(sa.spi for sa, _ in after if sa.reqid == network.index)
-    sightings = count(seen, spis, network.port)
+    counts = count(seen, spis, network.port)
 
     past = {(sa.id, sa.fingerprint): use.packets for sa, use in before}
 
     def grown(source: str, destination: str) -> int:
-        """The growth of all SAs in that direction, whatever their epoch."""
+        """Return the number of new packets on all SAs from `source` to `destination`, in any epoch."""
         return sum(
             use.packets - past.get((sa.id, sa.fingerprint), 0)
             for sa, use in after
@@ -103,17 +103,17 @@ def peer_probes(
             PROBES,
             grown(desired.address, peer.address),
             grown(peer.address, desired.address),
-            sightings.esp[peer.address, True],
-            sightings.esp[peer.address, False],
-            sightings.clear[peer.address, True],
-            sightings.clear[peer.address, False],
+            counts.esp[peer.address, True],
+            counts.esp[peer.address, False],
+            counts.clear[peer.address, True],
+            counts.clear[peer.address, False],
         )
         for peer in network.peers
     ]
 
 
 def parse(frame: bytes, *, outgoing: bool) -> CapturedPacket | None:
-    """An Ethernet frame with ESP, ESP in UDP, or UDP of IPv4 or IPv6; None for anything else, or damaged."""
+    """Parse an Ethernet frame that carries ESP, ESP in UDP or UDP. Return None for any other frame."""
     kind = frame[12:14]
     if kind == _IPV4 and len(frame) >= 34:
         protocol, start = frame[23], 14 + 4 * (frame[14] & 15)
@@ -135,7 +135,7 @@ def parse(frame: bytes, *, outgoing: bool) -> CapturedPacket | None:
 
 
 def count(packets: Iterable[CapturedPacket], spis: frozenset[int], port: int) -> PacketCounts:
-    """Counts the packets of a network: those with one of its SPIs, and those in clear to its UDP port."""
+    """Count a network's packets: ESP with one of its SPIs, and plaintext to its UDP port."""
     esp: Counter[tuple[str, bool]] = Counter()
     clear: Counter[tuple[str, bool]] = Counter()
     for packet in packets:
@@ -147,15 +147,15 @@ def count(packets: Iterable[CapturedPacket], spis: frozenset[int], port: int) ->
 
 
 def exchange(network: DesiredNetwork, address: str, interface: str) -> list[CapturedPacket]:
-    """Watch the interface for `WATCH_S`, and send probes to every peer meanwhile. Blocks as long. OSError.
+    """Send probes to every peer while capturing `interface`, and return the packets. Raise OSError.
 
-    It takes longer while probes are still to go, or those of a peer that has much to do still come.
+    Block for `WATCH_S`, or longer while probes are still being sent or received.
     """
     began = time.monotonic()
     pending = _probes(network, address)
     due, end = began + _SEND_AFTER_S, began + WATCH_S
     seen: list[CapturedPacket] = []
-    came: Counter[str] = Counter()
+    received: Counter[str] = Counter()
 
     def settled() -> float:
         return min(max(end, time.monotonic() + _SETTLE_S), began + _LONGEST_S)
@@ -174,19 +174,19 @@ def exchange(network: DesiredNetwork, address: str, interface: str) -> list[Capt
             if (packet := parse(frame, outgoing=kind == _OUTGOING)) is not None:
                 seen.append(packet)
                 if packet.spi and not packet.outgoing:
-                    came[packet.other] += 1
-                    end = settled() if came[packet.other] <= PROBES else end
+                    received[packet.other] += 1
+                    end = settled() if received[packet.other] <= PROBES else end
     return seen
 
 
 def _probes(network: DesiredNetwork, address: str) -> list[tuple[str, tuple[str, int], bytes]]:
-    """(from, to, datagram), one peer after the other, again and again."""
+    """Return (source, destination, datagram) for each probe, cycling through the peers."""
     datagram = struct.pack("!II", 0x08000000, network.vni << 8) + _FRAME  # RFC 7348, section 5
     return [(address, (peer.address, network.port), datagram) for peer in network.peers * PROBES]
 
 
 def _send(source: str, destination: tuple[str, int], datagram: bytes) -> None:
-    """What the kernel refuses to send shows in the counts."""
+    """Send a datagram and ignore errors, which show in the packet counts."""
     with socket.socket(family_of(source), socket.SOCK_DGRAM) as sender:
         sender.bind((source, 0))
         try:

@@ -1,4 +1,4 @@
-"""What the kernel's SAs really did, by network, peer and epoch: for operators, who want to see it."""
+"""Statistics of the kernel's SAs for operators: by network, peer and epoch, and in total."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from swarmnet.worker.network.datapath.report import sending
 from swarmnet.worker.network.ipsec.xfrm import SaUse
 
 _STATISTICS: Final = Path("/proc/thread-self/net/xfrm_stat")
-"""The counts of the calling thread's namespace, the underlay's; named as in the kernel's xfrm_proc page."""
+"""The XFRM error counters of the calling thread's namespace (see the kernel's xfrm_proc page)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tunnel:
-    """The SAs with one peer in one epoch. `outbound` and `inbound` are None if the kernel has no such SA."""
+    """The pair of SAs with one peer in one epoch. `outbound` or `inbound` is None if that SA is missing."""
 
     peer: str
     epoch: int
@@ -32,7 +32,11 @@ class Tunnel:
 
 @dataclass(frozen=True, slots=True)
 class NetworkTunnels:
-    """`sending`: the epoch that packets leave with, 0 = none; `guarded`: both XFRM guards are there."""
+    """The tunnels of one network.
+
+    `sending` is the epoch that packets are sent with, or 0. `guarded` means that both guard policies are
+    installed.
+    """
 
     network_id: str
     sending: int
@@ -43,7 +47,7 @@ class NetworkTunnels:
 def network_tunnels(
     desired: Desired, actual: Layout, uses: Iterable[tuple[Sa, SaUse]]
 ) -> tuple[NetworkTunnels, ...]:
-    """The tunnels of each encrypted network in `desired`."""
+    """Return the tunnels of each encrypted network in `desired`."""
     by_id = {sa.id: use for sa, use in uses}
     return tuple(_network(desired, each, actual, by_id) for each in desired.networks if each.encrypted)
 
@@ -72,7 +76,7 @@ def _of_peer(
 
 
 def counters(sas: Iterable[tuple[Sa, SaUse]]) -> dict[str, int]:
-    """`esp_*` are sums over our SAs; the others are the kernel's own names, e.g. XfrmInTmplMismatch."""
+    """Return totals over the SAs as `esp_*`, and the kernel's XFRM error counters under their own names."""
     uses = [use for _, use in sas]
     return {
         "esp_sas": len(uses),
@@ -86,7 +90,7 @@ def counters(sas: Iterable[tuple[Sa, SaUse]]) -> dict[str, int]:
 
 
 def _statistics() -> dict[str, int]:
-    """Empty where the kernel keeps none (CONFIG_XFRM_STATISTICS)."""
+    """Return the kernel's XFRM error counters; empty without CONFIG_XFRM_STATISTICS."""
     if not _STATISTICS.exists():
         return {}
     rows = (line.split() for line in _STATISTICS.read_text().splitlines())

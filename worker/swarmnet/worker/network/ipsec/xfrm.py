@@ -1,6 +1,6 @@
-"""SAs and policies as the kernel's XFRM netlink messages, and back. Layouts and numbers of linux/xfrm.h.
+"""Encoding and decoding of SAs and policies as XFRM netlink messages (linux/xfrm.h).
 
-The structures are padded as on 64-bit machines: xfrm_usersa_info has 224 bytes, xfrm_userpolicy_info 168.
+Structures are padded as on 64-bit machines: xfrm_usersa_info has 224 bytes, xfrm_userpolicy_info 168.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _TEMPLATE: Final = 5
 _AEAD: Final = 18
 _REPLAY_ESN: Final = 23
 _ALGORITHMS: Final = frozenset({1, 2, _AEAD, 20})
-"""Attributes for authentication, encryption, both, and authentication with a length: an ESP SA has one."""
+"""The attributes that carry an SA's algorithm. A complete ESP SA has at least one."""
 
 _UDP: Final = 17
 _ESP: Final = 50
@@ -66,29 +66,30 @@ _BLOCK: Final = 1
 _NO_LIMIT: Final = (1 << 64) - 1
 _ALL_ALGORITHMS: Final = (1 << 32) - 1
 _CIPHER: Final = b"rfc4106(gcm(aes))"
-_PEERS_KNOWN: Final = 1 << 13
-"""The addresses and selectors of so many peers are made only once, however many epochs come and go."""
+_CACHED_PEERS: Final = 1 << 13
+"""The size of the caches of encoded addresses and selectors, which are the same in every epoch."""
 
 _SELECTOR: Final = struct.Struct("=16s16sHHHHHBBB3xiI")
-"""daddr saddr dport dport_mask sport sport_mask family prefixlen_d prefixlen_s proto ifindex user; ports and
-masks are big-endian, which `_big` sees to."""
+"""xfrm_selector: daddr saddr dport dport_mask sport sport_mask family prefixlen_d prefixlen_s proto ifindex
+user. Ports and masks are big-endian."""
 _ID: Final = struct.Struct("=16s4sB3x")
 _PROTOCOL: Final = struct.pack("=B3x", _ESP)
-"""The end of `_ID`."""
+"""The protocol field at the end of `_ID`."""
 _LIMITS: Final = struct.Struct("=8Q")
 _CURRENT: Final = struct.Struct("=4Q")
 _SA_TAIL: Final = struct.Struct("=IIIIIHBBB7x")
-"""replay_window, replay and integrity_failed of the statistics; seq reqid family mode replay_window flags."""
+"""The end of xfrm_usersa_info: the statistics replay_window, replay and integrity_failed; then seq reqid
+family mode replay_window flags."""
 _POLICY_TAIL: Final = struct.Struct("=IIBBBB4x")
-"""priority index dir action flags share."""
+"""The end of xfrm_userpolicy_info: priority index dir action flags share."""
 _TEMPLATE_BODY: Final = struct.Struct("=16s4sB3xH2x16sIBBBxIII")
-"""daddr spi proto, family saddr reqid mode share optional aalgos ealgos calgos."""
+"""xfrm_user_tmpl: daddr spi proto family saddr reqid mode share optional aalgos ealgos calgos."""
 _AEAD_HEAD: Final = struct.Struct("=64sII")
 _KEY_BYTES: Final = ESP_KEY_BYTES + ESP_SALT_BYTES
 _AES_GCM: Final = attribute(
     _AEAD, _AEAD_HEAD.pack(_CIPHER, 8 * _KEY_BYTES, ESP_ICV_BITS) + bytes(_KEY_BYTES)
 )[:-_KEY_BYTES]
-"""The attribute that an SA's key ends."""
+"""The AEAD attribute without the key that ends it."""
 _ESN_HEAD: Final = struct.Struct("=6I")
 _ESP_IN_UDP: Final = struct.pack("=H2s2s2x16x", 2, *2 * (struct.pack("!H", ESP_IN_UDP_PORT),))
 """xfrm_encap_tmpl: UDP_ENCAP_ESPINUDP (RFC 3948), source and destination port, no original address."""
@@ -105,7 +106,8 @@ _POLICY_OF: Final = Reader(_POLICY_INFO, _TEMPLATE)
 
 @dataclass(frozen=True, slots=True)
 class SaUse:
-    """What an SA has done so far: counts of packets, but for `octets`; made at `added_at`, Unix time."""
+    """The usage counters of an SA, in packets except for `octets`. `added_at` is its creation in Unix
+    time."""
 
     packets: int
     octets: int
@@ -120,7 +122,7 @@ class SaUse:
         return self.packets >= ESP_SOFT_LIMIT_PACKETS or self.octets >= ESP_SOFT_LIMIT_BYTES
 
 
-@lru_cache(_PEERS_KNOWN)
+@lru_cache(_CACHED_PEERS)
 def _raw(address: str) -> bytes:
     return packed(address).ljust(16, b"\0")
 
@@ -129,8 +131,8 @@ def _text(raw: bytes, family: int) -> str:
     return address_text(raw[:4] if family == AF_INET else raw)
 
 
-def _big(port: int) -> int:
-    """The number whose bytes in the host's order are the port in network order."""
+def _swap_port(port: int) -> int:
+    """Convert a port number between host and network byte order."""
     return socket.htons(port)
 
 
@@ -138,12 +140,12 @@ def _prefix(address: str) -> int:
     return 0 if address in (ANY, ANY_V6) else (128 if ":" in address else 32)
 
 
-@lru_cache(_PEERS_KNOWN)
+@lru_cache(_CACHED_PEERS)
 def _selector(source: str, destination: str, port: int) -> bytes:
     return _SELECTOR.pack(
         _raw(destination),
         _raw(source),
-        _big(port),
+        _swap_port(port),
         0xFFFF,
         0,
         0,
@@ -157,36 +159,36 @@ def _selector(source: str, destination: str, port: int) -> bytes:
 
 
 @lru_cache
-def _new_within(packets: int = _NO_LIMIT, octets: int = _NO_LIMIT) -> bytes:
-    """Limits and counts of something new. None is hard, so that nothing stops for want of a manager."""
+def _lifetime(packets: int = _NO_LIMIT, octets: int = _NO_LIMIT) -> bytes:
+    """Encode the lifetime of a new SA or policy. All limits are soft, so traffic outlasts the managers."""
     limits = _LIMITS.pack(octets, _NO_LIMIT, packets, _NO_LIMIT, 0, 0, 0, 0)
     return limits + _CURRENT.pack(0, 0, 0, 0)
 
 
 def new_sa(sa: Sa, begin: int = 0) -> Message:
-    """Add the SA; EEXIST if its id is taken. ValueError for one without a key.
+    """Return the message that adds an SA, starting after sequence number `begin`.
 
-    It begins after sequence number `begin`: sends none up to it, or takes none up to it for new.
+    The kernel answers EEXIST if the SA's ID is taken. Raise ValueError if the SA has no key.
     """
     if sa.key is None:
         raise ValueError(f"no key for SA {sa.spi:#010x}")
-    until_spi, until_limits, until_key = _between(sa.source, sa.destination, sa.port, sa.reqid)
+    until_spi, until_limits, until_key = _common_parts(sa.source, sa.destination, sa.port, sa.reqid)
     parts = (
         until_spi,
         sa.spi.to_bytes(4, "big"),
         until_limits,
-        _new_within(ESP_SOFT_LIMIT_PACKETS, ESP_SOFT_LIMIT_BYTES),
+        _lifetime(ESP_SOFT_LIMIT_PACKETS, ESP_SOFT_LIMIT_BYTES),
         until_key,
         sa.key.reveal(),
-        _begun(begin, outbound=sa.outbound),
+        _replay_state(begin, outbound=sa.outbound),
         _ESP_IN_UDP_ATTRIBUTE if sa.encap else b"",
     )
     return Message(NEW_SA, b"".join(parts), CREATE | EXCL)
 
 
-@lru_cache(_PEERS_KNOWN)
-def _between(source: str, destination: str, port: int, reqid: int) -> tuple[bytes, bytes, bytes]:
-    """What all SAs from there to there have in common: before the SPI, the limits, and the key."""
+@lru_cache(_CACHED_PEERS)
+def _common_parts(source: str, destination: str, port: int, reqid: int) -> tuple[bytes, bytes, bytes]:
+    """Return the encoded parts common to all SAs of one direction: before the SPI, the limits and the key."""
     mode = _SA_TAIL.pack(0, 0, 0, 0, reqid, family_of(destination), _TRANSPORT, 0, _FLAG_ESN)
     return (
         _selector(source, destination, port) + _raw(destination),
@@ -195,9 +197,9 @@ def _between(source: str, destination: str, port: int, reqid: int) -> tuple[byte
     )
 
 
-@lru_cache(_PEERS_KNOWN)
-def _begun(after: int, *, outbound: bool) -> bytes:
-    """The attribute that says after which number an SA begins."""
+@lru_cache(_CACHED_PEERS)
+def _replay_state(after: int, *, outbound: bool) -> bytes:
+    """Encode the replay state of an SA that starts after the sequence number `after`."""
     words = ESP_REPLAY_WINDOW_PACKETS // 32
     high, low = divmod(after, 1 << 32)
     numbers = (low, 0, high, 0) if outbound else (0, low, 0, high)
@@ -210,11 +212,11 @@ def delete_sa(sa: Sa) -> Message:
 
 
 def is_acquire(netlink: Netlink, sa: Sa) -> bool:
-    """Whether what has the SA's id is none yet: it waits for a program to give it a key."""
+    """Report whether the SA's ID is free or held only by an acquire placeholder, which has no key."""
     try:
         answers = netlink.ask(GET_SA, _id(sa))
     except NetlinkError as error:
-        return error.missing  # by now
+        return error.missing  # the placeholder has expired
     return all(_ALGORITHMS.isdisjoint(attributes(each[SA_INFO_BYTES:])) for each in answers)
 
 
@@ -224,11 +226,11 @@ def _id(sa: Sa) -> bytes:
 
 
 def put_policy(policy: Policy) -> Message:
-    """Add the policy or replace the one with the same selector; packets meet the old one or the new one."""
+    """Return the message that adds a policy, or atomically replaces the one with the same selector."""
     action = _BLOCK if policy.action is Action.BLOCK else _ALLOW
     info = (
         _selector(policy.source, policy.destination, policy.port)
-        + _new_within()
+        + _lifetime()
         + _POLICY_TAIL.pack(policy.priority, 0, policy.direction.value, action, 0, 0)
     )
     if policy.action is Action.BLOCK:
@@ -237,9 +239,9 @@ def put_policy(policy: Policy) -> Message:
     return Message(UPDATE_POLICY, info + until_spi + policy.spi.to_bytes(4, "big") + from_spi, CREATE)
 
 
-@lru_cache(_PEERS_KNOWN)
+@lru_cache(_CACHED_PEERS)
 def _template_around_spi(source: str, destination: str, reqid: int) -> tuple[bytes, bytes]:
-    """The attribute with a policy's one template: before the SPI, and after it."""
+    """Return a policy's template attribute in two parts: before and after the SPI."""
     to, from_, family = _raw(destination), _raw(source), family_of(destination)
     every = (_ALL_ALGORITHMS,) * 3
     whole = attribute(
@@ -255,22 +257,21 @@ def delete_policy(policy: Policy) -> Message:
 
 
 def list_sas(netlink: Netlink) -> list[tuple[Sa, SaUse]]:
-    """Our own SAs in the socket's namespace, without their keys."""
+    """Return swarmnet's SAs in the socket's namespace, without their keys."""
     found = (read_sa(body) for body in netlink.dump(GET_SA, bytes(24)))
     return [each for each in found if each is not None]
 
 
 def list_policies(netlink: Netlink) -> list[Policy]:
-    """Our own policies in the socket's namespace."""
+    """Return swarmnet's policies in the socket's namespace."""
     found = (read_policy(body) for body in netlink.dump(GET_POLICY, bytes(64)))
     return [each for each in found if each is not None]
 
 
 def _read_selector(fields: Sequence[Any]) -> tuple[str, str, int] | None:
-    """(source, destination, port) of one of our selectors, given as `_SELECTOR` has it; None for a foreign
-    one."""
+    """Return (source, destination, port) of an unpacked selector, or None if it is not swarmnet's."""
     to, from_, dport, dmask, _, smask, family, bits_to, bits_from, proto, ifindex, _ = fields
-    port = _big(dport)
+    port = _swap_port(dport)
     if not ENCRYPTED_PORT_FIRST <= port <= ENCRYPTED_PORT_LAST or family not in (AF_INET, AF_INET6):
         return None
     if (proto, dmask, smask, ifindex) != (_UDP, 0xFFFF, 0, 0):
@@ -282,7 +283,7 @@ def _read_selector(fields: Sequence[Any]) -> tuple[str, str, int] | None:
 
 
 def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
-    """One SA of a dump; None if it is not ours. Its key is turned into a fingerprint at once."""
+    """Decode an SA from a dump, keeping only its key's fingerprint. Return None if it is not swarmnet's."""
     *selected, destination, raw_spi, proto, source, octets, packets, added_at, _ = (fields := _SA_OF(body))[
         :20
     ]
@@ -294,13 +295,13 @@ def read_sa(body: memoryview) -> tuple[Sa, SaUse] | None:
     count, esn_window = _numbers(esn)
     regular = (mode, flags, esn_window) == (_TRANSPORT, _FLAG_ESN, ESP_REPLAY_WINDOW_PACKETS)
     known = selector[1] == to and (not encap or encap[:6] == _ESP_IN_UDP[:6])
-    print_ = _fingerprint(aead) if regular and known else ""
-    sa = Sa(_text(source, family), to, number, reqid, selector[2], print_, encap=bool(encap))
+    key_fingerprint = _fingerprint(aead) if regular and known else ""
+    sa = Sa(_text(source, family), to, number, reqid, selector[2], key_fingerprint, encap=bool(encap))
     return sa, SaUse(packets, octets, window, replayed, failed, added_at, count)
 
 
 def is_own(body: memoryview) -> int:
-    """The SPI of the SA that an xfrm_usersa_info is of; 0 for a foreign one."""
+    """Return the SPI in an xfrm_usersa_info if the SA is swarmnet's, else 0."""
     _, raw_spi, proto = _ID.unpack_from(body, 56)
     reqid, number = _SA_TAIL.unpack_from(body, 192)[4], int.from_bytes(raw_spi, "big")
     return number if proto == _ESP and _own(reqid, number) else 0
@@ -311,7 +312,7 @@ def _own(reqid: int, number: int) -> bool:
 
 
 def _numbers(esn: bytes) -> tuple[Count, int]:
-    """How far it has come, and its window in packets; 0 for an SA without extended numbers."""
+    """Return an SA's sequence numbers and replay window; zeros if it has no extended sequence numbers."""
     if not esn:
         return Count(), 0
     _, sent, received, sent_high, received_high, window = _ESN_HEAD.unpack_from(esn)
@@ -319,7 +320,7 @@ def _numbers(esn: bytes) -> tuple[Count, int]:
 
 
 def _fingerprint(aead: bytes) -> str:
-    """The fingerprint of the key; empty if the cipher is another one."""
+    """Return the fingerprint of the key in an AEAD attribute, or "" for an unexpected cipher."""
     if not aead:
         return ""
     name, _, icv_bits = _AEAD_HEAD.unpack_from(aead)
@@ -329,7 +330,7 @@ def _fingerprint(aead: bytes) -> str:
 
 
 def read_policy(body: memoryview) -> Policy | None:
-    """One policy of a dump; None if it is not ours."""
+    """Decode a policy from a dump. Return None if it is not swarmnet's."""
     *selected, priority, _, direction, action, _, _, template = _POLICY_OF(body)
     selector = _read_selector(selected)
     if selector is None or direction not in (Direction.IN.value, Direction.OUT.value):
@@ -338,7 +339,7 @@ def read_policy(body: memoryview) -> Policy | None:
     if action == _BLOCK:
         return Policy(*head, Action.BLOCK, priority)
     if len(template) != _TEMPLATE_BODY.size:
-        return Policy(*head, Action.ESP, priority)  # lets packets pass in clear: never equal to one of ours
+        return Policy(*head, Action.ESP, priority)  # allows plaintext, so it equals no desired policy
     _, raw_spi, proto, _, _, reqid, mode, _, optional, *_ = _TEMPLATE_BODY.unpack(template)
     if (proto, mode, optional) != (_ESP, _TRANSPORT, 0):
         return Policy(*head, Action.ESP, priority)

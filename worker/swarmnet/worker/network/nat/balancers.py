@@ -1,8 +1,8 @@
-"""Virtual addresses in tasks' namespaces, by whichever address translation the kernel has.
+"""Load balancers in sandboxes, using whichever NAT back end the kernel has.
 
-It holds a name, with the balancer's mark, by which a later process knows what is there. Its rules lead
-questions at the resolver's usual port to where it listens: so a task may serve names itself. One that needs
-no more than this has no translation: dns_redirect.py does it, and the kernel tracks no connections.
+The balancer's mark is stored as a chain name, so that a later worker knows what is installed. The rules also
+redirect DNS to the resolver's port, which leaves port 53 free for the container. A sandbox that needs only
+that redirect gets dns_redirect.py instead, and so avoids connection tracking.
 """
 
 from __future__ import annotations
@@ -28,52 +28,55 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 log = structlog.get_logger()
 
 MARK = "mark-"
-_UNSETTLED: Final = Balancer("")
-"""Stands for what a process before this one put in: it may have been killed before all was done."""
+_INCOMPLETE: Final = Balancer("")
+"""The stand-in for a balancer of a previous worker, which may have been killed halfway."""
 _FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
 _FORWARD_V6: Final = Path("/proc/sys/net/ipv6/conf/all/forwarding")
-"""These two settings are those of the namespace that the thread is in."""
+"""Both sysctls apply to the calling thread's namespace."""
 
 
 class Translation(Protocol):
-    """One kind, in the network namespace of the calling thread. OSError if the kernel does not have it."""
+    """A NAT back end that acts on the calling thread's namespace. It raises OSError if unavailable."""
 
     name: str
 
     def put(self, balancer: Balancer, mark: str, *, first: bool = False) -> None:
-        """Replace what is there, at one stroke. Connections live on. `first`: put in as well what stays, by
-        which silent flows of UDP live as long, where this kind has that."""
+        """Atomically replace the balancer, keeping open connections.
+
+        `first` also installs the long UDP timeouts, if this back end supports them.
+        """
 
     def names(self) -> list[str]:
-        """The names of what was put in, marks among them."""
+        """Return the names of the installed chains, which include the balancer's mark."""
 
-    def begun(self, netlink: Netlink) -> int | None:
-        """How many flows of UDP have begun here, but for questions for names; None if nobody counts them."""
+    def udp_flow_count(self, netlink: Netlink) -> int | None:
+        """Return the number of UDP flows opened so far, except DNS queries, or None if they are not
+        counted."""
 
 
 class Balancers:
-    """The address translation of all tasks. The first kind that takes a balancer is used for all."""
+    """The load balancers of all sandboxes. The first back end that works is used from then on."""
 
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
         self._closing = ThreadPoolExecutor(1, thread_name_prefix="balancers")
         self._kinds: tuple[Translation, ...] = (NftablesNat(), XtablesNat())
         self._translated: set[str] = set()
-        """Tasks that have translation. They keep it: their connections live on."""
-        self._settled: dict[str, Balancer] = {}
-        """The tasks that this process has set up completely, with their balancers."""
+        """The sandboxes that use NAT. They keep it, so that their connections survive."""
+        self._installed: dict[str, Balancer] = {}
+        """The balancers that this process has completely installed, by sandbox."""
         self._without_udp: dict[str, int] = {}
-        """Tasks that had no flow of UDP when so many had begun."""
+        """For each sandbox that had no UDP flow when last checked, its flow counter at that time."""
 
     def put(self, sandbox: str, balancer: Balancer) -> None:
-        """OSError says what each kind lacks."""
-        refusals = []
+        """Install a sandbox's balancer. Raise OSError with each back end's error if none works."""
+        errors = []
         if not (balancer.virtuals or balancer.ports or sandbox in self._translated):
             try:
                 with self._namespaces.entered(sandbox):
                     dns_redirect.install(MARK + balancer.mark)
             except OSError as error:
-                refusals.append(f"a program: {error.strerror or error}")
+                errors.append(f"eBPF: {error.strerror or error}")
             else:
                 return
         for kind in self._kinds:
@@ -81,56 +84,60 @@ class Balancers:
                 with self._namespaces.entered(sandbox):
                     self._translate(kind, sandbox, balancer)
             except OSError as error:
-                refusals.append(f"{kind.name}: {error.strerror or error}")
+                errors.append(f"{kind.name}: {error.strerror or error}")
             else:
                 if self._kinds != (kind,):
-                    log.info("virtual addresses translated", by=kind.name)
+                    log.info("load balancer back end selected", by=kind.name)
                 self._kinds = (kind,)
                 return
-        raise OSError(f"the kernel translates no addresses ({'; '.join(refusals)})")
+        raise OSError(f"the kernel has no usable NAT ({'; '.join(errors)})")
 
     def _translate(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
-        """Sets up one task's translation; called in the task's namespace."""
-        if sandbox in self._translated and sandbox not in self._settled:
+        """Install a sandbox's balancer with one back end. The caller must be in the sandbox's namespace."""
+        if sandbox in self._translated and sandbox not in self._installed:
             legacy_ipvs.clear()
         kind.put(
-            balancer, MARK + balancer.mark, first=sandbox not in self._settled and not self._bears_silence()
+            balancer,
+            MARK + balancer.mark,
+            first=sandbox not in self._installed and not self._has_udp_timeouts(),
         )
         if balancer.ports:
             _FORWARD.write_text("1")
         if any(each.of_version(6) for each in balancer.ports):
             _FORWARD_V6.write_text("1")
-        if sandbox not in self._settled:
+        if sandbox not in self._installed:
             set_timeouts()
-        before = self._settled.get(sandbox)
+        before = self._installed.get(sandbox)
         if sandbox in self._translated and (before is None or leaves_stale_flows(before, balancer)):
-            self._forget_stale(kind, sandbox, balancer)
+            self._delete_stale_flows(kind, sandbox, balancer)
         self._translated.add(sandbox)
-        self._settled[sandbox] = balancer
+        self._installed[sandbox] = balancer
 
-    def _bears_silence(self) -> bool:
-        """Whether a process before this one has seen to it."""
+    def _has_udp_timeouts(self) -> bool:
+        """Report whether a previous worker installed the long UDP timeouts in this namespace."""
         netlink = Netlink(NETLINK_NETFILTER)
-        there = has_table(netlink, UDP_TIMEOUT_TABLE)
+        exists = has_table(netlink, UDP_TIMEOUT_TABLE)
         self._closing.submit(netlink.close)
-        return there
+        return exists
 
-    def _forget_stale(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
-        """Most tasks have no UDP but questions for names: what the host tracks is not listed for them."""
+    def _delete_stale_flows(self, kind: Translation, sandbox: str, balancer: Balancer) -> None:
+        """Delete a sandbox's stale UDP flows. Skip the costly conntrack dump if it has only DNS flows."""
         netlink = Netlink(NETLINK_NETFILTER)
-        begun = kind.begun(netlink)  # what begins from now on goes by the new rules
-        some = any(each.protocol == "udp" for each in balancer.ports)  # flows to these begin elsewhere
-        if self._without_udp.pop(sandbox, None) != begun or begun is None or some:
-            some |= delete_udp_flows(netlink, stale_flow_test(balancer))
-        if begun is not None and not some:
-            self._without_udp[sandbox] = begun
+        opened = kind.udp_flow_count(netlink)  # flows opened from now on use the new rules
+        has_udp = any(each.protocol == "udp" for each in balancer.ports)  # the counter misses incoming flows
+        if self._without_udp.pop(sandbox, None) != opened or opened is None or has_udp:
+            has_udp |= delete_udp_flows(netlink, stale_flow_test(balancer))
+        if opened is not None and not has_udp:
+            self._without_udp[sandbox] = opened
         self._closing.submit(netlink.close)
 
     def read(self, sandboxes: Iterable[str]) -> dict[str, Balancer]:
-        """The balancers that are there, by task."""
+        """Return the installed balancers by sandbox name."""
         sandboxes = list(sandboxes)
         self._translated.intersection_update(sandboxes)
-        self._settled = {sandbox: self._settled[sandbox] for sandbox in sandboxes if sandbox in self._settled}
+        self._installed = {
+            sandbox: self._installed[sandbox] for sandbox in sandboxes if sandbox in self._installed
+        }
         self._without_udp = {
             sandbox: self._without_udp[sandbox] for sandbox in sandboxes if sandbox in self._without_udp
         }
@@ -142,8 +149,8 @@ class Balancers:
                 mark = translated or _mark(dns_redirect.names())
             if translated or legacy_ipvs.was_used(names):
                 self._translated.add(sandbox)
-            if sandbox in self._translated and sandbox not in self._settled:
-                balancers[sandbox] = _UNSETTLED
+            if sandbox in self._translated and sandbox not in self._installed:
+                balancers[sandbox] = _INCOMPLETE
             elif mark:
                 balancers[sandbox] = Balancer(mark)
         return balancers

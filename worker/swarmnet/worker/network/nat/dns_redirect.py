@@ -1,8 +1,7 @@
-"""Redirects DNS queries from port 53 to the port that the resolver listens at, in a task's network namespace.
+"""The redirect of a sandbox's DNS queries from port 53 to the resolver's port, without NAT.
 
-A program at the loopback interface exchanges the ports, and sees no packet of any other interface. Address
-translation could do it as well, but then the kernel tracks all connections of the task. On the loopback
-interface no packet has a checksum yet that the ports are part of.
+An eBPF program on the loopback interface rewrites the ports. NAT would turn on connection tracking for all of
+the sandbox's traffic. Loopback packets have no checksum yet, so none needs updating.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink, stri
 from swarmnet.worker.network.overlay.classifiers import FD, NAME, Direction, attach, filters
 
 _LOOPBACK: Final = 1
-"""The index of this interface in every network namespace."""
+"""The index of the loopback interface in every network namespace."""
 _TYPE, _VERSION, _PROTOCOL, _SOURCE, _TO, _SOURCE_PORT, _TO_PORT = 12, 14, 23, 26, 30, 34, 36
 _IPV4, _NO_OPTIONS, _TCP, _UDP = socket.htons(0x0800), 0x45, 6, 17
 _ADDRESS: Final = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), "little")
-_USUAL, _OWN = socket.htons(53), socket.htons(RESOLVER_PORT)
+_DNS_PORT, _RESOLVER_PORT = socket.htons(53), socket.htons(RESOLVER_PORT)
 
 _PROGRAM: Final = assemble(
     (
@@ -56,15 +55,15 @@ _PROGRAM: Final = assemble(
         Step(WORD, RESULT, FRAME, _TO),
         Step(OTHER, RESULT, 0, "answer", _ADDRESS),
         Step(HALF, RESULT, FRAME, _TO_PORT),
-        Step(OTHER, RESULT, 0, "pass", _USUAL),
-        Step(PUT_HALF, FRAME, 0, _TO_PORT, _OWN),
+        Step(OTHER, RESULT, 0, "pass", _DNS_PORT),
+        Step(PUT_HALF, FRAME, 0, _TO_PORT, _RESOLVER_PORT),
         Step(GO_TO, at="pass"),
         "answer",
         Step(WORD, RESULT, FRAME, _SOURCE),
         Step(OTHER, RESULT, 0, "pass", _ADDRESS),
         Step(HALF, RESULT, FRAME, _SOURCE_PORT),
-        Step(OTHER, RESULT, 0, "pass", _OWN),
-        Step(PUT_HALF, FRAME, 0, _SOURCE_PORT, _USUAL),
+        Step(OTHER, RESULT, 0, "pass", _RESOLVER_PORT),
+        Step(PUT_HALF, FRAME, 0, _SOURCE_PORT, _DNS_PORT),
         "pass",
         Step(SET, RESULT, value=-1),
         Step(EXIT),
@@ -73,15 +72,17 @@ _PROGRAM: Final = assemble(
 
 
 def install(mark: str) -> None:
-    """Attaches the program in the calling thread's network namespace, unless it is there. `mark` names it.
-    OSError if the kernel does not take such a program."""
+    """Attach the redirect under the name `mark` in the calling thread's namespace, unless it is there.
+
+    Raise OSError if the kernel rejects the program.
+    """
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         if mark not in _names(netlink):
             attach(netlink, _LOOPBACK, Direction.IN, u32(FD, _loaded()) + text(NAME, mark))
 
 
 def names() -> list[str]:
-    """What is there, in the same namespace."""
+    """Return the names of the programs on the loopback interface of the calling thread's namespace."""
     with closing(Netlink(NETLINK_ROUTE)) as netlink:
         return _names(netlink)
 
@@ -92,5 +93,5 @@ def _names(netlink: Netlink) -> list[str]:
 
 @cache
 def _loaded() -> int:
-    """A descriptor of the program, which all namespaces share."""
+    """Return a descriptor of the loaded program, which all namespaces share."""
     return bpf.load(_PROGRAM)

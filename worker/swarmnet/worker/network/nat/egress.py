@@ -1,7 +1,6 @@
-"""The way out on its host: a bridge in the host's own namespace, and that the host forwards.
+"""The egress bridge in the host's namespace, and the IP forwarding that it needs.
 
-What may pass there is a matter of the firewall (egress_rules.py), of the bridge's gate
-(core/network/datapath/gate.py) and of the ports' programs (classifiers.py).
+Traffic is filtered by the firewall, the bridge's gate (core/network/datapath/gate.py) and the port filters.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ _SYSCTL: Final = Path("/proc/sys/net")
 _FORWARD: Final = {4: _SYSCTL / "ipv4/ip_forward", 6: _SYSCTL / "ipv6/conf/all/forwarding"}
 HAS_IPV6: Final = _SYSCTL / "ipv6"
 _LINK_LOCAL: Final = "fe80::1/64"
-"""Without such an address the kernel looks for no neighbour that it forwards others' packets to."""
+"""Without a link-local address, the kernel resolves no neighbours for forwarded packets."""
 _GATE: Final = {Direction.OUT: gate.TO_SANDBOXES, Direction.IN: gate.FROM_SANDBOXES}
 
 
 def build(underlay: Netlink, wanted: Gateway) -> None:
-    """Make the bridge, or put right what is there."""
+    """Create or repair the egress bridge, and turn on IP forwarding."""
     if (bridge := rt.find_link(underlay, EGRESS)) is None:
         underlay.execute(rt.new_bridge(EGRESS, wanted.mtu, egress_mac(wanted.addresses)))
         bridge = rt.list_links(underlay)[EGRESS]
@@ -51,8 +50,10 @@ def build(underlay: Netlink, wanted: Gateway) -> None:
 
 
 def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
-    """The links that this host forwarded no packets between before tasks had a way out. The file remembers
-    them for as long as it forwards."""
+    """Return the links between which the host did not forward before egress turned that on.
+
+    The file `memory` stores the list while forwarding is on.
+    """
     if _FORWARD[4].read_text().strip() == "0":
         addressed = {each.index for each in rt.list_addresses(underlay)}
         links = rt.list_links(underlay).values()
@@ -63,7 +64,7 @@ def non_forwarding_links(underlay: Netlink, memory: Path) -> tuple[str, ...]:
 
 
 def stop_forwarding(underlay: Netlink, memory: Path) -> None:
-    """Has the host forward nothing, as before, unless others have come that may rely on it."""
+    """Turn IP forwarding off again if egress turned it on, unless newer links may depend on it."""
     if memory.exists():
         if rt.list_links(underlay).keys() <= {"lo", *memory.read_text().split()}:
             for each in filter(Path.exists, _FORWARD.values()):
@@ -72,7 +73,7 @@ def stop_forwarding(underlay: Netlink, memory: Path) -> None:
 
 
 def remove(underlay: Netlink) -> None:
-    """The bridge, and ports that were left at it. The host forwards on."""
+    """Delete the egress bridge and its remaining ports. IP forwarding stays on."""
     present = rt.list_links(underlay)
     if (bridge := present.get(EGRESS)) is not None:
         ports = [rt.delete_link(each.index) for each in present.values() if each.master == bridge.index]
@@ -80,14 +81,14 @@ def remove(underlay: Netlink) -> None:
 
 
 def read_gateway(underlay: Netlink) -> Gateway | None:
-    """What is there; None if it is not, or does not work."""
+    """Return the state of the egress bridge, or None if it is missing or does not work."""
     bridge = rt.find_link(underlay, EGRESS)
     if bridge is None or not bridge.up:
         return None
     found = _addresses(underlay, bridge.index)
     addresses = tuple(sorted(found, key=lambda each: ":" in each))
     works = all(_FORWARD[6 if ":" in each else 4].read_text().strip() != "0" for each in addresses)
-    if len(addresses) > 1 and _deaf_to_routers():
+    if len(addresses) > 1 and _accept_ra_to_raise():
         works = False
     gated = all(read_filter(underlay, bridge.index, direction) == code for direction, code in _GATE.items())
     return Gateway(addresses, bridge.mtu, gated) if works else None
@@ -103,17 +104,16 @@ def _forward(version: int) -> None:
 
 
 def _keep_router_advertisements() -> None:
-    for setting in _deaf_to_routers():
+    for setting in _accept_ra_to_raise():
         with suppress(FileNotFoundError):
             setting.write_text("2")
 
 
-def _deaf_to_routers() -> list[Path]:
-    """The settings by which a host that forwards no longer believes the routers that it has its own addresses
-    from. Links of others may go meanwhile."""
-    deaf = []
+def _accept_ra_to_raise() -> list[Path]:
+    """Return the accept_ra sysctls set to 1, which ignore router advertisements once forwarding is on."""
+    settings = []
     for setting in (_SYSCTL / "ipv6/conf").glob("*/accept_ra"):
         with suppress(FileNotFoundError):
             if setting.read_text().strip() == "1":
-                deaf.append(setting)
-    return deaf
+                settings.append(setting)
+    return settings

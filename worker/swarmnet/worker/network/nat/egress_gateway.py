@@ -1,4 +1,4 @@
-"""Where tasks' way out leads through on this host: free subnets, and the firewall's rules for them."""
+"""The choice of this host's egress subnets, and the installation of their firewall rules."""
 
 from __future__ import annotations
 
@@ -27,23 +27,27 @@ log = structlog.get_logger()
 
 
 class HostState(NamedTuple):
-    """`now`: subnets that the bridge has; `taken`: those that there are routes to; `quiet`: links between
-    which nothing is to be forwarded."""
+    """The host's network state as it affects egress.
 
-    now: tuple[str, ...]
+    `current` are the egress bridge's subnets, `taken` the destinations of all other routes, and
+    `non_forwarding` the links between which nothing may be forwarded.
+    """
+
+    current: tuple[str, ...]
     taken: set[str]
-    quiet: tuple[str, ...]
+    non_forwarding: tuple[str, ...]
 
 
 class EgressGateway:
-    """`look` looks at the host. `beside`: the firewall that has other rules of ours, so it works here.
+    """The owner of the egress subnets and rules. `read_state` returns the host's current state.
 
-    `refusal` says why there is no way out for new tasks; it is empty once one was found.
+    `refusal` says why new sandboxes get no egress, and is empty once egress works. The argument `beside` is
+    an installed rule set, whose back end is known to work.
     """
 
-    def __init__(self, configured: Sequence[str], look: Callable[[], Awaitable[HostState]]) -> None:
+    def __init__(self, configured: Sequence[str], read_state: Callable[[], Awaitable[HostState]]) -> None:
         self._configured = configured
-        self._look = look
+        self._read_state = read_state
         self._networks: frozenset[str] | None = None
         self.firewall: firewall.Firewall | None = None
         self.isolation: firewall.Firewall | None = None
@@ -51,24 +55,25 @@ class EgressGateway:
         self.quotas: dict[str, firewall.Firewall] = {}
         """The quota rule sets that this kernel supports, by name. Traffic also flows without them."""
         self.subnets: tuple[str, ...] = ()
-        self.refusal = "the way out is not open yet"
+        self.refusal = "egress is not set up yet"
         self.shadowed: Mapping[str, str] = {}
-        """Networks' subnets that this host has a route to as well, and where that leads."""
+        """The host route that a network's subnet overlaps, by subnet."""
 
     async def open(self, beside: firewall.Firewall | None) -> None:
-        """Go on with what a predecessor left, or choose."""
+        """Set up egress with the subnets that a previous worker left, or else with free ones."""
         await self._choose_subnets(frozenset(), beside)
 
     async def update(self, desired: Desired, beside: firewall.Firewall | None) -> None:
-        """Open it if a task needs it; choose again if a network that has come has the same addresses."""
+        """Set up egress if a sandbox needs it. Move to other subnets if a new network overlaps them."""
         if any(sandbox.egress for sandbox in desired.sandboxes):
             networks = frozenset(subnet for each in desired.networks for subnet in each.subnets)
             if networks != self._networks:
                 await self._choose_subnets(networks, beside)
 
-    def refuses(self, *, is_out: bool) -> str:
-        """Why a task gets no way out; empty if it does. One that `is_out` already keeps what it has."""
-        return "" if is_out and self.subnets else self.refusal
+    def refusal_for(self, *, has_egress: bool) -> str:
+        """Return the reason why a sandbox cannot get egress, or "". One that `has_egress` already keeps
+        it."""
+        return "" if has_egress and self.subnets else self.refusal
 
     async def remove(self) -> None:
         for rules in (self.firewall, self.isolation, *self.quotas.values()):
@@ -76,23 +81,23 @@ class EgressGateway:
                 await rules.remove()
 
     async def _choose_subnets(self, networks: frozenset[str], beside: firewall.Firewall | None) -> None:
-        host = await self._look()
+        host = await self._read_state()
         self.shadowed = await asyncio.to_thread(shadowed, networks, host.taken)  # a router has many routes
         versions = (4, 6) if HAS_IPV6.exists() else (4,)
         try:
-            now, taken = self.subnets or host.now, host.taken | networks
-            subnets = await asyncio.to_thread(choose_subnets, self._configured, now, taken, versions)
+            current, taken = self.subnets or host.current, host.taken | networks
+            subnets = await asyncio.to_thread(choose_subnets, self._configured, current, taken, versions)
             if subnets != self.subnets or self.firewall is None or self.isolation is None:
                 await self._isolate(subnets, beside)
-                rules = egress_rules(subnets, host.quiet)
+                rules = egress_rules(subnets, host.non_forwarding)
                 self.firewall = await firewall.update(self.firewall, rules, beside)
                 await self._install_quotas(subnets)
-                log.info("way out open", subnets=subnets, firewall=self.firewall.name)
+                log.info("egress set up", subnets=subnets, firewall=self.firewall.name)
         except (FailedPrecondition, OSError, firewall.CommandFailed) as error:
-            self.subnets = self.subnets or host.now
-            self.refusal = f"no way out of this host: {error}"
-            log.warning("no way out for tasks", reason=str(error))
-            if self.subnets:  # running tasks keep their egress
+            self.subnets = self.subnets or host.current
+            self.refusal = f"cannot set up egress for containers on this host: {error}"
+            log.warning("failed to set up egress", reason=str(error))
+            if self.subnets:  # running containers keep their egress
                 with suppress(FailedPrecondition, OSError, firewall.CommandFailed):
                     await self._isolate(self.subnets, beside)
         else:
@@ -125,12 +130,12 @@ def _reassembly_limits() -> dict[int, quotas.Reassembly]:
 
 
 def read_host(underlay: Netlink, memory: Path) -> HostState:
-    quiet = non_forwarding_links(underlay, memory)
+    non_forwarding = non_forwarding_links(underlay, memory)
     bridge = rt.find_link(underlay, EGRESS)
     if bridge is None:
-        return HostState((), list_destinations(underlay), quiet)
+        return HostState((), list_destinations(underlay), non_forwarding)
     own = _subnets(each.address for each in rt.list_addresses(underlay) if each.index == bridge.index)
-    return HostState(own, list_destinations(underlay, bridge.index), quiet)
+    return HostState(own, list_destinations(underlay, bridge.index), non_forwarding)
 
 
 def _subnets(addresses: Iterable[str]) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
-"""Published ports of the host: which there are, and who else has them.
+"""Publishing of host ports, and detection of conflicts over them.
 
-A port in host mode leads to the task that publishes it, one of the routing mesh to the node's own task of it.
-The kernel does it (port_rules.py), but for who comes by IPv6 to a task without it (relays.py). A port that
-the swarm itself needs, that a process of the host has, or that others' rules lead elsewhere, stays theirs.
+A host-mode port is forwarded to its container, and a routing mesh port to the node's mesh sandbox. The kernel
+does this by DNAT, except for IPv6 clients of an IPv4-only sandbox (relays.py). A port is not published if the
+swarm, a host process or another program's NAT rule already uses it.
 """
 
 from __future__ import annotations
@@ -38,40 +38,40 @@ log = structlog.get_logger()
 
 _ROUTE_LOOPBACK: Final = Path("/proc/sys/net/ipv4/conf", EGRESS, "route_localnet")
 Port = tuple[str, int]
-"""Protocol and number."""
+"""A protocol and a port number."""
 
 
 class HostPorts:
-    """The rules are there while there is a published port.
+    """The host's published ports. Their firewall rules exist only while there is at least one.
 
-    `memory` is a file of all that may be published; `run` has the data path's thread do something.
+    The file `memory` lists every port that may be published. `run` runs a function on the data path's thread.
     """
 
     def __init__(self, memory: Path, run: Callable[..., Awaitable[Any]]) -> None:
         self.firewall: Firewall | None = None
         self.unpublished: Mapping[str, str] = {}
-        """Why, for tasks whose ports are not published."""
+        """The error of each sandbox whose ports are not published, by ID."""
         self._relays = Relays()
         self._memory = memory
         self._run = run
         self._known = _load(memory)
         self._done: tuple[tuple[PortForward, ...], tuple[str, ...]] | None = None
-        """What was published last, at which subnets; None: not by this process yet."""
-        self._told: dict[Port, str] = {}
-        self._anothers_on_ipv6: frozenset[Port] = frozenset()
-        self._led: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
-        """The ports that others' rules were asked about, and those that they lead elsewhere."""
-        self._news: list[str] = []
+        """The forwards and egress subnets last installed by this process, or None."""
+        self._reported: dict[Port, str] = {}
+        self._ipv6_conflicts: frozenset[Port] = frozenset()
+        self._foreign_nat: tuple[AbstractSet[Port], AbstractSet[Port]] | None = None
+        """The ports last checked against other programs' NAT rules, and those that the rules forward."""
+        self._notices: list[str] = []
 
     async def update(
         self, desired: Desired, egress: Mapping[str, Sequence[str]], gateway: EgressGateway
     ) -> None:
-        """`egress` has each task's addresses at the way out."""
-        refused = self._refused(desired, await self._led_by_others(desired))
+        """Publish the ports in `desired`. `egress` holds the egress addresses of each sandbox by ID."""
+        refused = self._refused(desired, await self._forwarded_by_others(desired))
         allowed = [each for each in _wanted(desired, egress) if _port(each) not in refused]
-        anothers = self._anothers(allowed)
-        self._tell_of_ipv6(frozenset(map(_port, anothers)))
-        forwards = tuple(sorted(each for each in allowed if each not in anothers))
+        conflicts = self._taken_on_ipv6(allowed)
+        self._report_ipv6_conflicts(frozenset(map(_port, conflicts)))
+        forwards = tuple(sorted(each for each in allowed if each not in conflicts))
         try:
             await self._publish(forwards, gateway, frozenset(chain.from_iterable(egress.values())))
             await self._relays.update({each.number for each in forwards if each.protocol == "tcp"})
@@ -83,101 +83,112 @@ class HostPorts:
                 sandbox.id: refused[_port(port)]
                 for sandbox in desired.sandboxes
                 for port in sandbox.host_ports
-                if _port(port) in refused and not sandbox.ports  # the mesh's task has those of all services
+                if _port(port) in refused and not sandbox.ports  # the mesh sandbox serves all services
             }
 
-    def look(self) -> list[str]:
-        """What operators should know of, each time once."""
+    def poll(self) -> list[str]:
+        """Check for port conflicts, and return the notices for operators that were not returned before."""
         for port in set(map(_port, self._known)):
             if is_taken(*port):
-                self._tell(port, "leads to a service: a process of this host waits there in vain")
+                self._report(
+                    port, "is published for a service, so the host process listening on it gets no traffic"
+                )
             else:
-                self._told.pop(port, None)
-        self._led = None
-        news, self._news = self._news, []
-        return news
+                self._reported.pop(port, None)
+        self._foreign_nat = None
+        notices, self._notices = self._notices, []
+        return notices
 
     async def close(self) -> None:
-        """Leave the rules; who came by IPv6 alone has to come again."""
+        """Close the IPv6 relays and their connections. The firewall rules stay."""
         await self._relays.update(set())
 
     async def remove(self, gateway: EgressGateway) -> None:
-        """Publishes no port any more, also none that a predecessor left."""
+        """Unpublish all ports, including those that a previous worker left."""
         await self.close()
         await self._publish((), gateway, frozenset())
 
-    async def _led_by_others(self, desired: Desired) -> AbstractSet[Port]:
-        """Those of the new ports that others' rules lead elsewhere. To list rules takes a process: it is done
-        again only after the next `look`, or for other ports."""
-        new = _ports_of(desired) - set(map(_port, self._known))
-        if new and (self._led is None or new != self._led[0]):
-            led = list(forwarded_ports(await foreign_rules("nat")))
-            found = {(kind, number) for kind, number in new if any(number in r for k, r in led if k == kind)}
-            self._led = new, found
-        return self._led[1] if new and self._led is not None else frozenset()
+    async def _forwarded_by_others(self, desired: Desired) -> AbstractSet[Port]:
+        """Return the newly requested ports that other programs' NAT rules forward.
 
-    def _refused(self, desired: Desired, led: AbstractSet[Port]) -> dict[Port, str]:
-        """Ports that are others', and whose. One that is published already stays so."""
-        ours = set(map(_port, self._known))
+        Listing rules costs a process, so the result is cached until the next `poll` or a change of ports.
+        """
+        new = _ports_of(desired) - set(map(_port, self._known))
+        if new and (self._foreign_nat is None or new != self._foreign_nat[0]):
+            forwarded = list(forwarded_ports(await foreign_rules("nat")))
+            found = {
+                (kind, number) for kind, number in new if any(number in r for k, r in forwarded if k == kind)
+            }
+            self._foreign_nat = new, found
+        return self._foreign_nat[1] if new and self._foreign_nat is not None else frozenset()
+
+    def _refused(self, desired: Desired, forwarded: AbstractSet[Port]) -> dict[Port, str]:
+        """Return the reason for each requested port that is in use. A published port stays published."""
+        published = set(map(_port, self._known))
         refused = {}
         for port in _ports_of(desired):
-            owner = _use_by_swarm(port, desired)
-            if not owner and port not in ours and is_taken(*port):
-                owner = "a process of this host has it"
-            if not owner and port in led:
-                owner = "a rule of this host's firewall leads it elsewhere"
+            owner = _reserved_use(port, desired)
+            if not owner and port not in published and is_taken(*port):
+                owner = "a host process is listening on it"
+            if not owner and port in forwarded:
+                owner = "a rule in this host's firewall forwards it elsewhere"
             if owner:
-                refused[port] = self._tell(port, f"not published here: {owner}")
-        self._told = {port: what for port, what in self._told.items() if port in refused or port in ours}
+                refused[port] = self._report(port, f"not published here: {owner}")
+        self._reported = {
+            port: what for port, what in self._reported.items() if port in refused or port in published
+        }
         return refused
 
-    def _anothers(self, forwards: Iterable[PortForward]) -> frozenset[PortForward]:
-        """Those whose port a process of this host has on IPv6 alone. It keeps that, and what comes by IPv4 is
-        the task's."""
-        ours = {_port(each) for each in self._known if ":" in each.address}
-        new = (each for each in forwards if ":" in each.address and _port(each) not in ours)
+    def _taken_on_ipv6(self, forwards: Iterable[PortForward]) -> frozenset[PortForward]:
+        """Return the IPv6 forwards whose port a host process uses on IPv6 only. IPv4 is still published."""
+        published = {_port(each) for each in self._known if ":" in each.address}
+        new = (each for each in forwards if ":" in each.address and _port(each) not in published)
         return frozenset(e for e in new if _port(e) not in self._relays and is_taken(*_port(e), version=6))
 
-    def _tell_of_ipv6(self, anothers: frozenset[Port]) -> None:
-        for protocol, number in sorted(anothers - self._anothers_on_ipv6):
-            text = f"port {number}/{protocol} not published on IPv6 here: a process of this host has it"
-            self._news.append(text)
-            log.warning("published port", reason=text)
-        self._anothers_on_ipv6 = anothers
+    def _report_ipv6_conflicts(self, conflicts: frozenset[Port]) -> None:
+        for protocol, number in sorted(conflicts - self._ipv6_conflicts):
+            text = f"port {number}/{protocol} not published on IPv6 here: a host process is listening on it"
+            self._notices.append(text)
+            log.warning("published port conflict", reason=text)
+        self._ipv6_conflicts = conflicts
 
-    def _tell(self, port: Port, what: str) -> str:
+    def _report(self, port: Port, what: str) -> str:
         text = f"port {port[1]}/{port[0]} {what}"
-        if self._told.get(port) != text:
-            self._told[port] = text
-            self._news.append(text)
-            log.warning("published port", reason=text)
+        if self._reported.get(port) != text:
+            self._reported[port] = text
+            self._notices.append(text)
+            log.warning("published port conflict", reason=text)
         return text
 
     async def _publish(
         self, forwards: tuple[PortForward, ...], gateway: EgressGateway, sandboxes: AbstractSet[str]
     ) -> None:
-        """Whatever moment the process is killed, the memory has all that may be published. `tasks`: their
-        addresses at the way out."""
+        """Install `forwards`. `sandboxes` holds the egress addresses in use.
+
+        The file is written first, so that after a crash it lists every port that may be published.
+        """
         if self._done != (forwards, gateway.subnets) and (forwards or self._memory.exists()):
             either = {*self._known, *forwards}
-            replace_file(self._memory, _row(either), durable=False)
+            replace_file(self._memory, _encode(either), durable=False)
             await self._program(forwards, gateway)
             changed = {each.number for each in either if each.protocol == "udp"}
             subnets = tuple(map(ip_network, gateway.subnets))
-            await self._run(_forget_flows, forwards, changed, lambda of: _is_gone(of, subnets, sandboxes))
+            await self._run(
+                _delete_stale_flows, forwards, changed, lambda of: _is_gone(of, subnets, sandboxes)
+            )
             if forwards:
-                replace_file(self._memory, _row(forwards), durable=False)
+                replace_file(self._memory, _encode(forwards), durable=False)
             else:
                 self._memory.unlink()
             log.info("published ports", ports=[f"{each.number}/{each.protocol}" for each in forwards])
         self._known, self._done = forwards, (forwards, gateway.subnets)
         if forwards:
-            _let_loopback_pass(True)  # the rule that keeps tasks from using it is there
+            _set_route_localnet(True)  # the rule that blocks it for sandboxes is now installed
 
     async def _program(self, forwards: tuple[PortForward, ...], gateway: EgressGateway) -> None:
         rules = port_rules(forwards, gateway.subnets, before=self._known)
         if not forwards:
-            _let_loopback_pass(False)
+            _set_route_localnet(False)
         self.firewall = await update(self.firewall, rules, gateway.firewall)
         if not forwards:
             await self.firewall.remove()
@@ -192,9 +203,9 @@ def _ports_of(desired: Desired) -> set[Port]:
     return {_port(port) for sandbox in desired.sandboxes for port in sandbox.host_ports}
 
 
-def _use_by_swarm(port: Port, desired: Desired) -> str:
+def _reserved_use(port: Port, desired: Desired) -> str:
     if port == ("udp", ESP_IN_UDP_PORT) and any(needs_encap(desired, each) for each in desired.networks):
-        return "encrypted packets come there"
+        return "it is reserved for ESP in UDP"
     return reserved_port_use(*port)
 
 
@@ -206,19 +217,19 @@ def _wanted(desired: Desired, egress: Mapping[str, Sequence[str]]) -> Iterator[P
 
 
 def _is_gone(address: str, subnets: Iterable[IPv4Network | IPv6Network], sandboxes: AbstractSet[str]) -> bool:
-    """Whether a task had the address, and none has it now."""
+    """Report whether `address` is an egress address that no sandbox has any more."""
     return address not in sandboxes and any(ip_address(address) in each for each in subnets)
 
 
-def _forget_flows(
+def _delete_stale_flows(
     forwards: Iterable[PortForward], numbers: Iterable[int], is_gone: Callable[[str], bool]
 ) -> None:
-    """Forgets those flows of UDP to these ports that do not go where new flows go now, and what tasks began
-    from there that are gone."""
+    """Delete the conntrack entries of UDP ports that point to an old target or a removed sandbox."""
     ends = {(each.number, ":" in each.address): (each.address, each.target) for each in forwards}
 
     def is_stale(flow: Flow) -> bool:
-        """One that is led elsewhere by nobody here is right, too, if nothing is published there."""
+        """Report whether a flow's target is outdated. On an unpublished port, only untranslated flows
+        stay."""
         reply_source = flow.reply_source, flow.target
         return reply_source != ends.get(
             (flow.number, ":" in flow.destination), (flow.destination, flow.number)
@@ -230,11 +241,11 @@ def _forget_flows(
             delete_udp_flows_from(netlink, is_gone, number)
 
 
-def _let_loopback_pass(yes: bool) -> None:
-    """Changes the setting of the bridge, which may be gone, or have been made anew."""
+def _set_route_localnet(enabled: bool) -> None:
+    """Set route_localnet on the egress bridge, if the bridge exists."""
     with suppress(FileNotFoundError):
-        if _ROUTE_LOOPBACK.read_text().strip() != str(int(yes)):
-            _ROUTE_LOOPBACK.write_text(str(int(yes)))
+        if _ROUTE_LOOPBACK.read_text().strip() != str(int(enabled)):
+            _ROUTE_LOOPBACK.write_text(str(int(enabled)))
 
 
 def _load(memory: Path) -> tuple[PortForward, ...]:
@@ -244,5 +255,5 @@ def _load(memory: Path) -> tuple[PortForward, ...]:
         return ()
 
 
-def _row(forwards: Iterable[PortForward]) -> bytes:
+def _encode(forwards: Iterable[PortForward]) -> bytes:
     return json.dumps([astuple(each) for each in forwards]).encode()

@@ -1,5 +1,4 @@
-"""Who on this host has a port that a service is to be published at: a process, or one that the firewall leads
-there."""
+"""Detection of host ports that a process or another program's NAT rule already uses."""
 
 from __future__ import annotations
 
@@ -12,16 +11,16 @@ from typing import Final
 
 _KINDS: Final = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _SERVING: Final = {"tcp": "0A", "udp": "07"}
-"""The states of sockets that wait for anybody, as /proc/net has them: proc(5)."""
-_LEADS_NOWHERE: Final = ("ACCEPT", "RETURN", "MARK", "CONNMARK", "LOG", "NFLOG")
+"""The states of listening TCP and unconnected UDP sockets in /proc/net (proc(5))."""
+_NON_FORWARDING_TARGETS: Final = ("ACCEPT", "RETURN", "MARK", "CONNMARK", "LOG", "NFLOG")
 _NOT_FROM_OUTSIDE: Final = ("INPUT", "OUTPUT", "POSTROUTING")
 
 
 def is_taken(protocol: str, number: int, version: int = 4) -> bool:
-    """Whether somebody waits there for packets of that IP version, in the calling thread's network namespace.
+    """Report whether a server listens on a port for that IP version, in the calling thread's namespace.
 
-    The port is tried, as only the kernel knows whether a socket of IPv6 takes those of IPv4, too; then it is
-    looked up, as a client's socket is in the way of a server's, but not of a published port.
+    A trial bind also detects dual-stack IPv6 sockets. A lookup then rules out client sockets, which block a
+    bind but not DNAT.
     """
     with socket.socket(socket.AF_INET if version == 4 else socket.AF_INET6, _KINDS[protocol]) as trial:
         if version == 6:
@@ -46,20 +45,26 @@ def _is_served(protocol: str, number: int) -> bool:
 
 
 def forwarded_ports(rules: Iterable[str]) -> Iterator[tuple[str, range]]:
-    """The ports of this host that rules lead elsewhere, by protocol. `rules` are of iptables' table nat, as
-    it lists them: Kubernetes has such for ports of nodes and of pods. Those for one address do not count.
+    """Yield the protocol and range of each host port that the given iptables nat rules forward.
 
-    >>> list(led_ports(["KUBE-NODEPORTS -p tcp -m tcp --dport 30080 -j KUBE-EXT-WEB"]))
+    Kubernetes has such rules for node ports and host ports. Rules for a single destination address are
+    ignored.
+
+    >>> list(forwarded_ports(["KUBE-NODEPORTS -p tcp -m tcp --dport 30080 -j KUBE-EXT-WEB"]))
     [('tcp', range(30080, 30081))]
     """
     for rule in rules:
         try:
             chain, *words = shlex.split(rule)
-        except ValueError:  # a comment of several lines, of which this is the first
+        except ValueError:  # the first line of a rule with a multi-line comment
             continue
-        given = {word: words[at : at + 2][-1] for at, word in enumerate(words) if word.startswith("-")}
-        if chain in _NOT_FROM_OUTSIDE or "-d" in given or given.get("-j", "RETURN") in _LEADS_NOWHERE:
+        options = {word: words[at : at + 2][-1] for at, word in enumerate(words) if word.startswith("-")}
+        if (
+            chain in _NOT_FROM_OUTSIDE
+            or "-d" in options
+            or options.get("-j", "RETURN") in _NON_FORWARDING_TARGETS
+        ):
             continue
-        for part in filter(None, (given.get("--dport") or given.get("--dports", "")).split(",")):
+        for part in filter(None, (options.get("--dport") or options.get("--dports", "")).split(",")):
             first, _, last = part.partition(":")
-            yield given.get("-p", ""), range(int(first), int(last or first) + 1)
+            yield options.get("-p", ""), range(int(first), int(last or first) + 1)

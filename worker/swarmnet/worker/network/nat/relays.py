@@ -1,7 +1,7 @@
-"""Published ports for who comes by IPv6 to a task that has only IPv4.
+"""TCP relays from IPv6 clients to published ports of IPv4-only sandboxes.
 
-The kernel translates no address to one of the other version, and nothing to [::1]. So the worker takes these
-connections itself and passes on what both ends say. Whatever the kernel translates never comes here.
+The kernel cannot translate between IP versions, or from [::1]. So the worker accepts these connections and
+proxies them. Connections that the kernel translates never reach a relay.
 """
 
 from __future__ import annotations
@@ -18,30 +18,30 @@ from swarmnet.worker.network.nat.egress import HAS_IPV6
 
 log = structlog.get_logger()
 
-_NEAR: Final = "127.0.0.1"
-"""The address at which the host itself reaches its published ports."""
-_PIECE_BYTES: Final = 1 << 18
-_MOST_CONNECTIONS: Final = 1000
-"""The limit of one port: what comes beyond is refused, so that the worker has files left for its own work."""
+_LOOPBACK: Final = "127.0.0.1"
+"""The address at which the host reaches its own published ports."""
+_CHUNK_BYTES: Final = 1 << 18
+_MAX_CONNECTIONS: Final = 1000
+"""The limit for each port, which leaves the worker descriptors for its own work."""
 
-_SILENCE_S: Final = 300
-"""An end that was silent for so long is asked whether it is still there."""
+_KEEPALIVE_IDLE_S: Final = 300
+"""The idle time after which TCP keepalive probes start."""
 
 
 class Relays:
-    """One for each TCP port that is published on this host, on the event loop that calls."""
+    """One IPv6 relay for each TCP port published on this host, run on the caller's event loop."""
 
     def __init__(self) -> None:
         self._relays: dict[int, _Relay] = {}
         self._taken: set[int] = set()
 
     def __contains__(self, port: tuple[str, int]) -> bool:
-        """Whether the worker itself answers at the port: protocol and number."""
+        """Report whether a relay listens on this (protocol, number) port."""
         protocol, number = port
         return protocol == "tcp" and number in self._relays
 
     async def update(self, ports: Collection[int]) -> None:
-        """Answer at these ports and no others. One that a program of the host has on IPv6 stays its own."""
+        """Relay exactly these ports, except those on which a host process already listens for IPv6."""
         for number in self._relays.keys() - ports:
             await self._relays.pop(number).close()
         self._taken.intersection_update(ports)
@@ -51,7 +51,9 @@ class Relays:
                 await relay.open()
             except OSError as error:
                 if number not in self._taken:
-                    log.warning("published port not answered on IPv6", port=number, reason=error.strerror)
+                    log.warning(
+                        "cannot listen for IPv6 on a published port", port=number, reason=error.strerror
+                    )
                 self._taken.add(number)
             else:
                 self._relays[number] = relay
@@ -64,9 +66,9 @@ class _Relay:
         self._connections: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
-        """OSError if another has the port."""
+        """Start listening. Raise OSError if the port is in use."""
         listener = socket.create_server(("::", self._number), family=socket.AF_INET6, backlog=128)
-        self._server = await asyncio.start_server(self._serve, sock=listener, limit=_PIECE_BYTES)
+        self._server = await asyncio.start_server(self._serve, sock=listener, limit=_CHUNK_BYTES)
 
     async def close(self) -> None:
         if self._server is not None:
@@ -80,35 +82,35 @@ class _Relay:
         assert task is not None
         self._connections.add(task)
         try:
-            if len(self._connections) <= _MOST_CONNECTIONS:
-                await _join(reader, writer, self._number)
+            if len(self._connections) <= _MAX_CONNECTIONS:
+                await _proxy(reader, writer, self._number)
         except* OSError:
-            writer.transport.abort()  # one end is gone, and so the other has to go
+            writer.transport.abort()  # one side failed, so reset the other
         finally:
             writer.close()
             self._connections.remove(task)
 
 
-async def _join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int) -> None:
-    """Connects both ends until they have said all they had to say, or one is gone."""
-    near_reader, near_writer = await asyncio.open_connection(_NEAR, number, limit=_PIECE_BYTES)
-    _notice_loss(writer)
-    _notice_loss(near_writer)
-    with closing(near_writer):
+async def _proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, number: int) -> None:
+    """Proxy a connection to the published port `number` until both directions end or one fails."""
+    backend_reader, backend_writer = await asyncio.open_connection(_LOOPBACK, number, limit=_CHUNK_BYTES)
+    _enable_keepalive(writer)
+    _enable_keepalive(backend_writer)
+    with closing(backend_writer):
         async with asyncio.TaskGroup() as directions:
-            directions.create_task(_pass_on(reader, near_writer))
-            directions.create_task(_pass_on(near_reader, writer))
+            directions.create_task(_copy(reader, backend_writer))
+            directions.create_task(_copy(backend_reader, writer))
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while piece := await reader.read(_PIECE_BYTES):
-        writer.write(piece)
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    while chunk := await reader.read(_CHUNK_BYTES):
+        writer.write(chunk)
         await writer.drain()
     writer.write_eof()
 
 
-def _notice_loss(writer: asyncio.StreamWriter) -> None:
-    """An end that vanished without a word would otherwise keep its place for ever."""
+def _enable_keepalive(writer: asyncio.StreamWriter) -> None:
+    """Turn on TCP keepalive, so that a vanished peer does not hold its connection slot for ever."""
     connection = writer.get_extra_info("socket")
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _SILENCE_S)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)

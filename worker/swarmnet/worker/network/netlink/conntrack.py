@@ -1,11 +1,10 @@
-"""What the kernel remembers of connections that it translates, where they would go wrong without a word.
+"""Deletion of stale conntrack entries, and conntrack timeouts.
 
-A UDP client that goes on sending keeps its entry alive. So one that leads where nothing is (a task that is
-gone, or the virtual address itself, from before there was a task) would stay for ever: it is forgotten, and
-the client's next datagram goes to a task. TCP connections end by themselves.
+A UDP client that keeps sending keeps its entry alive, even if it leads to a removed backend or was created
+before there was any. Deleting the entry lets the next datagram pick a backend. TCP connections end on their
+own. Conversely, an idle connection breaks if its entry expires.
 
-Between silent ends nothing keeps an entry alive, and what comes after it is gone belongs to no connection.
-Numbers are of linux/netfilter/nfnetlink_conntrack.h.
+Constants are from linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from swarmnet.worker.network.netlink.netlink import (
 
 NEW, _GET, DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2
 ORIGINAL, REPLY, _FILTER = 1, 2, 25
-"""The first two are also the filter's own attributes, for the fields of each tuple that are to match."""
+"""The first two also identify, within a filter, the fields of each tuple that must match."""
 ADDRESSES, PROTOCOL = 1, 2
 """The attributes of a tuple."""
 SOURCE, DESTINATION = 1, 2
@@ -47,9 +46,9 @@ _BY_PROTOCOL, _BY_PORT = 1 << 3, 1 << 5
 _NESTED: Final = 0x8000
 
 _SETTINGS: Final = Path("/proc/sys/net/netfilter")
-"""The settings of the namespace that the thread is in."""
+"""The conntrack sysctls of the calling thread's namespace."""
 _ESTABLISHED, _HALF_CLOSED = "nf_conntrack_tcp_timeout_established", "nf_conntrack_tcp_timeout_close_wait"
-_PATIENCE: Final = {
+_TIMEOUTS: Final = {
     _ESTABLISHED: 2_000_000,
     _HALF_CLOSED: 2_000_000,
     "nf_conntrack_tcp_timeout_syn_sent": 3,
@@ -59,16 +58,12 @@ _PATIENCE: Final = {
     "nf_conntrack_udp_timeout_stream": UDP_IDLE_H * 3600,
     "nf_conntrack_tcp_be_liberal": 1,
 }
-"""Timeouts in seconds. TCP whose ends are silent, or of which one end has no more to say, is kept as long as
-kernels can count; a connection that ends, longer than the two minutes between the last tries to send a packet
-again. Nobody says when UDP has ended: a question is kept as RFC 4787 asks of address translation (REQ-5),
-unless silence.py has a place for it.
+"""The conntrack settings of a sandbox, with timeouts in seconds.
 
-A connection that no task has answered is forgotten soon: its task may be gone, and the client's next SYN then
-goes to one that is chosen anew.
-
-A packet that is late belongs to its connection all the same: else it would go on with an address that the
-other end does not know, which ends the connection there.
+Idle and half-closed TCP connections are kept as long as the kernel allows, and closing ones for longer than
+the two minutes between the last retransmissions. Unanswered UDP is kept as RFC 4787 requires (REQ-5), unless
+`quotas.sandbox_udp_timeouts` extends it. An unanswered SYN expires quickly, so that its retry can pick
+another backend. Out-of-window packets are still translated, or the receiver would reset the connection.
 """
 
 
@@ -83,30 +78,33 @@ def read_sysctl(name: str, default: int) -> int:
 
 
 def table_size() -> int:
+    """Return the maximum number of conntrack entries on this host."""
     return read_sysctl("netfilter/nf_conntrack_max", 65536)
 
 
 def set_timeouts() -> None:
-    """Sets these timeouts in the calling thread's network namespace, which is to be one of ours."""
-    for name, value in _PATIENCE.items():
-        with suppress(FileNotFoundError):  # the kernel tracks no connections here
+    """Apply `_TIMEOUTS` in the calling thread's network namespace, which must be a sandbox."""
+    for name, value in _TIMEOUTS.items():
+        with suppress(FileNotFoundError):  # conntrack is not loaded
             (_SETTINGS / name).write_text(str(value))
 
 
 def extend_half_closed_timeout(memory: Path) -> None:
-    """Changes one setting in the host's namespace, whose others are its own: a connection may be silent as
-    long when one end has no more to say as before. The file remembers what the host had."""
+    """Raise the host's timeout of half-closed TCP connections to that of established ones.
+
+    The previous value is saved in the file `memory`.
+    """
     with suppress(FileNotFoundError):
         for_open = int((_SETTINGS / _ESTABLISHED).read_text())
-        had = int((_SETTINGS / _HALF_CLOSED).read_text())
-        if had < for_open:
+        previous = int((_SETTINGS / _HALF_CLOSED).read_text())
+        if previous < for_open:
             if not memory.exists():
-                replace_file(memory, str(had).encode(), durable=False)
+                replace_file(memory, str(previous).encode(), durable=False)
             (_SETTINGS / _HALF_CLOSED).write_text(str(for_open))
 
 
 def restore_half_closed_timeout(memory: Path) -> None:
-    """Gives the host back the setting that it had."""
+    """Restore the timeout that `extend_half_closed_timeout` saved in the file `memory`."""
     if memory.exists():
         with suppress(FileNotFoundError):
             (_SETTINGS / _HALF_CLOSED).write_text(memory.read_text())
@@ -114,31 +112,36 @@ def restore_half_closed_timeout(memory: Path) -> None:
 
 
 def delete_udp_flows(netlink: Netlink, is_stale: Callable[[Flow], bool], port: int = 0) -> bool:
-    """Forget these flows, of those to the port if one is given; nothing if the kernel cannot tell of any.
-    Returns whether there may be any flow but questions for names.
+    """Delete the stale UDP conntrack entries, only those to `port` if it is set.
 
-    To list them the kernel walks the whole host's table, once for each IP version: 20 ms of a processor where
-    it has 262,144 places, also if there are none.
+    Return whether any UDP flow other than DNS queries may exist. The dump walks the whole host's table once
+    per IP version: 20 ms of CPU for 262,144 buckets, even if they are empty.
     """
     if _has_none():
         return False
     with suppress(NetlinkError):
-        found = _forget(netlink, is_stale, ORIGINAL, port)
+        found = _delete_stale(netlink, is_stale, ORIGINAL, port)
         return any(flow.destination != RESOLVER_ADDRESS for flow in found)
     return True
 
 
 def delete_udp_flows_from(netlink: Netlink, is_gone: Callable[[str], bool], port: int) -> None:
-    """Forget the flows that such an address began, and whose answers come to this port of the host: else they
-    would be led there for as long as they come."""
+    """Delete the UDP entries opened by a removed address whose replies arrive at host `port`.
+
+    Otherwise packets to that port would be translated to the removed address for as long as they keep coming.
+    """
     if not _has_none():
         with suppress(NetlinkError):
-            _forget(netlink, lambda flow: is_gone(flow.reply_source), REPLY, port)
+            _delete_stale(netlink, lambda flow: is_gone(flow.reply_source), REPLY, port)
 
 
-def _forget(netlink: Netlink, is_stale: Callable[[Flow], bool], way: int, port: int) -> list[Flow]:
-    """Returns all flows that there were, also those that stay."""
-    flows = [(family, *each) for family in (AF_INET, AF_INET6) for each in _udp(netlink, family, way, port)]
+def _delete_stale(
+    netlink: Netlink, is_stale: Callable[[Flow], bool], direction: int, port: int
+) -> list[Flow]:
+    """Delete the stale UDP flows, and return all flows that were found."""
+    flows = [
+        (family, *each) for family in (AF_INET, AF_INET6) for each in _udp(netlink, family, direction, port)
+    ]
     stale = [
         Message(DELETE, header(family) + attribute(ORIGINAL | _NESTED, original))
         for family, flow, original in flows
@@ -154,13 +157,13 @@ def _has_none() -> bool:
     return False
 
 
-def _udp(netlink: Netlink, family: int, way: int, port: int) -> Iterator[tuple[Flow, bytes]]:
-    """Each with the tuple that names it, as those see it who send in this direction. Kernels before 5.8 list
-    all that they know."""
+def _udp(netlink: Netlink, family: int, direction: int, port: int) -> Iterator[tuple[Flow, bytes]]:
+    """Yield each UDP flow as seen in `direction`, with its original tuple. Linux before 5.8 ignores the
+    filter."""
     source, destination = {AF_INET: (SOURCE, DESTINATION), AF_INET6: (_SOURCE_V6, _DESTINATION_V6)}[family]
-    for each in netlink.dump(_GET, header(family) + _only_udp(way, port)):
+    for each in netlink.dump(_GET, header(family) + _only_udp(direction, port)):
         parts = attributes(each[4:])
-        there, back = attributes(parts[way]), attributes(parts[ORIGINAL + REPLY - way])
+        there, back = attributes(parts[direction]), attributes(parts[ORIGINAL + REPLY - direction])
         sent, answered = attributes(there[PROTOCOL]), attributes(back[PROTOCOL])
         if sent[NUMBER][0] == socket.IPPROTO_UDP:
             flow = Flow(
@@ -173,7 +176,7 @@ def _udp(netlink: Netlink, family: int, way: int, port: int) -> Iterator[tuple[F
                 yield flow, bytes(parts[ORIGINAL])
 
 
-def _only_udp(way: int, port: int) -> bytes:
+def _only_udp(direction: int, port: int) -> bytes:
     wanted = u8(NUMBER, socket.IPPROTO_UDP) + attribute(DESTINATION_PORT, port.to_bytes(2, "big"))
     fields = _BY_PROTOCOL | (_BY_PORT if port else 0)
-    return nested(_FILTER, u32(way, fields)) + nested(way, nested(PROTOCOL, wanted))
+    return nested(_FILTER, u32(direction, fields)) + nested(direction, nested(PROTOCOL, wanted))

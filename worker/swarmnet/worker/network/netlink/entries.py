@@ -1,7 +1,4 @@
-"""ARP and forwarding entries as rtnetlink messages, packed by hand: a network has thousands of them.
-
-Numbers are of linux/neighbour.h.
-"""
+"""ARP and forwarding entries as rtnetlink messages (linux/neighbour.h), packed by hand for speed."""
 
 from __future__ import annotations
 
@@ -28,9 +25,9 @@ _AF_BRIDGE: Final = 7
 _IP, _MAC, _MASTER = 1, 2, 9
 _SELF, _TO_MASTER = 0x02, 0x04
 _PERMANENT, _STATIC = 0x80, 0x42
-"""_STATIC is NOARP and REACHABLE, a static entry to bridge and VXLAN; to a bridge, PERMANENT means itself."""
+"""_STATIC is NOARP | REACHABLE. To a bridge, PERMANENT would mean one of its own addresses."""
 _LASTING: Final = frozenset({_PERMANENT, _STATIC, 0x40})
-"""States of entries that nobody learned; 0x40 is NOARP alone."""
+"""The states of entries that were configured, not learned. 0x40 is NOARP."""
 _HEADER: Final = struct.Struct("=B3xiHBB")
 _IP_HEADS: Final = {
     AF_INET: struct.pack("=HH", 8, _IP),
@@ -40,10 +37,7 @@ _MAC_HEAD: Final = struct.pack("=HH", 10, _MAC)
 
 
 class Neighbour(NamedTuple):
-    """An ARP entry (`ip` and `mac`) or, of a dump of forwarding entries, a MAC at a port (`ip`: the VTEP).
-
-    `link`: the index of the link that has it.
-    """
+    """An ARP entry, or a forwarding entry whose `ip` is the remote VTEP. `link` is the link's index."""
 
     link: int
     ip: str
@@ -78,7 +72,7 @@ def delete_arp(index: int, ip: str) -> Message:
 
 
 def new_remote_mac(index: int, mac: str, vtep: str) -> Message:
-    """The MAC is behind the VXLAN device, at that node: for the device and for its bridge."""
+    """Return the message that forwards a MAC to `vtep`, in both the VXLAN device and its bridge."""
     body = _head(_AF_BRIDGE, index, _STATIC, _SELF | _TO_MASTER)
     return Message(_NEW, body + _mac_of(mac) + _ip_of(vtep), CREATE | REPLACE)
 
@@ -88,18 +82,18 @@ def delete_remote_mac(index: int, mac: str) -> Message:
 
 
 def new_local_mac(index: int, mac: str) -> Message:
-    """The MAC is at that port of the bridge."""
+    """Return the message that adds a static bridge entry for a MAC at the port `index`."""
     body = _head(_AF_BRIDGE, index, _STATIC, _TO_MASTER)
     return Message(_NEW, body + _mac_of(mac), CREATE | REPLACE)
 
 
 def list_arp(netlink: Netlink) -> list[Neighbour]:
-    """The entries that ARP and neighbour discovery are answered from."""
+    """Return the IPv4 and IPv6 neighbour entries."""
     return [*_neighbours(netlink, AF_INET), *_neighbours(netlink, AF_INET6)]
 
 
 def list_macs(netlink: Netlink) -> list[Neighbour]:
-    """The forwarding entries of bridges and VXLAN devices."""
+    """Return the forwarding entries of bridges and VXLAN devices."""
     return _neighbours(netlink, _AF_BRIDGE)
 
 

@@ -1,6 +1,6 @@
-"""What waits for packets in a network namespace, asked of the kernel as ss(8) does it: sock_diag(7).
+"""The listening sockets of a network namespace, read by sock_diag(7) as ss(8) does.
 
-It goes through the sockets that listen. /proc/net/tcp would cost more with every connection of the host.
+Unlike /proc/net/tcp, the cost does not grow with the host's open connections.
 """
 
 from __future__ import annotations
@@ -17,21 +17,23 @@ _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
 _REQUEST: Final = struct.Struct("=BBxxI48x")
 _ANSWER: Final = struct.Struct("!B3xHH16s16s")
-"""Family, own and other port, own and other address: the beginning of an inet_diag_msg."""
+"""The start of inet_diag_msg: family, local and remote port, local and remote address."""
 _KINDS: Final = {"tcp": (6, 1 << 10), "udp": (17, 1 << 7)}
-"""Numbers of the protocol, and of the state of sockets that wait for anybody."""
+"""The protocol number, and the state mask of listening or unconnected sockets."""
 
 
 class Listener(NamedTuple):
     protocol: str
     port: int
     is_loopback: bool
-    """Only the namespace itself reaches it."""
+    """The socket is bound to a loopback address, so only its own namespace can reach it."""
 
 
 def listeners(protocols: Collection[str]) -> frozenset[Listener]:
-    """The sockets of "tcp" and "udp" that wait for anybody in the calling thread's network namespace. OSError
-    where the kernel cannot tell."""
+    """Return the listening "tcp" or "udp" sockets in the calling thread's network namespace.
+
+    Raise OSError if the kernel has no sock_diag.
+    """
     sockets = set()
     with closing(Netlink(_NETLINK_SOCK_DIAG)) as netlink:
         for protocol in protocols:

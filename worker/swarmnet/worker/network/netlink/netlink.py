@@ -1,6 +1,6 @@
-"""Netlink (RFC 3549) with the messages packed by hand: many requests in one system call, an errno for each.
+"""A netlink client (RFC 3549, linux/netlink.h) that sends many requests per system call, with an errno each.
 
-All of it blocks, briefly, and belongs to the data path's own thread. Numbers are of linux/netlink.h.
+All calls block briefly, and belong on the data path's thread.
 """
 
 from __future__ import annotations
@@ -35,37 +35,37 @@ _CAP_ACK: Final = 10
 _EXT_ACK: Final = 11
 _GET_STRICT_CHK: Final = 12
 _TIMEOUT_S: Final = 5.0
-"""The kernel answers within the call; this is for a kernel that lost an answer, not for a slow one."""
+"""The kernel replies during the call, so this timeout only catches a lost reply."""
 
 _MESSAGE_ERROR: Final = 2
 _MESSAGE_DONE: Final = 3
 _HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _PADDING: Final = (b"", b"\0\0\0", b"\0\0", b"\0")
-"""The padding of a message, by how many bytes it is longer than a multiple of 4."""
+"""The padding of a message, indexed by its length modulo 4."""
 _EXT_ACK_TEXT: Final = 1
 _NESTED: Final = 0x8000
 TYPE_MASK: Final = 0x3FFF
 _MESSAGES_PER_CALL: Final = 128
-"""The refusals of so many messages fit into the default receive buffer."""
+"""The error replies to this many messages fit into the default receive buffer."""
 _MAX_DUMPS: Final = 8
 
 
 class NetlinkError(OSError):
-    """The kernel's refusal: errno and, where it gives one, its own sentence. Nothing changed."""
+    """A request that the kernel rejected, with its errno and any extended message. Nothing changed."""
 
     def __init__(self, errno: int, text: str = "") -> None:
         super().__init__(errno, text or os.strerror(errno))
 
     @property
     def missing(self) -> bool:
-        """The object was not there: all that a deletion wants."""
+        """True if the object did not exist, which counts as success for a deletion."""
         return self.errno in (_errno.ENOENT, _errno.ESRCH, _errno.ENODEV)
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One request. `body` may hold keys, so it stays out of repr."""
+    """A netlink request. `body` may hold keys, so it is left out of the repr."""
 
     type: int
     body: bytes = field(repr=False)
@@ -73,22 +73,22 @@ class Message:
 
 
 def family_of(address: str) -> int:
-    """AF_INET or AF_INET6, for sockets and for the kernel's messages alike."""
+    """Return AF_INET or AF_INET6 for an address."""
     return AF_INET6 if ":" in address else AF_INET
 
 
 def packed(address: str) -> bytes:
-    """4 or 16 bytes. OSError for what is no address."""
+    """Return an address as 4 or 16 bytes. Raise OSError if it is invalid."""
     return socket.inet_pton(family_of(address), address)
 
 
 def address_text(raw: bytes) -> str:
-    """The address as `ipaddress` writes it: the C library writes IPv4 addresses in IPv6 ones differently."""
+    """Format a packed address as `ipaddress` does; libc formats IPv4-in-IPv6 addresses differently."""
     return socket.inet_ntoa(raw) if len(raw) == 4 else str(IPv6Address(raw))
 
 
 def attribute(kind: int, data: bytes) -> bytes:
-    """One attribute, padded to 4 bytes."""
+    """Encode a netlink attribute, padded to 4 bytes."""
     return _ATTRIBUTE.pack(4 + len(data), kind) + data + bytes(-len(data) % 4)
 
 
@@ -109,34 +109,36 @@ def text(kind: int, value: str) -> bytes:
 
 
 def walk(data: memoryview, at: int = 0) -> Iterator[tuple[int, int, int]]:
-    """(type with its flags, where its data begins and ends) of each attribute from `at` on. ValueError if one
-    runs over the end."""
+    """Yield (type with flags, data start, data end) of each attribute from offset `at`.
+
+    Raise ValueError if an attribute is truncated.
+    """
     end = len(data)
     while at + 4 <= end:
         length, kind = _ATTRIBUTE.unpack_from(data, at)
         if length < 4 or at + length > end:
-            raise ValueError(f"a netlink attribute of {length} bytes where {end - at} are left")
+            raise ValueError(f"truncated netlink attribute: {length} bytes, but only {end - at} are left")
         yield kind, at + 4, at + length
         at += (length + 3) & ~3
 
 
 def attributes(data: memoryview) -> dict[int, memoryview]:
-    """The attributes of a message by type; the last of a type counts. ValueError as `walk`."""
+    """Return a message's attributes by type; the last duplicate wins. Raise ValueError if truncated."""
     return {kind & TYPE_MASK: data[start:end] for kind, start, end in walk(data)}
 
 
 def string(found: Mapping[int, memoryview], kind: int) -> str:
-    """A zero-terminated string; empty if the attribute is missing."""
+    """Return a NUL-terminated string attribute, or "" if it is missing."""
     return bytes(found.get(kind, b"")).split(b"\0")[0].decode(errors="replace")
 
 
 def number(found: Mapping[int, memoryview], kind: int) -> int:
-    """An unsigned number of the host's byte order; 0 if the attribute is missing."""
+    """Return an unsigned attribute in host byte order, or 0 if it is missing."""
     return int.from_bytes(found.get(kind, b""), "little" if struct.pack("=H", 1)[0] else "big")
 
 
 class Netlink:
-    """One netlink socket, bound to the network namespace in which it was made. Not for several threads."""
+    """A netlink socket, bound to the network namespace in which it was created. Not thread-safe."""
 
     def __init__(self, protocol: int) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
@@ -144,7 +146,9 @@ class Netlink:
         try:
             self._socket.bind((0, 0))
             self._socket.settimeout(_TIMEOUT_S)
-            self._socket.setsockopt(_SOL_NETLINK, _CAP_ACK, 1)  # a refused SA comes back without its key
+            self._socket.setsockopt(
+                _SOL_NETLINK, _CAP_ACK, 1
+            )  # errors do not echo the request, and so no key
             self._socket.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
             if protocol == NETLINK_ROUTE:
                 self._socket.setsockopt(_SOL_NETLINK, _GET_STRICT_CHK, 1)
@@ -156,42 +160,47 @@ class Netlink:
         self._socket.close()
 
     def batch(self, messages: Sequence[Message]) -> list[NetlinkError | None]:
-        """Execute in order; each answer is None or the refusal. A refused message stops no other."""
+        """Send messages in order, and return None or the error for each. An error does not stop later
+        ones."""
         answers: list[NetlinkError | None] = []
         for start in range(0, len(messages), _MESSAGES_PER_CALL):
             answers += self._call(messages[start : start + _MESSAGES_PER_CALL])
         return answers
 
     def execute(self, *messages: Message) -> None:
-        """All of them, in order. The first refusal is raised after all were tried."""
+        """Send all messages in order, then raise the first error, if any."""
         for answer in self.batch(messages):
             if answer is not None:
                 raise answer
 
     def ask(self, kind: int, body: bytes) -> list[memoryview]:
-        """The bodies of what the kernel answers to one request. NetlinkError if it refuses."""
+        """Send one request and return the bodies of the replies. Raise NetlinkError if it is rejected."""
         self._sequence += 1
         self._socket.send(_HEADER.pack(16 + len(body), kind, REQUEST | ACK, self._sequence, 0) + body)
         answers: list[memoryview] = []
         while True:
             for answer, flags, sequence, _, payload in self._receive():
                 if answer == _MESSAGE_ERROR and sequence == self._sequence:
-                    if (refusal := _refusal(flags, payload)) is not None:
-                        raise refusal
+                    if (error := _parse_error(flags, payload)) is not None:
+                        raise error
                     return answers
                 answers.append(payload)
 
     def dump(self, kind: int, body: bytes) -> list[memoryview]:
-        """The bodies of all objects of a kind. A dump that changes interrupted is taken again."""
+        """Return the bodies of all objects of a kind, and retry if a concurrent change interrupts the
+        dump."""
         for _ in range(_MAX_DUMPS):
             objects = self._dump(kind, body)
             if objects is not None:
                 return objects
-        raise NetlinkError(_errno.EBUSY, "the kernel's tables changed during each of several dumps")
+        raise NetlinkError(_errno.EBUSY, "cannot list kernel objects: they kept changing during the dump")
 
     def _call(self, messages: Sequence[Message]) -> list[NetlinkError | None]:
-        """The kernel answers in order, and of its own accord only refusals: asked for an acknowledgement of
-        the last message alone, it has said all there is to say once that is in."""
+        """Send messages in one system call, and return None or the error for each.
+
+        The kernel replies in order and always reports errors, so only the last message requests an
+        acknowledgement.
+        """
         first = self._sequence + 1
         last = self._sequence + len(messages)
         parts: list[bytes] = []
@@ -205,7 +214,7 @@ class Netlink:
         while last not in answers:
             for kind, flags, sequence, _, answer in self._receive():
                 if kind == _MESSAGE_ERROR and sequence >= first:
-                    answers[sequence] = _refusal(flags, answer)
+                    answers[sequence] = _parse_error(flags, answer)
         return [answers.get(sequence) for sequence in range(first, last + 1)]
 
     def _dump(self, kind: int, body: bytes) -> list[memoryview] | None:
@@ -220,12 +229,12 @@ class Netlink:
                     continue
                 interrupted = interrupted or bool(flags & _DUMP_INTERRUPTED)
                 if answer == _MESSAGE_ERROR:
-                    raise _refusal(flags, payload) or NetlinkError(
-                        _errno.EIO, "a dump was acknowledged, not answered"
+                    raise _parse_error(flags, payload) or NetlinkError(
+                        _errno.EIO, "the kernel acknowledged a dump but sent no data"
                     )
                 if answer == _MESSAGE_DONE:
-                    if (refusal := _refusal(0, payload)) is not None:  # nothing is known of what there is
-                        raise refusal
+                    if (error := _parse_error(0, payload)) is not None:  # the dump failed partway
+                        raise error
                     return None if interrupted else objects
                 objects.append(payload)
 
@@ -234,7 +243,7 @@ class Netlink:
 
 
 def messages_of(data: memoryview) -> Iterator[tuple[int, int, int, int, memoryview]]:
-    """(type, flags, sequence, sender, body) of each message of one datagram."""
+    """Yield (type, flags, sequence, sender, body) for each netlink message in a datagram."""
     at = 0
     while at + 16 <= len(data):
         length, kind, flags, sequence, sender = _HEADER.unpack_from(data, at)
@@ -242,7 +251,7 @@ def messages_of(data: memoryview) -> Iterator[tuple[int, int, int, int, memoryvi
         at += max(length + (-length % 4), 16)
 
 
-def _refusal(flags: int, body: memoryview) -> NetlinkError | None:
+def _parse_error(flags: int, body: memoryview) -> NetlinkError | None:
     code = -struct.unpack_from("=i", body)[0]
     if code == 0:
         return None

@@ -1,7 +1,7 @@
-"""Reads many netlink messages of one kind, as a dump has them: most are built alike.
+"""Fast decoding of the similar netlink messages in a dump.
 
-Where the attributes stood in one message is tried on the next one of its length, which so is unpacked in one
-step; only a message that is built otherwise is walked through.
+The attribute layout of one message is reused for the next one of the same length, which is then unpacked in
+one step. Only a message with another layout is parsed attribute by attribute.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple
 from swarmnet.worker.network.netlink.netlink import TYPE_MASK, walk
 
 _EMPTY: Final = "0s"
-"""A field without a byte: what an attribute that is not there is read from."""
+"""A zero-length field, from which missing attributes are read."""
 
 
 class _Shape(NamedTuple):
-    """`all` unpacks a whole message; of its fields, `heads` are the attributes' lengths and types, which have
-    to be `expected`, and `wanted` is what was asked for."""
+    """The layout of a message. `all` unpacks it, `heads` selects the attribute headers, which must equal
+    `expected`, and `wanted` selects the result."""
 
     all: struct.Struct
     heads: Callable[[tuple[Any, ...]], Any]
@@ -28,14 +28,15 @@ class _Shape(NamedTuple):
 
 
 class Reader:
-    """Gives the fields of `header`, then the bytes of each of the attributes `kinds`: empty without one."""
+    """A decoder that returns the fields of `header`, then the data of each attribute in `kinds`, or b""."""
 
     def __init__(self, header: struct.Struct, *kinds: int) -> None:
         self._header, self._kinds = header, kinds
         self._shapes: dict[int, _Shape] = {}
 
     def __call__(self, body: memoryview) -> tuple[Any, ...]:
-        """ValueError for an attribute that runs over the end, struct.error for a message without a header."""
+        """Decode a message. Raise ValueError for a truncated attribute, struct.error for a truncated
+        header."""
         shape = self._shapes.get(len(body))
         if shape is not None:
             fields = shape.all.unpack_from(body)
@@ -60,5 +61,5 @@ class Reader:
                 places[kind & TYPE_MASK] = field + 1
             at, field = end, field + 1 + wanted
         shape, all_heads = struct.Struct("".join(layout)), itemgetter(*heads)
-        asked = itemgetter(*range(field_count), *(places[kind] for kind in self._kinds))
-        return _Shape(shape, all_heads, all_heads(shape.unpack_from(body)), asked)
+        select = itemgetter(*range(field_count), *(places[kind] for kind in self._kinds))
+        return _Shape(shape, all_heads, all_heads(shape.unpack_from(body)), select)

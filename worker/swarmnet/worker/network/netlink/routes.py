@@ -1,7 +1,4 @@
-"""Where the host's routes lead, read by hand: a router has a million of them.
-
-Numbers are of linux/rtnetlink.h.
-"""
+"""The destinations of the host's routes (linux/rtnetlink.h), decoded by hand: a router has a million."""
 
 from __future__ import annotations
 
@@ -14,12 +11,12 @@ from swarmnet.worker.network.netlink.reader import Reader
 
 _GET: Final = 26
 _HEADER: Final = struct.Struct("=BB6xI")
-"""The family, and the length of the destination's prefix."""
+"""struct rtmsg: the family, the destination's prefix length and the flags."""
 _TO, _LINK = 1, 4
 
 
 def list_destinations(netlink: Netlink, but: int = 0) -> set[str]:
-    """Subnets that a route of any table leads to, default routes aside, and those over the link `but`."""
+    """Return the destination subnets of all routes, except default routes and those via link `but`."""
     read, link = Reader(_HEADER, _TO, _LINK), but.to_bytes(4, sys.byteorder)
     return {
         f"{address_text(to)}/{length}"

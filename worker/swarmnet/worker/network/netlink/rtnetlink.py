@@ -1,6 +1,6 @@
-"""Links, addresses and routes as rtnetlink messages, in pyroute2's classes for them.
+"""Links, addresses and routes as rtnetlink messages, using pyroute2's message classes.
 
-What the kernel is sent or says by the thousand is packed by hand: entries.py.
+Neighbour entries, of which there are thousands, are packed by hand in entries.py.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _PYROUTE2: Final = find_spec("pyroute2")
 assert _PYROUTE2 is not None
 with lazy_module(
     "pyroute2", __path__=_PYROUTE2.submodule_search_locations
-):  # the package imports all that it has
-    import pyroute2.config  # noqa: F401 (the package would give it to those that follow)
+):  # its __init__ imports everything
+    import pyroute2.config  # noqa: F401 (the modules below expect it to be loaded)
     from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
     from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
     from pyroute2.netlink.rtnl.rtmsg import rtmsg
@@ -48,34 +48,36 @@ GET_ROUTE: Final = 26
 
 _HEADER_BYTES: Final = 16
 _INDEX: Final = slice(4, 8)
-"""The place of a link's index in struct ifinfomsg."""
+"""The position of a link's index in struct ifinfomsg."""
 _FLAGS: Final = slice(8, 12)
 _AF_BRIDGE: Final = 7
 _UP: Final = 1
 _RUNNING: Final = 0x40
 _NESTED: Final = 0x8000
-"""Without it the kernel takes options of a bridge's port for those of an earlier interface."""
+"""Without this flag, the kernel parses bridge port options in their legacy format."""
 _LOCKED: Final = "IFLA_BRPORT_LOCKED"
-"""Linux before 5.18 does not know it."""
+"""Linux ignores this attribute before 5.18."""
 _NO_STATISTICS: Final = 8
-_LINKS_KNOWN: Final = 8192
+_CACHED_LINKS: Final = 8192
 _ENTRIES_MAX: Final = 1 << 17
-"""Twice the addresses of a /16, static and learned ones together."""
+"""The limit on static and learned forwarding entries: twice the addresses of a /16."""
 SOURCE_PORTS: Final = (49152, 49407)
-"""The first and the last source port of VXLAN packets: enough for underlays that spread flows over links."""
+"""The range of VXLAN source ports. It is wide enough for underlays that hash flows over links."""
 _NO_DAD: Final = 0x02
 _NO_ROUTE: Final = 0x200
-"""The managers see to it that no address is given out twice; asking on the link would take a second."""
+"""Address flags. Duplicate address detection would take a second, and managers assign unique ones."""
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN, _BY_KERNEL, _BY_BOOT, _UNICAST = 254, 2, 3, 1
 _ON_LINK: Final = 4
-"""The gateway is a neighbour though no subnet says so."""
+"""The route flag for a gateway that is a neighbour although it is outside the link's subnets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A link as the kernel describes it. `peer`: the index of a veth's other end in its namespace; `locked`:
-    its bridge lets in what `set_port` says."""
+    """A network link. `peer` is the index of a veth's other end in that end's namespace.
+
+    `locked` means that its bridge accepts only MACs with a static entry at this port (see `set_port`).
+    """
 
     index: int
     name: str
@@ -102,7 +104,7 @@ class Address:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """`to` is on the link itself, or, empty, everything else is behind the gateway."""
+    """A route: to the on-link subnet `to` or, if that is empty, by default through `gateway`."""
 
     index: int
     to: str
@@ -114,8 +116,8 @@ def _message(kind: int, content: Any, flags: int = 0) -> Message:
     return Message(kind, bytes(content.data[_HEADER_BYTES:]), flags)
 
 
-def _described(index: int = 0, *, up: bool = False, family: int = 0, **attributes: Any) -> Any:
-    """A link with the attributes IFLA_..."""
+def _link_message(index: int = 0, *, up: bool = False, family: int = 0, **attributes: Any) -> Any:
+    """Return a link message with the given IFLA_* attributes."""
     link = ifinfmsg()
     link.update(
         family=family, index=index, flags=int(up), change=int(up), attrs=_attributes("IFLA_", **attributes)
@@ -124,7 +126,7 @@ def _described(index: int = 0, *, up: bool = False, family: int = 0, **attribute
 
 
 def _attributes(prefix: str, **attributes: Any) -> list[tuple[str, Any]]:
-    """The attributes, given by the ends of their names in the kernel's headers."""
+    """Return pyroute2 attributes from keyword arguments, adding `prefix` to each name."""
     return [(prefix + name, value) for name, value in attributes.items()]
 
 
@@ -133,14 +135,14 @@ def _nested(prefix: str, **attributes: Any) -> dict[str, Any]:
 
 
 def _info(kind: str, data: dict[str, Any]) -> dict[str, Any]:
-    """What only links of that kind have."""
+    """Return the IFLA_LINKINFO attribute for a link of that kind."""
     return _nested("IFLA_INFO_", KIND=kind, DATA=data)
 
 
 def new_bridge(name: str, mtu: int, mac: str = "") -> Message:
-    """A bridge that is up and snoops no multicast. Without a MAC it takes that of one of its ports."""
+    """Return the message that creates a bridge: up, without multicast snooping, by default a port's MAC."""
     info = _info("bridge", _nested("IFLA_BR_", MCAST_SNOOPING=0))
-    bridge = _described(up=True, IFNAME=name, MTU=mtu, LINKINFO=info)
+    bridge = _link_message(up=True, IFNAME=name, MTU=mtu, LINKINFO=info)
     if mac:
         bridge["attrs"] += _attributes("IFLA_", ADDRESS=mac)
     return _message(NEW_LINK, bridge, CREATE | EXCL)
@@ -149,15 +151,15 @@ def new_bridge(name: str, mtu: int, mac: str = "") -> Message:
 def new_vxlan(
     name: str, namespace: int, *, vni: int, local: str, port: int, mtu: int, checksum: bool, bound: bool
 ) -> Message:
-    """A VXLAN device in the descriptor's namespace; its UDP socket is in that of the netlink socket.
+    """Return the message that creates a VXLAN device in the namespace with the descriptor `namespace`.
 
-    It answers ARP and neighbour discovery from its own table and has nowhere to flood to. `bound`: it drops
-    frames whose MAC has a static entry at another node than they came from. The kernel has that only together
-    with learning, which does nothing more here: its bridge sends to MACs with a static entry alone. What it
-    learns is forgotten within ten seconds, and is not more than _ENTRIES_MAX entries.
+    Its UDP socket stays in the netlink socket's namespace. It answers ARP and neighbour discovery from its
+    own table and never floods. If `bound`, it drops frames whose source MAC has a static entry for another
+    node. The kernel does that only with learning on, which is harmless: the bridge sends only to static MACs,
+    and learned entries expire within ten seconds and are limited to _ENTRIES_MAX.
 
-    Its packets come from one of SOURCE_PORTS by the flow that they are of. The kernel's own choice is 28,000
-    ports: with a few peers, one task could fill the table of connections that the host tracks.
+    Source ports are limited to SOURCE_PORTS. With the default of 28,000 ports, one container could fill the
+    host's conntrack table.
     """
     data = _nested(
         "IFLA_VXLAN_",
@@ -175,53 +177,52 @@ def new_vxlan(
     )
     return _message(
         NEW_LINK,
-        _described(IFNAME=name, MTU=mtu, NET_NS_FD=namespace, LINKINFO=_info("vxlan", data)),
+        _link_message(IFNAME=name, MTU=mtu, NET_NS_FD=namespace, LINKINFO=_info("vxlan", data)),
         CREATE | EXCL,
     )
 
 
 def new_veth(port: str, peer: str, *, bridge: int, mtu: int, mac: str, namespace: int) -> Message:
-    """A pair: `port` up at the bridge here, `peer` in the descriptor's namespace, down until addressed."""
+    """Return the message that creates a veth pair: `port` up on `bridge`, and `peer` down in `namespace`."""
     other = _nested("IFLA_", IFNAME=peer, ADDRESS=mac, MTU=mtu, NET_NS_FD=namespace)
     info = _info("veth", _nested("VETH_INFO_", PEER=other))
-    pair = _described(up=True, IFNAME=port, MTU=mtu, MASTER=bridge, LINKINFO=info)
+    pair = _link_message(up=True, IFNAME=port, MTU=mtu, MASTER=bridge, LINKINFO=info)
     return _message(NEW_LINK, pair, CREATE | EXCL)
 
 
 def delete_link(index: int) -> Message:
-    return _message(DELETE_LINK, _described(index))
+    return _message(DELETE_LINK, _link_message(index))
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def set_up(index: int) -> Message:
-    return _message(SET_LINK, _described(index, up=True))
+    return _message(SET_LINK, _link_message(index, up=True))
 
 
 def set_mtu(index: int, mtu: int) -> Message:
-    return _message(SET_LINK, _described(index, MTU=mtu))
+    return _message(SET_LINK, _link_message(index, MTU=mtu))
 
 
 def set_master(index: int, bridge: int) -> Message:
-    """Make the link a port of the bridge."""
-    return _message(SET_LINK, _described(index, MASTER=bridge))
+    """Return the message that makes a link a port of a bridge."""
+    return _message(SET_LINK, _link_message(index, MASTER=bridge))
 
 
 def set_port(index: int, *, isolated: bool = False) -> Message:
-    """The port passes only frames from MACs that have a static entry there, and unicast only to such MACs.
+    """Return the message that restricts a bridge port to the MACs with a static entry at it.
 
-    So nobody takes over another's MAC, and unicast frames reach nobody but their addressee. Between
-    `isolated` ports nothing passes at all. Before Linux 5.18 the kernel lets in every MAC and says nothing:
-    `Link.locked` tells.
+    So no container can take over another's MAC or receive its unicast frames. No frame passes between two
+    `isolated` ports. Linux before 5.18 silently accepts any source MAC; check `Link.locked`.
     """
     port = _nested("IFLA_BRPORT_", LEARNING=0, UNICAST_FLOOD=0, ISOLATED=int(isolated))
     port["attrs"].append((_LOCKED, 1))
-    link = _described(index, family=_AF_BRIDGE)
+    link = _link_message(index, family=_AF_BRIDGE)
     link["attrs"].append(("IFLA_PROTINFO", port, _NESTED))
     return _message(SET_LINK, link)
 
 
 def new_address(index: int, address: str, *, routed: bool = True) -> Message:
-    """`routed`: the kernel adds a route to the address's subnet."""
+    """Return the message that adds an address and, if `routed`, a route to its subnet."""
     described = _address(index, address)
     if not routed:  # the header has no room for this flag
         described["attrs"] += _attributes("IFA_", FLAGS=described["flags"] | _NO_ROUTE)
@@ -244,42 +245,45 @@ def _address(index: int, address: str) -> Any:
     return message
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def new_route(index: int, subnet: str) -> Message:
-    """The subnet is on the link itself."""
+    """Return the message that adds an on-link route to a subnet."""
     to = ip_network(subnet)
     address = str(to.network_address)
-    way = {"DST": address, "OIF": index}
-    return _route(family_of(address), dst_len=to.prefixlen, scope=_SCOPE_LINK, way=way)
+    attrs = {"DST": address, "OIF": index}
+    return _route(family_of(address), dst_len=to.prefixlen, scope=_SCOPE_LINK, attrs=attrs)
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def new_neighbours_route(index: int, subnet: str) -> Message:
-    """In place of the route that the kernel adds for an address, and listed as little as that."""
+    """Return the message that adds an IPv6 on-link route in place of an address's own.
+
+    Like the kernel's own route, it is not returned by `list_routes`.
+    """
     to = IPv6Network(subnet)
-    way = {"DST": str(to.network_address), "OIF": index}
-    return _route(AF_INET6, dst_len=to.prefixlen, proto=_BY_KERNEL, way=way)
+    attrs = {"DST": str(to.network_address), "OIF": index}
+    return _route(AF_INET6, dst_len=to.prefixlen, proto=_BY_KERNEL, attrs=attrs)
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def new_default_route(index: int, gateway: str) -> Message:
-    """What no other route is for goes to the gateway on that link."""
-    return _route(family_of(gateway), flags=_ON_LINK, way={"GATEWAY": gateway, "OIF": index})
+    """Return the message that adds a default route through a gateway on the link."""
+    return _route(family_of(gateway), flags=_ON_LINK, attrs={"GATEWAY": gateway, "OIF": index})
 
 
-def _route(family: int, way: dict[str, Any], **fields: int) -> Message:
+def _route(family: int, attrs: dict[str, Any], **fields: int) -> Message:
     message = rtmsg()
     message.update(
-        family=family, table=_TABLE_MAIN, proto=_BY_BOOT, type=_UNICAST, attrs=_attributes("RTA_", **way)
+        family=family, table=_TABLE_MAIN, proto=_BY_BOOT, type=_UNICAST, attrs=_attributes("RTA_", **attrs)
     )
     message.update(fields)
     return _message(NEW_ROUTE, message, CREATE | REPLACE)
 
 
-def _dump(netlink: Netlink, kind: int, question: Any) -> Iterator[Any]:
-    """What the kernel has of a kind, in the class of the question."""
-    asked = _message(kind, question)
-    return (_read(body, type(question)) for body in netlink.dump(asked.type, asked.body))
+def _dump(netlink: Netlink, kind: int, request: Any) -> Iterator[Any]:
+    """Return all kernel objects of a kind, decoded with the class of the request."""
+    encoded = _message(kind, request)
+    return (_read(body, type(request)) for body in netlink.dump(encoded.type, encoded.body))
 
 
 def _read(body: bytes | memoryview, of: Any) -> Any:
@@ -289,18 +293,18 @@ def _read(body: bytes | memoryview, of: Any) -> Any:
 
 
 def _ip(text: str | None) -> str:
-    """The address as `ipaddress` writes it: the C library writes IPv4 addresses in IPv6 ones differently."""
+    """Normalise an address as `ipaddress` does; libc formats IPv4-in-IPv6 addresses differently."""
     return str(ip_address(text)) if text else ""
 
 
 def list_links(netlink: Netlink) -> dict[str, Link]:
-    asked = _message(GET_LINK, _described(EXT_MASK=_NO_STATISTICS))
-    links = (_link(bytes(body)) for body in netlink.dump(asked.type, asked.body))
+    encoded = _message(GET_LINK, _link_message(EXT_MASK=_NO_STATISTICS))
+    links = (_link(bytes(body)) for body in netlink.dump(encoded.type, encoded.body))
     return {link.name: link for link in links}
 
 
 def find_link(netlink: Netlink, name: str) -> Link | None:
-    """Asks for this link alone: a host may have thousands."""
+    """Return the link with this name, or None, without listing all links."""
     return _find(netlink, _named(name))
 
 
@@ -309,36 +313,36 @@ def link_at(netlink: Netlink, index: int) -> Link | None:
 
 
 def index_of(netlink: Netlink, name: str) -> int:
-    """0 if there is no such link. What else the kernel says of it takes longer to read."""
+    """Return the index of the link with this name, or 0. Faster than `find_link`."""
     answer = _ask(netlink, _named(name))
     return int.from_bytes(answer[_INDEX], sys.byteorder)
 
 
 def is_running(netlink: Netlink, name: str) -> bool:
-    """Whether the kernel has acted on the link's carrier. Recent kernels do so when they are asked."""
+    """Report whether the kernel has processed a link's carrier. Recent kernels do so on this request."""
     answer = _ask(netlink, _named(name))
     return bool(int.from_bytes(answer[_FLAGS], sys.byteorder) & _RUNNING)
 
 
-def _find(netlink: Netlink, question: Message) -> Link | None:
-    answer = _ask(netlink, question)
+def _find(netlink: Netlink, request: Message) -> Link | None:
+    answer = _ask(netlink, request)
     return _link(answer) if answer else None
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def _named(name: str) -> Message:
-    return _message(GET_LINK, _described(IFNAME=name, EXT_MASK=_NO_STATISTICS))
+    return _message(GET_LINK, _link_message(IFNAME=name, EXT_MASK=_NO_STATISTICS))
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def _numbered(index: int) -> Message:
-    return _message(GET_LINK, _described(index, EXT_MASK=_NO_STATISTICS))
+    return _message(GET_LINK, _link_message(index, EXT_MASK=_NO_STATISTICS))
 
 
-def _ask(netlink: Netlink, question: Message) -> bytes:
-    """Empty if there is no such link."""
+def _ask(netlink: Netlink, request: Message) -> bytes:
+    """Return the kernel's description of one link, or b"" if it does not exist."""
     try:
-        (answer,) = netlink.ask(question.type, question.body)
+        (answer,) = netlink.ask(request.type, request.body)
     except NetlinkError as error:
         if error.missing:
             return b""
@@ -346,9 +350,9 @@ def _ask(netlink: Netlink, question: Message) -> bytes:
     return bytes(answer)
 
 
-@lru_cache(_LINKS_KNOWN)
+@lru_cache(_CACHED_LINKS)
 def _link(body: bytes) -> Link:
-    """Without statistics most links are described as they were the last time."""
+    """Decode a link. Cached, because without statistics its description rarely changes."""
     link = _read(body, ifinfmsg)
     info = link.get_attr("IFLA_LINKINFO") or ifinfmsg.ifinfo()
     kind = info.get_attr("IFLA_INFO_KIND", "")
@@ -369,7 +373,7 @@ def _link(body: bytes) -> Link:
 
 
 def _vxlan(data: Any) -> dict[str, Any]:
-    """IPv4 and IPv6 have options of their own for checksums."""
+    """Return the VXLAN fields of a `Link`. IPv4 and IPv6 have separate checksum options."""
     if local := data.get_attr("IFLA_VXLAN_LOCAL6"):
         checksum = not data.get_attr("IFLA_VXLAN_UDP_ZERO_CSUM6_TX")
     else:
@@ -384,9 +388,9 @@ def _vxlan(data: Any) -> dict[str, Any]:
 
 
 def list_addresses(netlink: Netlink) -> list[Address]:
-    """IPv4 and IPv6 addresses, as CIDRs, but for those of a link alone."""
-    asked = _all_addresses()
-    found = (_listed(bytes(body)) for body in netlink.dump(asked.type, asked.body))
+    """Return all IPv4 and IPv6 addresses as CIDRs, except link-local ones."""
+    encoded = _all_addresses()
+    found = (_decode_address(bytes(body)) for body in netlink.dump(encoded.type, encoded.body))
     return [each for each in found if each is not None]
 
 
@@ -395,9 +399,9 @@ def _all_addresses() -> Message:
     return _message(GET_ADDRESS, ifaddrmsg())
 
 
-@lru_cache(_LINKS_KNOWN)
-def _listed(body: bytes) -> Address | None:
-    """Addresses that stay are described as they were the last time."""
+@lru_cache(_CACHED_LINKS)
+def _decode_address(body: bytes) -> Address | None:
+    """Decode an address, or return None for a link-local one."""
     message = _read(body, ifaddrmsg)
     local = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
     if not local or message["scope"] == _SCOPE_LINK:
@@ -406,7 +410,7 @@ def _listed(body: bytes) -> Address | None:
 
 
 def list_routes(netlink: Netlink) -> list[Route]:
-    """The routes that `new_route` and `new_default_route` make."""
+    """Return the routes that `new_route` and `new_default_route` created."""
     routes = (
         Route(message.get_attr("RTA_OIF", 0), _destination(message), _ip(message.get_attr("RTA_GATEWAY")))
         for message in _routes(netlink)
@@ -417,9 +421,9 @@ def list_routes(netlink: Netlink) -> list[Route]:
 
 def _routes(netlink: Netlink) -> Iterator[Any]:
     for family in (AF_INET, AF_INET6):
-        question = rtmsg()
-        question["family"] = family
-        yield from _dump(netlink, GET_ROUTE, question)
+        request = rtmsg()
+        request["family"] = family
+        yield from _dump(netlink, GET_ROUTE, request)
 
 
 def _destination(route: Any) -> str:

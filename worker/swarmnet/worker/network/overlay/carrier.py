@@ -1,7 +1,7 @@
-"""A link that was set up passes no packets until the kernel has found time to act on its carrier.
+"""Waiting for new links to pass packets, which they do only after the kernel has processed their carrier.
 
-On a busy host a task could start before that. Its first packets would be lost, and ARP asks again only a
-second later.
+On a busy host a container could start before that. It would lose its first packets, and ARP retries only
+after a second.
 """
 
 from __future__ import annotations
@@ -18,13 +18,12 @@ from swarmnet.worker.network.netlink.netlink import Netlink
 log = structlog.get_logger()
 
 _LONGEST_S: Final = 1.0
-"""The kernel puts off a change of a carrier for at most so long (net/core/link_watch.c)."""
+"""The longest time for which the kernel defers a carrier change (net/core/link_watch.c)."""
 _PAUSE_S: Final = 0.0005
 
 
 def wait_for_carriers(sandbox: str, links: Iterable[tuple[Netlink, str]]) -> None:
-    """Waits for each link, by its name at that socket. One that takes too long is logged: it comes up later
-    by itself."""
+    """Wait until each (socket, link name) is running. After a second, log a warning and return."""
     ends_at = time.monotonic() + _LONGEST_S
     for netlink, name in links:
         while not rt.is_running(netlink, name):

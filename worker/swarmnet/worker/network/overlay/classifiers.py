@@ -1,8 +1,7 @@
-"""Programs that see all frames at a link: clsact and cls_bpf of linux/pkt_sched.h and pkt_cls.h.
+"""BPF programs attached to links with clsact and cls_bpf (linux/pkt_sched.h, linux/pkt_cls.h).
 
-Tasks' ports at our bridges have that of core/network/datapath/frames.py, their guard. A link can also have
-one
-filter in each direction, a classic program that is replaced as a whole.
+Every sandbox's bridge port has a guard: the port filter of core/network/datapath/frames.py. A link can also
+have one further classic BPF filter in each direction, which is replaced as a whole.
 """
 
 from __future__ import annotations
@@ -42,12 +41,12 @@ _QDISC_HANDLE: Final = 0xFFFF0000
 _QDISC_PARENT: Final = 0xFFFFFFF1
 _PRIORITY: Final = 1
 _FILTER_PRIORITY, _FILTER_HANDLE = 2, 1
-"""The place of a link's filter (`put_filter`): behind the guard of a port."""
+"""The position of a link's filter (`put_filter`): after the port's guard."""
 _EVERY_PROTOCOL: Final = socket.htons(3)
 _KIND, _OPTIONS = 1, 2
 _OPS_COUNT, _OPS, FD, NAME, _FLAGS, _TAG = 4, 5, 6, 7, 8, 10
 _DIRECT: Final = 1
-"""The program's answer is the verdict."""
+"""Direct action mode: the program's return value is the verdict."""
 
 
 class Direction(IntEnum):
@@ -58,8 +57,8 @@ class Direction(IntEnum):
 
 
 class Guard(NamedTuple):
-    """What `ebpf.program` takes: subnets that nothing may go to, the one MAC that frames may have, and the
-    link that they are handed to."""
+    """The parameters of a port filter: `blocked` destination subnets, the only allowed source MAC (`owner`),
+    and the index of the link to redirect to (`host`)."""
 
     blocked: tuple[str, ...] = ()
     owner: str = ""
@@ -72,11 +71,13 @@ _PLAIN: Final = Guard()
 def guard_port(
     netlink: Netlink, index: int, direction: Direction, guard: Guard = _PLAIN, replaced: int = 0
 ) -> None:
-    """Put the program at a new link, or in the place of the filter with that handle. NetlinkError, which
-    names what the kernel has to have."""
+    """Attach the port filter to a link, replacing the filter with the handle `replaced` if that is set.
+
+    Raise NetlinkError, which names the required kernel modules.
+    """
     try:
         loaded = _loaded() if guard == _PLAIN else bpf.load(ebpf.program(*guard))
-    except OSError:  # slower, and as good but for br_netfilter at the way out
+    except OSError:  # classic BPF is slower, and cannot bypass br_netfilter for egress
         _guard_port(netlink, index, direction, _classic(frames.program(guard.blocked, guard.owner)), replaced)
         return
     try:
@@ -88,7 +89,7 @@ def guard_port(
 
 @cache
 def _loaded() -> int:
-    """A descriptor of the program that every task has a port with: the kernel looks at it once."""
+    """Return a descriptor of the port filter without parameters, which all sandboxes share."""
     return bpf.load(ebpf.program())
 
 
@@ -96,7 +97,7 @@ def _guard_port(netlink: Netlink, index: int, direction: Direction, program: byt
     try:
         attach(netlink, index, direction, program + text(NAME, "swarmnet"), replaced)
     except NetlinkError as error:
-        needs = "forged addresses cannot be kept out without the kernel's sch_ingress and cls_bpf"
+        needs = "blocking forged addresses needs the kernel's sch_ingress and cls_bpf"
         raise NetlinkError(error.errno or 0, f"{error.strerror} ({needs})") from error
 
 
@@ -106,29 +107,35 @@ def _classic(code: bytes) -> bytes:
 
 
 def port_is_guarded(netlink: Netlink, index: int, direction: Direction, guard: Guard = _PLAIN) -> bool:
-    """Whether this program stands there, in either language. Those of earlier workers are replaced by it, so
-    that an upgrade leaves tasks as they are."""
+    """Report whether a link has this port filter, as classic BPF or eBPF.
+
+    A previous release's filter is replaced in place, so that an upgrade does not disconnect containers.
+    """
     current = _programs(guard)
     legacy = {frames.program(legacy=True), bpf.tag(ebpf.legacy_program())}
-    for handle, options in _handled(netlink, index, direction):
-        there = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
-        if there and there in current:
+    for handle, options in _programs_with_handles(netlink, index, direction):
+        installed = bytes(options[_OPS] if _OPS in options else options.get(_TAG, b""))
+        if installed and installed in current:
             return True
-        ours = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
-        if there and (there in legacy or (guard.host and ours)):  # at the way out, each task has another one
+        is_managed = _OPS in options or bytes(options.get(NAME, b"")) == b"swarmnet\0"
+        if installed and (
+            installed in legacy or (guard.host and is_managed)
+        ):  # egress filters differ by sandbox
             guard_port(netlink, index, direction, guard, replaced=handle)
             return True
     return False
 
 
 def _programs(guard: Guard) -> set[bytes]:
-    """As the kernel lists it: in whole, or by its tag."""
+    """Return the forms in which the kernel lists a port filter: its classic bytecode and its eBPF tag."""
     return {frames.program(guard.blocked, guard.owner), bpf.tag(ebpf.program(*guard))}
 
 
 def attach(netlink: Netlink, index: int, direction: Direction, program: bytes, replaced: int = 0) -> None:
-    """`program`: the attributes of cls_bpf that say which. NetlinkError, also if the link has one that is not
-    to be `replaced`."""
+    """Attach the program that the cls_bpf attributes in `program` specify.
+
+    Raise NetlinkError, also if the link already has a program and its handle is not given as `replaced`.
+    """
     place = _HEADER.pack(0, index, replaced, direction, _PRIORITY << 16 | _EVERY_PROTOCOL)
     _attach(netlink, index, place, program, REPLACE if replaced else CREATE | EXCL)
 
@@ -142,7 +149,7 @@ def _attach(netlink: Netlink, index: int, place: bytes, program: bytes, flags: i
 
 
 def put_filter(netlink: Netlink, index: int, direction: Direction, code: bytes) -> None:
-    """Install or atomically replace the link's filter. Empty `code` removes the filter. NetlinkError."""
+    """Install or atomically replace a link's filter, or remove it if `code` is empty. Raise NetlinkError."""
     place = _filter_place(index, direction, _FILTER_HANDLE)
     if code:
         _attach(netlink, index, place, _classic(code), CREATE | REPLACE)
@@ -151,8 +158,8 @@ def put_filter(netlink: Netlink, index: int, direction: Direction, code: bytes) 
 
 
 def read_filter(netlink: Netlink, index: int, direction: Direction) -> bytes:
-    """Return the code of the link's filter, or nothing if the link has none."""
-    found = _handled(netlink, index, direction, _FILTER_PRIORITY)
+    """Return the bytecode of a link's filter, or b"" if it has none."""
+    found = _programs_with_handles(netlink, index, direction, _FILTER_PRIORITY)
     return next((bytes(options.get(_OPS, b"")) for _, options in found), b"")
 
 
@@ -161,11 +168,11 @@ def _filter_place(index: int, direction: Direction, handle: int) -> bytes:
 
 
 def filters(netlink: Netlink, index: int, direction: Direction) -> Iterator[dict[int, memoryview]]:
-    """The attributes of each program there whose answer is the verdict."""
-    return (options for _, options in _handled(netlink, index, direction))
+    """Return the cls_bpf attributes of each direct-action program on a link."""
+    return (options for _, options in _programs_with_handles(netlink, index, direction))
 
 
-def _handled(
+def _programs_with_handles(
     netlink: Netlink, index: int, direction: Direction, priority: int = _PRIORITY
 ) -> Iterator[tuple[int, dict[int, memoryview]]]:
     for body in netlink.dump(GET_FILTER, _HEADER.pack(0, index, 0, direction, priority << 16)):

@@ -1,13 +1,13 @@
-"""Networks and tasks as namespaces and links: built, taken away and read back.
+"""Creation, removal and reading of the namespaces and links of networks and sandboxes.
 
-    sn-<network>   br0; its ports: vx0, whose UDP socket is in the underlay's namespace, and t-<task> for each
-    t-<task>       lo, eth0, eth1, ...: each the other end of a port
+    sn-<network>   br0, with the ports vx0 (whose UDP socket is in the underlay) and t-<sandbox> for each one
+    t-<sandbox>    lo, eth0, eth1, ...: the other ends of those ports
 
-No port learns a MAC: every MAC has a static entry, at vx0 with the node behind it, or at its task's port, and
-only there the bridge lets it in. Where the kernel's bridge cannot do that, a program at the task's port does.
-No frame reaches a task with an address that is not the MAC's (core/network/datapath/frames.py).
+No port learns MACs. Each has a static entry, at vx0 with its node or at its sandbox's port, and is accepted
+only there. On kernels without locked bridge ports, a BPF program enforces that. The port filter drops frames
+whose IP address does not match their MAC (core/network/datapath/frames.py).
 
-The way out has its bridge, sn-egress, in the underlay's namespace (egress.py), with ports of the same sort.
+The egress bridge, sn-egress, is in the underlay's namespace and has the same kind of ports.
 """
 
 from __future__ import annotations
@@ -47,12 +47,13 @@ log = structlog.get_logger()
 NETWORK_PREFIX: Final = "sn-"
 SANDBOX_PREFIX: Final = "t-"
 BRIDGE: Final = "br0"
-_OLD: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
+_NO_LOCKED_PORTS: Final = "this kernel cannot lock a bridge's ports to addresses; Linux 5.18 and later can"
 
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """One end of a task's interface; `peer` is the index of the other, `macs` have a static entry here."""
+    """The bridge end of a sandbox's veth. `peer` is the other end's index; `macs` have static entries
+    here."""
 
     index: int
     peer: int
@@ -61,9 +62,9 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class NetworkState:
-    """A network's namespace as it was read. `links` is None unless bridge and VXLAN device are whole.
+    """A network as read from the kernel. `links` is None unless its bridge and VXLAN device work.
 
-    `ports`: each task port that is in order, by its task.
+    `ports` holds the correctly configured ports, by sandbox name.
     """
 
     links: NetworkLinks | None
@@ -73,7 +74,7 @@ class NetworkState:
 
 
 class Links:
-    """All links of the data path. `underlay` is a routing socket in the underlay's namespace."""
+    """The links of all networks and sandboxes. `underlay` is a routing socket in the underlay's namespace."""
 
     def __init__(self, namespaces: Namespaces, underlay: Netlink) -> None:
         self._namespaces = namespaces
@@ -81,12 +82,12 @@ class Links:
         self._binds = False
 
     def underlay_mtu(self, address: str) -> int | None:
-        """MTU of the link that has the address; None if no link has it."""
+        """Return the MTU of the link that has `address`, or None if there is none."""
         link = self._with_address(address)
         return link.mtu if link is not None else None
 
     def underlay_link_name(self, address: str) -> str:
-        """The name of the link that has the address. NetlinkError if none has it."""
+        """Return the name of the link that has `address`. Raise NetlinkError if there is none."""
         link = self._with_address(address)
         if link is None:
             raise NetlinkError(errno.EADDRNOTAVAIL, f"no interface has the data-path address {address}")
@@ -101,7 +102,7 @@ class Links:
     # Networks
 
     def build_network(self, name: str, wanted: NetworkLinks) -> None:
-        """Make what is missing; a VXLAN device that is there is made anew."""
+        """Create a network's namespace and bridge if missing, and recreate its VXLAN device."""
         self._namespaces.create(name)
         self._namespaces.bypass_netfilter(name)
         netlink = self._namespaces.netlink(name)
@@ -120,15 +121,18 @@ class Links:
         except NetlinkError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-            needed = (
-                f"a process of this host has UDP port {wanted.port}, to which this network's packets come"
-            )
-            raise NetlinkError(errno.EADDRINUSE, f"{needed}: `ss -lnup` names it") from None
+            needed = f"another process is using UDP port {wanted.port}, which this network needs"
+            raise NetlinkError(errno.EADDRINUSE, f"{needed}: find it with `ss -lnup`") from None
         if wanted.bound and not _link(netlink, VXLAN).locked:
-            log.warning("a hostile node could speak with addresses of tasks here", network=name, reason=_OLD)
+            log.warning(
+                "a hostile node could spoof the addresses of local containers",
+                network=name,
+                reason=_NO_LOCKED_PORTS,
+            )
 
     def _new_vxlan(self, name: str, wanted: NetworkLinks) -> None:
-        """Makes it in the network's namespace from the underlay's, which so keeps its UDP socket."""
+        """Create a network's VXLAN device from the underlay's namespace, so that its UDP socket stays
+        there."""
         descriptor = self._namespaces.open(name)
         try:
             self._underlay.execute(
@@ -151,7 +155,7 @@ class Links:
         self._namespaces.netlink(name).execute(*(rt.set_mtu(index, mtu) for index in indices))
 
     def remove_network(self, name: str) -> None:
-        """The devices go first: the namespace itself may live on in a process that still has it mounted."""
+        """Remove a network. Its devices are deleted first, because a mount may keep the namespace alive."""
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
         own = [link for link in present.values() if link.name in (VXLAN, BRIDGE) or link.kind == "veth"]
@@ -159,7 +163,7 @@ class Links:
         self._namespaces.remove(name)
 
     def put_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
-        """One answer for each. The MAC's place comes before the answer to ARP that leads there."""
+        """Add forwarding entries, each MAC before its ARP entry. Return None or the error for each."""
         index = self._index(name, VXLAN)
         return self._pairs(
             name,
@@ -173,7 +177,7 @@ class Links:
         )
 
     def drop_forwards(self, name: str, forwards: Sequence[Forward]) -> list[NetlinkError | None]:
-        """One answer for each; an entry that is gone already is no refusal."""
+        """Delete forwarding entries. Return None or the error for each; a missing entry is no error."""
         index = self._index(name, VXLAN)
         answers = self._pairs(
             name,
@@ -195,10 +199,10 @@ class Links:
         return _index(self._at(name), link)
 
     def _at(self, network: str) -> Netlink:
-        """The socket to the kernel for the namespace that has the network's bridge."""
+        """Return the routing socket in the namespace that holds a network's bridge."""
         return self._underlay if network == EGRESS else self._namespaces.netlink(network)
 
-    # The way out
+    # Egress
 
     def build_egress(self, wanted: Gateway) -> None:
         egress.build(self._underlay, wanted)
@@ -207,17 +211,17 @@ class Links:
         egress.remove(self._underlay)
 
     def read_egress(self) -> tuple[Gateway | None, NetworkState]:
-        """The bridge, and its ports as those of a network."""
+        """Return the egress bridge, and its ports in the form of a network's."""
         present = rt.list_links(self._underlay)
         if (bridge := present.get(EGRESS)) is None:
             return None, NetworkState(None, {}, {})
         macs = _macs_at_ports(entries.list_macs(self._underlay))
         return egress.read_gateway(self._underlay), NetworkState(None, {}, _ports(present, bridge, macs))
 
-    # Tasks
+    # Sandboxes
 
     def build_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
-        """Make the namespace with all interfaces; they pass packets when this returns."""
+        """Create a sandbox's namespace and interfaces, and wait until they pass packets."""
         is_new = self._namespaces.create(name)
         netlink = self._namespaces.netlink(name)
         if not is_new or self._namespaces.is_adopted(name):
@@ -241,12 +245,12 @@ class Links:
             self._namespaces.release(name)
 
     def _named(self, sandbox: str, interfaces: Sequence[Interface]) -> dict[str, Interface]:
-        """The interfaces by the names that they have in the task's namespace."""
+        """Return a sandbox's interfaces by their names inside it."""
         first = self._namespaces.adoption(sandbox).first
         return {f"eth{position}": each for position, each in enumerate(interfaces, first)}
 
     def _drop_interfaces(self, sandbox: str, netlink: Netlink) -> None:
-        """Removes the task's interfaces. In a namespace that was lent, ours are known by their other ends."""
+        """Delete swarmnet's interfaces in a sandbox. In an adopted one, find them by their bridge ports."""
         if not self._namespaces.is_adopted(sandbox):
             own = [link for link in rt.list_links(netlink).values() if link.kind == "veth"]
             netlink.execute(*(rt.delete_link(link.index) for link in own))
@@ -258,31 +262,34 @@ class Links:
     def _attach(
         self, sandbox: str, peer: str, interface: Interface, namespace: int, others: Sequence[Interface]
     ) -> None:
-        netlink, out = self._at(interface.network), interface.network == EGRESS
-        bridge = _index(netlink, EGRESS if out else BRIDGE)
+        netlink, is_egress = self._at(interface.network), interface.network == EGRESS
+        bridge = _index(netlink, EGRESS if is_egress else BRIDGE)
         netlink.execute(
             rt.new_veth(
                 sandbox, peer, bridge=bridge, mtu=interface.mtu, mac=interface.mac, namespace=namespace
             )
         )
         port = self._index(interface.network, sandbox)
-        if out:
+        if is_egress:
             guard_port(netlink, port, Direction.IN, Guard(blocked_subnets(others), interface.mac, bridge))
         else:
             guard_port(netlink, port, Direction.OUT)
             if not self._binds_ports(netlink):
                 guard_port(netlink, port, Direction.IN, Guard(owner=interface.mac))
-        netlink.execute(rt.set_port(port, isolated=out), entries.new_local_mac(port, interface.mac))
+        netlink.execute(rt.set_port(port, isolated=is_egress), entries.new_local_mac(port, interface.mac))
 
     def _binds_ports(self, netlink: Netlink) -> bool:
-        """Whether this kernel's bridges bind ports to MACs; once it is seen, nobody asks again."""
+        """Report whether this kernel supports locked bridge ports. A positive result is cached."""
         self._binds = self._binds or _link(netlink, VXLAN).locked
         return self._binds
 
     @staticmethod
     def _address(netlink: Netlink, interfaces: Mapping[str, Interface], *, narrow: bool) -> None:
-        """`narrow`: what is for nobody on a network goes nowhere. In a namespace that was lent, it could
-        leave by a route of others."""
+        """Add addresses and routes to the interfaces, and bring them up.
+
+        `narrow` leaves the unused part of IPv6 subnets without a route. That is unsafe in an adopted
+        namespace, where such packets could leave by another program's route.
+        """
         messages = [rt.set_up(_index(netlink, "lo"))]
         for link, interface in interfaces.items():
             index = _index(netlink, link)
@@ -300,16 +307,17 @@ class Links:
     def _links_of(
         self, sandbox: str, interfaces: Mapping[str, Interface], ipv6: Iterable[str]
     ) -> Iterator[tuple[Netlink, str]]:
-        """Those that must be running for the task's packets to pass. Its own ends pass IPv4 before that."""
+        """Yield the links that must be running for a sandbox's packets to pass. Its own ends only for
+        IPv6."""
         for interface in interfaces.values():
             yield self._at(interface.network), sandbox
             if interface.network == EGRESS:
-                yield self._underlay, EGRESS  # it has its carrier from its ports
+                yield self._underlay, EGRESS  # the bridge gets its carrier from its ports
         for link in ipv6:
             yield self._namespaces.netlink(sandbox), link
 
     def resize_sandbox(self, name: str, interfaces: Sequence[Interface]) -> None:
-        """Both ends of each interface, the task's own last."""
+        """Set the MTU on both ends of each of a sandbox's interfaces, the inner ends last."""
         for interface in interfaces:
             port = self._index(interface.network, name)
             self._at(interface.network).execute(rt.set_mtu(port, interface.mtu))
@@ -322,7 +330,7 @@ class Links:
         self._drop_interfaces(name, self._namespaces.netlink(name))
         self._namespaces.remove(name)
 
-    # What is there
+    # Reading
 
     def names(self, prefix: str) -> list[str]:
         return [name for name in self._namespaces.names() if name.startswith(prefix)]
@@ -337,7 +345,7 @@ class Links:
         if not (bridge and vxlan and whole):
             return NetworkState(None, {}, {})
         links = NetworkLinks(vxlan.vni, vxlan.port, vxlan.local, vxlan.mtu, vxlan.checksum, vxlan.learning)
-        if not vxlan.locked:  # by a hand, or the kernel cannot
+        if not vxlan.locked:  # another program unlocked it, or the kernel cannot lock ports
             netlink.execute(rt.set_port(vxlan.index))
         at_ports = _macs_at_ports(macs)
         ports = {
@@ -352,7 +360,7 @@ class Links:
         return NetworkState(links, forwards, ports, _read_ingress_filters(netlink, present))
 
     def read_sandbox(self, name: str, networks: dict[str, NetworkState]) -> tuple[Interface, ...]:
-        """The task's working interfaces in order; one that lacks anything ends the list."""
+        """Return a sandbox's interfaces in order, up to the first one that is incomplete."""
         netlink = self._namespaces.netlink(name)
         present = rt.list_links(netlink)
         addresses = _by_link((each.index, each.address) for each in rt.list_addresses(netlink))
@@ -361,20 +369,22 @@ class Links:
         interfaces: list[Interface] = []
         first = self._namespaces.adoption(name).first
         while (link := present.get(f"eth{first + len(interfaces)}")) is not None and link.up:
-            network = next((key for key, seen in networks.items() if _joined(seen, name, link)), None)
+            network = next((key for key, state in networks.items() if _joined(state, name, link)), None)
             if network is None or link.index not in addresses:
                 break
-            if network == EGRESS and not self._is_barred(networks[EGRESS].ports[name], interfaces, link.mac):
+            if network == EGRESS and not self._has_egress_filter(
+                networks[EGRESS].ports[name], interfaces, link.mac
+            ):
                 break
-            ways = [each for each in routes if each.index == link.index]
-            subnets = tuple(sorted(each.to for each in ways if each.to))
-            gateways = tuple(each.gateway for each in ways if each.gateway)
+            own_routes = [each for each in routes if each.index == link.index]
+            subnets = tuple(sorted(each.to for each in own_routes if each.to))
+            gateways = tuple(each.gateway for each in own_routes if each.gateway)
             interfaces.append(
                 Interface(network, tuple(addresses[link.index]), link.mac, link.mtu, subnets, gateways)
             )
         return tuple(interfaces)
 
-    def _is_barred(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
+    def _has_egress_filter(self, port: Port, others: Sequence[Interface], mac: str) -> bool:
         guard = Guard(blocked_subnets(others), mac, self._index(EGRESS, EGRESS))
         return port_is_guarded(self._underlay, port.index, Direction.IN, guard)
 
@@ -396,16 +406,15 @@ def _no_link(name: str) -> NetlinkError:
 
 
 def _is_guarded(netlink: Netlink, port: Port, vxlan: rt.Link) -> bool:
-    """Whether the guard is where frames leave for the task or, by earlier workers, where any come in."""
+    """Report whether a port has the port filter: outbound or, as in previous releases, on all ingress."""
     return port_is_guarded(netlink, port.index, Direction.OUT) or all(
         port_is_guarded(netlink, index, Direction.IN) for index in (port.index, vxlan.index)
     )
 
 
 def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
-    """Whether the port lets in its task's MAC alone: by its bridge, or by a program where the kernel's bridge
-    cannot. One that does not is put right here, so that its task stays as it is."""
-    owners = port.macs - {link.mac}  # the port's own, which the bridge has put there
+    """Report whether a port accepts only its sandbox's MAC, and repair it in place if it does not."""
+    owners = port.macs - {link.mac}  # the bridge adds the port's own MAC
     if link.locked or len(owners) != 1:
         return link.locked
     guard = Guard(owner=min(owners))
@@ -413,12 +422,12 @@ def _is_bound(netlink: Netlink, port: Port, link: rt.Link) -> bool:
         netlink.execute(rt.set_port(port.index))
         if not _link(netlink, link.name).locked:
             guard_port(netlink, port.index, Direction.IN, guard)
-        log.warning("a task's port let in any address, and does no longer", task=link.name)
+        log.warning("restricted a container's port that accepted any MAC", task=link.name)
     return True
 
 
 def _ports(present: Mapping[str, rt.Link], bridge: rt.Link, macs: Mapping[int, set[str]]) -> dict[str, Port]:
-    """`macs`: by port."""
+    """Return the veth ports of a bridge that are up, by name. `macs` is keyed by port index."""
     return {
         link.name: Port(link.index, link.peer, frozenset(macs.get(link.index, ())))
         for link in present.values()
@@ -433,13 +442,13 @@ def _by_link(pairs: Iterable[tuple[int, str]]) -> dict[int, list[str]]:
     return texts
 
 
-def _joined(seen: NetworkState, sandbox: str, link: rt.Link) -> bool:
-    port = seen.ports.get(sandbox)
+def _joined(state: NetworkState, sandbox: str, link: rt.Link) -> bool:
+    port = state.ports.get(sandbox)
     return port is not None and port.peer == link.index and link.mac in port.macs
 
 
 def _macs_at_ports(macs: Iterable[entries.Neighbour]) -> defaultdict[int, set[str]]:
-    """MACs with a static bridge entry, by the port that it names."""
+    """Return the MACs with a static bridge entry, by port index."""
     ports: defaultdict[int, set[str]] = defaultdict(set)
     for entry in macs:
         if entry.master and entry.static:
@@ -450,7 +459,7 @@ def _macs_at_ports(macs: Iterable[entries.Neighbour]) -> defaultdict[int, set[st
 def _forwards(
     arp: Iterable[entries.Neighbour], vteps: Mapping[str, str], at_bridge: set[str], vxlan: int
 ) -> dict[str, Forward]:
-    """Entries that are in all three tables: ARP, the VXLAN device's (`vteps` by MAC) and the bridge's."""
+    """Return the static ARP entries of the VXLAN device. `vtep` is "" if a forwarding entry is missing."""
     return {
         neighbour.ip: Forward(
             neighbour.ip, neighbour.mac, vteps.get(neighbour.mac, "") if neighbour.mac in at_bridge else ""
@@ -461,7 +470,7 @@ def _forwards(
 
 
 def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) -> None:
-    """Install the filter of the VXLAN device or of a task's port, and isolate such a port."""
+    """Install the filter of the VXLAN device or of a sandbox's port, and isolate such a port."""
     if link == VXLAN:
         put_filter(netlink, index, Direction.IN, code)
     else:
@@ -470,7 +479,7 @@ def _put_ingress_filter(netlink: Netlink, link: str, index: int, code: bytes) ->
 
 
 def _read_ingress_filters(netlink: Netlink, links: Mapping[str, rt.Link]) -> dict[str, bytes]:
-    """Return the filters by link. Only the ingress network has one at its VXLAN device."""
+    """Return the filters by link. Only the ingress network has one on its VXLAN device."""
     if not (tunnel := read_filter(netlink, links[VXLAN].index, Direction.IN)):
         return {}
     isolated = (link for link in links.values() if link.isolated)

@@ -1,7 +1,7 @@
-"""Named network namespaces, made and entered by the data path's own thread without a fork.
+"""Named network namespaces, created and entered without a fork.
 
-A namespace is a file with nsfs mounted on it, as `ip netns` has it. Entering one (setns(2)) changes the
-calling thread only, so all of this belongs to one dedicated thread; the others stay where they are.
+A namespace is a file with nsfs mounted on it, as with `ip netns`. setns(2) affects only the calling thread,
+so all of this runs on the data path's dedicated thread.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ from swarmnet.worker.network.netlink.netlink import NETLINK_ROUTE, Netlink
 _CLONE_NEWNET: Final = 0x40000000
 _MS_BIND: Final = 0x1000
 _IPV6_SETTINGS: Final = (("accept_ra", "0"), ("addr_gen_mode", "1"), ("disable_ipv6", "0"))
-"""No addresses but the managers' own: none from routers, none made from the MAC."""
+"""Sysctls that allow only assigned IPv6 addresses: none from routers, and none derived from the MAC."""
 
 
 def _thread_namespace() -> int:
-    """A descriptor of the calling thread's own namespace."""
+    """Open the calling thread's network namespace and return the descriptor."""
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
 
 class Adoption(NamedTuple):
-    """What is ours in a namespace that was lent, and what is left to who has it."""
+    """The division of an adopted namespace between swarmnet and the program that created it."""
 
     first: int = 0
-    """Our first interface is eth<first>."""
+    """swarmnet's first interface is eth<first>."""
     is_alone: bool = True
-    """There was no other: it gets a way out, too."""
+    """The namespace had no other interface, so swarmnet also provides egress."""
     uses_resolver: bool = True
-    """Nobody else answers questions for names there."""
+    """The namespace has no other DNS resolver, so swarmnet provides one."""
 
 
-_OWN: Final = Adoption()
+_NOT_ADOPTED: Final = Adoption()
 
 
 class Namespaces:
-    """The namespaces under one directory, and a routing socket in each that is in use."""
+    """The named network namespaces in one directory, with a routing socket for each one in use."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._sockets: dict[str, Netlink] = {}
-        self._lent: dict[str, int] = {}
-        self._guests = {
+        self._adopted_pids: dict[str, int] = {}
+        self._adoptions = {
             each.stem: Adoption(*json.loads(each.read_text())) for each in directory.glob("*.lent")
         }
 
@@ -61,120 +61,127 @@ class Namespaces:
         return self._directory / name
 
     def clean(self) -> None:
-        """Remove what a process that was killed left of namespaces half made or half removed."""
+        """Delete the files of namespaces that a killed worker left half created or half removed."""
         mounted = set(self.names())
         for path in self._directory.iterdir():
             if path.stem not in mounted:
                 path.unlink()
-                self._guests.pop(path.stem, None)
+                self._adoptions.pop(path.stem, None)
 
     def names(self) -> list[str]:
-        """The names of the namespaces that are mounted."""
+        """Return the names of the mounted namespaces."""
         self._directory.mkdir(parents=True, exist_ok=True)
         return sorted(path.name for path in self._directory.iterdir() if self._mounted(path))
 
     def create(self, name: str) -> bool:
-        """Make the namespace. False: it is there. It forwards nothing, and IPv6 is off for its links."""
+        """Create a namespace with forwarding and IPv6 off, or mount an adopted one. Return False if it
+        exists."""
         path = self.path(name)
         self._directory.mkdir(parents=True, exist_ok=True)
         if path.exists() and self._mounted(path):
             return False
         path.touch(mode=0o600)
-        with _returning():
-            if name in self._lent:
-                path.with_suffix(".lent").write_text(json.dumps(self._guests[name]))
-                enter_namespace_of(self._lent[name])
+        with _restoring_namespace():
+            if name in self._adopted_pids:
+                path.with_suffix(".lent").write_text(json.dumps(self._adoptions[name]))
+                enter_namespace_of(self._adopted_pids[name])
             else:
                 check(libc.unshare(_CLONE_NEWNET), "unshare")
             if self.adoption(name).is_alone:
                 _disable_ipv6()
-                Path("/proc/sys/net/ipv4/ip_forward").write_text("0")  # the host's is taken over
+                Path("/proc/sys/net/ipv4/ip_forward").write_text(
+                    "0"
+                )  # a new namespace inherits the host's value
             source = b"/proc/thread-self/ns/net"
             check(libc.mount(source, os.fsencode(path), b"none", _MS_BIND, None), f"mount on {path}")
         return True
 
     def adopt_namespace(self, name: str, pid: int) -> None:
-        """`create` is to take that process's namespace. FailedPrecondition if it is the host's."""
-        reserved = {self.adoption(other).first for other, its in self._lent.items() if its == pid}
+        """Make `create` use the network namespace of the process `pid` for `name`.
+
+        Raise FailedPrecondition if it is the host's namespace, and NotFound if there is no such process.
+        """
+        reserved = {
+            self.adoption(other).first for other, other_pid in self._adopted_pids.items() if other_pid == pid
+        }
         try:
-            with _returning():
+            with _restoring_namespace():
                 home = os.stat("/proc/thread-self/ns/net").st_ino
                 enter_namespace_of(pid)
                 if os.stat("/proc/thread-self/ns/net").st_ino == home:
                     raise FailedPrecondition(
                         f"process {pid} is in the host's own network namespace",
-                        hint="Only one with a network namespace of its own can be connected, such as a "
+                        hint="Connect a process that has its own network namespace, such as a "
                         "container's: `docker run --network none`, or `unshare --net`.",
                     )
                 links = {link for _, link in socket.if_nameindex()} - {"lo"}
                 taken = links | {f"eth{first + at}" for first in reserved for at in (0, 1)}
                 first = next(number for number in count() if f"eth{number}" not in taken)
-                self._guests[name] = Adoption(first, not taken, not _has_resolver())
+                self._adoptions[name] = Adoption(first, not taken, not _has_resolver())
         except OSError as error:
             raise NotFound(
-                f"process {pid} has no network namespace here: {error.strerror}",
-                hint="Give the process id as this host numbers it: "
-                "`docker inspect --format '{{.State.Pid}}' NAME`.",
+                f"cannot open the network namespace of process {pid}: {error.strerror}",
+                hint="Give the PID as seen from this host: `docker inspect --format '{{.State.Pid}}' NAME`.",
             ) from None
-        self._lent[name] = pid
+        self._adopted_pids[name] = pid
 
     def adoption(self, name: str) -> Adoption:
-        return self._guests.get(name, _OWN)
+        return self._adoptions.get(name, _NOT_ADOPTED)
 
     def is_adopted(self, name: str) -> bool:
-        """Whether there may be interfaces in it that are not ours."""
-        return name in self._guests
+        """Report whether another program created the namespace, which may so have foreign interfaces."""
+        return name in self._adoptions
 
     def resume_adoption(self, name: str, pid: int) -> bool:
-        """Whether the namespace is that of the process, which is so taken up again."""
+        """Report whether `name` is the network namespace of the process `pid`, and remember it if so."""
         try:
             same = os.stat(self.path(name)).st_ino == os.stat(f"/proc/{pid}/ns/net").st_ino
         except OSError:
             return False
         if same:
-            self._lent[name] = pid
+            self._adopted_pids[name] = pid
         return same
 
     def remove(self, name: str) -> None:
-        """Take the name away. The namespace lives on while a process is in it."""
+        """Unmount and delete a namespace's file. The namespace exists as long as a process is in it."""
         self.release(name)
-        self._lent.pop(name, None)
+        self._adopted_pids.pop(name, None)
         path = self.path(name)
         if path.exists() and self._mounted(path):
             check(libc.umount2(os.fsencode(path), MNT_DETACH), f"umount {path}")
         path.unlink(missing_ok=True)
-        if self._guests.pop(name, None):
+        if self._adoptions.pop(name, None):
             path.with_suffix(".lent").unlink(missing_ok=True)
 
     @contextmanager
     def entered(self, name: str) -> Iterator[None]:
-        """The calling thread is in the namespace meanwhile."""
+        """Move the calling thread into a namespace for the duration of the context."""
         descriptor = self.open(name)
         try:
-            with _returning():
+            with _restoring_namespace():
                 check(libc.setns(descriptor, _CLONE_NEWNET), f"setns {name}")
                 yield
         finally:
             os.close(descriptor)
 
     def open(self, name: str) -> int:
-        """A descriptor of the namespace, for the caller to close."""
+        """Open a namespace and return the descriptor, which the caller must close."""
         return os.open(self.path(name), os.O_RDONLY | os.O_CLOEXEC)
 
     def netlink(self, name: str) -> Netlink:
-        """The routing socket in the namespace; `release` or `remove` closes it."""
+        """Return the cached routing socket in a namespace. `release` or `remove` closes it."""
         if name not in self._sockets:
             with self.entered(name):
                 self._sockets[name] = Netlink(NETLINK_ROUTE)
         return self._sockets[name]
 
     def enable_ipv6(self, name: str, links: Iterable[str]) -> None:
-        """Let the links have the IPv6 addresses they are given, and no others. OSError without IPv6 here."""
+        """Turn on IPv6 for links in a namespace, without autoconfiguration. Raise OSError without IPv6."""
         with self.entered(name):
             allow_ipv6(links)
 
     def disable_ipv6(self, name: str, links: Iterable[str]) -> None:
-        """Turns IPv6 off for these links where it is on for new ones. Does nothing without IPv6 here."""
+        """Turn off IPv6 for links in a namespace. Do nothing if the kernel has no IPv6."""
         with self.entered(name), suppress(FileNotFoundError):
             forbid_ipv6(links)
 
@@ -195,14 +202,14 @@ class Namespaces:
 
     @staticmethod
     def _mounted(path: Path) -> bool:
-        """Whether nsfs is mounted there; a file that a crash left is on the directory's device."""
+        """Report whether nsfs is mounted on `path`. A file left by a crash is on the directory's device."""
         return path.stat().st_dev == Path("/proc/self/ns/net").stat().st_dev
 
 
 @contextmanager
 def in_namespace_of(pid: int) -> Iterator[None]:
-    """The calling thread is in that process's or thread's namespace meanwhile."""
-    with _returning():
+    """Move the calling thread into a process's or thread's network namespace for the context."""
+    with _restoring_namespace():
         enter_namespace_of(pid)
         yield
 
@@ -216,8 +223,8 @@ def enter_namespace_of(pid: int) -> None:
 
 
 @contextmanager
-def _returning() -> Iterator[None]:
-    """The calling thread is back in its namespace afterwards; if it can't be, the process ends."""
+def _restoring_namespace() -> Iterator[None]:
+    """Restore the calling thread's network namespace on exit, and abort the process if that fails."""
     home = _thread_namespace()
     try:
         yield
@@ -228,7 +235,7 @@ def _returning() -> Iterator[None]:
 
 
 def allow_ipv6(links: Iterable[str]) -> None:
-    """What `Namespaces.enable_ipv6` does, in the namespace that the calling thread is in."""
+    """Turn on IPv6 for links in the calling thread's namespace, without autoconfiguration."""
     for link in links:
         settings = Path("/proc/sys/net/ipv6/conf", link)
         for setting, value in _IPV6_SETTINGS:
@@ -241,12 +248,12 @@ def forbid_ipv6(links: Iterable[str]) -> None:
 
 
 def _has_resolver() -> bool:
-    """Whether somebody has a socket at the resolver's address, as docker has in its user-defined networks."""
+    """Report whether a socket is bound to the resolver's address, as in docker's user-defined networks."""
     raw = int.from_bytes(socket.inet_aton(RESOLVER_ADDRESS), sys.byteorder)
     return f" {raw:08X}:" in Path("/proc/thread-self/net/udp").read_text()
 
 
 def _disable_ipv6() -> None:
-    """No link-local addresses, router solicitations or multicast reports on links made from now on."""
+    """Turn off IPv6 for new links, so they send no router solicitations or multicast reports."""
     with suppress(FileNotFoundError):  # a kernel without IPv6
         Path("/proc/sys/net/ipv6/conf/default/disable_ipv6").write_text("1")

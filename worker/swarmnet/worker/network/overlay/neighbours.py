@@ -1,7 +1,7 @@
-"""Room in the kernel's tables of neighbours, which all network namespaces of a host share.
+"""Sizing of the kernel's neighbour tables, which all network namespaces of a host share.
 
-The kernel's own limit is 1,024 entries. One task that talks to every address of its subnet would fill that,
-and no other could then reach a neighbour that is new to it.
+The default limit is 1,024 entries. One container that contacts every address of its subnet would fill them,
+and no other container could then reach a new neighbour.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from swarmnet.worker.network.overlay.namespaces import Namespaces
 log = structlog.get_logger()
 
 SYSCTL: Final = Path("/proc/sys/net")
-_LEAST: Final = (("gc_thresh3", 65536), ("gc_thresh2", 49152), ("gc_thresh1", 8192))
-"""The values that docker sets; the largest first, so that they are in order at any moment."""
+_MINIMUMS: Final = (("gc_thresh3", 65536), ("gc_thresh2", 49152), ("gc_thresh1", 8192))
+"""The values that docker sets. The largest is set first, so that they are always in order."""
 
 
 @cache
 def table_size(version: int) -> int:
     """Return the size of the kernel's neighbour table, or the raised size where the sysctl is not visible."""
     path = SYSCTL / f"ipv{version}/neigh/default/gc_thresh3"
-    return int(path.read_text()) if path.exists() else _LEAST[0][1]
+    return int(path.read_text()) if path.exists() else _MINIMUMS[0][1]
 
 
 def limit_neighbours(namespaces: Namespaces, sandbox: str, subnets: Iterable[str]) -> None:
@@ -49,20 +49,20 @@ def _warn_no_quota(reason: str) -> None:
 
 
 def raise_neighbour_limits(sysctl: Path = SYSCTL) -> None:
-    """Raise what is lower, for IPv4 and IPv6. Only the host's own namespace has these settings."""
+    """Raise the IPv4 and IPv6 neighbour table limits if they are lower. Only the host has them."""
     for version in ("ipv4", "ipv6"):
-        for name, least in _LEAST:
+        for name, minimum in _MINIMUMS:
             path = sysctl / version / "neigh/default" / name
             try:
-                if int(path.read_text()) < least:
-                    path.write_text(str(least))
+                if int(path.read_text()) < minimum:
+                    path.write_text(str(minimum))
             except FileNotFoundError:
                 pass
             except OSError as error:
-                _warn(f"net.{version}.neigh.default.{name}", least, error.strerror)
+                _warn(f"net.{version}.neigh.default.{name}", minimum, error.strerror)
 
 
 @cache
-def _warn(setting: str, least: int, reason: str | None) -> None:
-    """Once, not each time that the worker looks."""
-    log.warning("limit of neighbours not raised", setting=setting, to=least, reason=reason)
+def _warn(setting: str, minimum: int, reason: str | None) -> None:
+    """Log once for each setting, not at every reconciliation."""
+    log.warning("failed to raise the neighbour table limit", setting=setting, to=minimum, reason=reason)

@@ -1,7 +1,7 @@
-"""How large a packet may be on the path to another host: echo requests that no router may fragment.
+"""Path MTU measurement with ICMP echo requests that must not be fragmented (RFC 792, RFC 4443).
 
-The other host's kernel answers (RFC 792, RFC 4443), and what a router says of its limit is not relied on:
-many networks drop that (RFC 4821). So a size that is answered fits there and back.
+It does not rely on "packet too big" errors, which many networks drop (RFC 4821). A size that gets a reply
+fits in both directions.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ _HEADER: Final = struct.Struct("!BBHHH")
 _REQUEST: Final = {4: 8, 6: 128}
 _REPLY: Final = {4: 0, 6: 129}
 _IP_BYTES: Final = {4: 20, 6: 40}
-_LEAST: Final = {4: 576, 6: 1280}
-"""Any path carries as much (RFC 791, RFC 8200)."""
+_MIN_MTU: Final = {4: 576, 6: 1280}
+"""The MTU that every path supports (RFC 791, RFC 8200)."""
 
 
 async def measure_path_mtu(source: str, destination: str, largest: int) -> int:
-    """The largest packet in bytes, of up to `largest`, that is answered; 0 if none is. Takes seconds.
+    """Return the largest packet size up to `largest` that gets an echo reply, or 0 if none does.
 
-    OSError without the privilege for raw sockets.
+    This can take seconds. Raise OSError without the privilege for raw sockets.
     """
     with Echo(source, destination) as echo:
         if await echo.answered(largest):
             return largest
-        fits = _LEAST[echo.version]
+        fits = _MIN_MTU[echo.version]
         if fits >= largest or not await echo.answered(fits):
             return 0
         too_large = largest
         while too_large - fits > 1:
             middle = (fits + too_large) // 2
             fits, too_large = (middle, too_large) if await echo.answered(middle) else (fits, middle)
-        return largest if await echo.answered(largest) else fits  # else a moment of loss would be news
+        return largest if await echo.answered(largest) else fits  # retry, so that brief loss is not reported
 
 
 class Echo:
-    """A socket of the namespace that it is made in."""
+    """An ICMP echo client for one destination, in the network namespace in which it is created."""
 
     def __init__(self, source: str, destination: str) -> None:
         self.version = ip_address(destination).version
@@ -70,11 +70,11 @@ class Echo:
         self._socket.close()
 
     async def answered(self, size: int) -> bool:
-        """Whether one of a few packets of that size was."""
+        """Report whether any of a few echo requests of `size` bytes gets a reply."""
         return await self.round_trip_s(size) is not None
 
     async def round_trip_s(self, size: int) -> float | None:
-        """The round-trip time of the first packet that is answered, of a few; None if none is."""
+        """Return the round-trip time of the first answered echo request of a few, or None."""
         for _ in range(_TRIES):
             self._number = self._number % 0xFFFF + 1
             began = time.perf_counter()
@@ -82,7 +82,7 @@ class Echo:
                 self._socket.sendto(self._request(size), (self._destination, 0))
                 async with asyncio.timeout(ANSWER_S):
                     await self._reply()
-            except OSError:  # larger than the interface, no route; or a TimeoutError
+            except OSError:  # too large for the interface, no route, or a timeout
                 continue
             return time.perf_counter() - began
         return None
@@ -110,7 +110,7 @@ class Echo:
 
 
 def _checksum(data: bytes) -> int:
-    """RFC 1071."""
+    """Return the Internet checksum (RFC 1071)."""
     data += bytes(len(data) % 2)
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total > 0xFFFF:
