@@ -60,7 +60,7 @@ def test_encrypted_networks_work_beside_others(tmp_path: Path) -> None:
         eventually(lambda: len(_repairs(swarm)) >= 2 * len(workers), "each has mended both networks")
         repairs = _repairs(swarm)
         assert len(repairs) == 2 * len(workers), repairs
-        assert [each for each in repairs if not re.fullmatch(r"policy put back: \d+", each)] == []
+        assert [each for each in repairs if not re.fullmatch(r"policy reinstalled: \d+", each)] == []
 
 
 def _repairs(swarm: Swarm) -> list[str]:

@@ -18,7 +18,7 @@ from swarmnet.worker.network.overlay.links import Links
 
 def not_running(netlink) -> set[str]:
     """By a list of all links: to ask for one would hurry the kernel."""
-    described = rt._dump(netlink, rt.GET_LINK, rt._described())
+    described = rt._dump(netlink, rt.GET_LINK, rt._link_message())
     return {each.get_attr("IFLA_IFNAME") for each in described if not each["flags"] & rt._RUNNING}
 
 

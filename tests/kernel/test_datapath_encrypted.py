@@ -393,7 +393,7 @@ def test_what_a_hand_flushed_is_mended_and_its_key_reported_as_used(pair: Pair, 
     one.run(guard.remove())
     report = one.run(one.datapath.reconcile())
     assert report.networks[NETWORK] == NetworkReport((1,), 1, exhausted=True)
-    assert report.repairs[NETWORK] == "SA put back: 2, policy put back: 3"
+    assert report.repairs[NETWORK] == "SA reinstalled: 2, policy reinstalled: 3"
     assert report.repairs[""] == f"firewall rules reinstalled: swarmnet ({guard.name})"
     assert not one.run(guard.repair())
     assert [each[0].exhausted for each in (apply_to_both(pair, live) for live in (PREPARED, SWITCHED))] == [

@@ -114,7 +114,7 @@ def test_a_process_that_has_a_networks_port_is_named_as_the_reason(lab: Lab) -> 
     with host.udp() as taken:
         taken.bind(("", PLAIN_PORT))
         refused = host.apply(wanted)
-        assert f"a process of this host has UDP port {PLAIN_PORT}" in refused.networks[NETWORK].error
+        assert f"another process is using UDP port {PLAIN_PORT}" in refused.networks[NETWORK].error
         assert "`ss -lnup`" in refused.sandboxes[task_id(host)]
     assert host.apply(wanted).sandboxes == {}
 
@@ -267,8 +267,8 @@ def test_what_a_hand_broke_is_mended(lab: Lab, pair: tuple[Host, Host]) -> None:
     sockets = (one.task_socket(task_id(one)), two.task_socket(task_id(two)))
     with closing(network), sockets[0] as a, sockets[1] as b:
         for name, owner, what in (
-            (VXLAN, NETWORK, "bridge or VXLAN device put back: 1"),
-            (sandbox_name(task_id(one)), "", "task connected again: 1"),
+            (VXLAN, NETWORK, "bridge or VXLAN device reinstalled: 1"),
+            (sandbox_name(task_id(one)), "", "container reconnected: 1"),
         ):
             assert one.run(one.datapath.reconcile()).repairs == {}
             netlink.execute(rt.delete_link(rt.list_links(netlink)[name].index))
@@ -291,7 +291,7 @@ def test_a_forwarding_entry_that_a_hand_deleted_is_put_back(
             netlink.execute(entries.delete_remote_mac(index, mac_of(task_ip(two))))
         else:
             netlink.execute(entries.delete_arp(index, task_ip(two)))
-    assert one.run(one.datapath.reconcile()).repairs == {NETWORK: "forwarding entry put back: 1"}
+    assert one.run(one.datapath.reconcile()).repairs == {NETWORK: "forwarding entry reinstalled: 1"}
     assert one.run(one.datapath.reconcile()).repairs == {}
     with one.task_socket(task_id(one)) as a, two.task_socket(task_id(two)) as b:
         assert exchange(a, b, task_ip(two)) == b"hello back"

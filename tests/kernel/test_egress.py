@@ -173,7 +173,7 @@ def test_it_survives_the_worker_and_comes_back_after_a_hand(hosts: tuple[Host, H
     with server(outside) as far, one.task_socket(task_id(one, 2)) as near:
         for undo in (("ip", "link", "del", EGRESS), ("sysctl", "-w", "net.ipv4.ip_forward=0")):
             run(one, *undo)
-            assert "way out put back" in one.run(one.datapath.reconcile()).repairs[""]
+            assert "egress bridge reinstalled" in one.run(one.datapath.reconcile()).repairs[""]
             near.sendto(b"again", (outside.address, TASK_PORT))
             assert far.recvfrom(100)[1][0] == one.address
     assert egress_address(one, 2) == address
@@ -187,7 +187,7 @@ def test_a_host_keeps_its_own_ipv6_routers(lab: Lab) -> None:
     assert one.apply(publishing(one, two)).sandboxes == {}
     assert one.here(setting.read_text) == "2\n"
     one.here(lambda: setting.write_text("1"))
-    assert "way out put back" in one.run(one.datapath.reconcile()).repairs[""]
+    assert "egress bridge reinstalled" in one.run(one.datapath.reconcile()).repairs[""]
     assert one.here(setting.read_text) == "2\n"
     assert one.run(one.datapath.reconcile()).repairs == {}
 

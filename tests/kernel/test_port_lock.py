@@ -108,7 +108,7 @@ def test_a_port_that_lets_in_any_address_is_put_right_in_its_place(
     (host,) = lab.hosts
     port = rt.list_links(network)[sandbox_name(task_id(host, 1))]
     assert port.locked
-    unlocked = rt._described(port.index, family=socket.AF_BRIDGE)
+    unlocked = rt._link_message(port.index, family=socket.AF_BRIDGE)
     unlocked["attrs"] = [("IFLA_PROTINFO", rt._nested("IFLA_BRPORT_", LOCKED=0), rt._NESTED)]
     network.execute(rt._message(rt.SET_LINK, unlocked))
     assert takes_anothers_address(host)

@@ -240,7 +240,7 @@ def test_a_port_that_a_process_of_the_host_has_stays_its_own(
     one, two, outside = hosts
     wanted = publishing(one, two, HostPort("tcp", 8080, 80))
     with one.here(lambda: socket.create_server((address, 8080))):
-        reason = "port 8080/tcp not published here: a process of this host has it"
+        reason = "port 8080/tcp not published here: a host process is listening on it"
         assert one.apply(wanted).unpublished == {task_id(one): reason}
         looked_again = one.run(one.datapath.reconcile())
         assert (looked_again.repairs, looked_again.unpublished) == ({"": reason}, {task_id(one): reason})
@@ -251,7 +251,10 @@ def test_a_port_that_a_process_of_the_host_has_stays_its_own(
         one.restart()
         assert one.apply(wanted).unpublished == {}
         reached_from(outside, one.address, 8080, server)
-        assert "a process of this host waits there in vain" in one.run(one.datapath.reconcile()).repairs[""]
+        assert (
+            "the host process listening on it gets no traffic"
+            in one.run(one.datapath.reconcile()).repairs[""]
+        )
 
 
 def test_a_port_that_others_lead_elsewhere_stays_theirs(hosts: tuple[Host, Host, Host]) -> None:
@@ -263,7 +266,7 @@ def test_a_port_that_others_lead_elsewhere_stays_theirs(hosts: tuple[Host, Host,
     one.here(lambda: subprocess.run(rule, check=True))
     with one.here(lambda: socket.create_server(("0.0.0.0", 8080))) as private:
         private.settimeout(5)
-        reason = "port 80/tcp not published here: a rule of this host's firewall leads it elsewhere"
+        reason = "port 80/tcp not published here: a rule in this host's firewall forwards it elsewhere"
         for repairs in ({"": reason}, {}):
             assert one.apply(wanted).unpublished == {task_id(one): reason}
             assert one.run(one.datapath.reconcile()).repairs == repairs
@@ -304,7 +307,7 @@ def test_a_server_of_the_host_on_ipv6_alone_stays_there(hosts: tuple[Host, Host,
             assert reached_from(outside, one.address, 8080, server) == outside.address
             assert reached_from(outside, ours, 8080, private) == theirs
             told = one.run(one.datapath.reconcile()).repairs[""]
-            assert told == "port 8080/tcp not published on IPv6 here: a process of this host has it"
+            assert told == "port 8080/tcp not published on IPv6 here: a host process is listening on it"
             assert one.apply(wanted).unpublished == {}
             assert one.run(one.datapath.reconcile()).repairs == {}, "told once"
         assert one.apply(wanted).unpublished == {}
@@ -329,7 +332,7 @@ def test_what_the_swarm_needs_nobody_publishes(hosts: tuple[Host, Host, Host]) -
     one, two, outside = hosts
     taken = HostPort("udp", PLAIN_PORT, PLAIN_PORT)
     refused = one.apply(publishing(one, two, taken)).unpublished
-    assert refused == {task_id(one): "port 4789/udp not published here: packets of networks come there"}
+    assert refused == {task_id(one): "port 4789/udp not published here: it is reserved for VXLAN"}
     mesh = [MeshPort("udp", PLAIN_PORT, 9, (task_ip(two),)), MeshPort("tcp", 8080, 80, (task_ip(two),))]
     wanted = publishing(one, two, taken, HostPort("tcp", 8080, 8080), mesh=tuple(mesh))
     assert (one.apply(wanted).unpublished, two.apply(publishing(two, one)).unpublished) == ({}, {})

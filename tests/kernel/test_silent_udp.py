@@ -166,7 +166,7 @@ def test_one_port_leaves_room_for_others(
         for port, lasting in zip(ports, (50, 10), strict=True):
             left_s = [int(row.split()[4]) for row in rows if f"dport={port} " in row]
             assert sum(each > 3600 for each in left_s) == lasting
-        assert not one.run(one.datapath._mend_firewall()), "what packets have added is no change"
+        assert not one.run(one.datapath._repair_firewall()), "what packets have added is no change"
     assert UDP_TIMEOUT_TABLE in one.here(tables)
     one.run(one.datapath.remove_all())
     assert UDP_TIMEOUT_TABLE not in one.here(tables)

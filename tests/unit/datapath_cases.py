@@ -1,4 +1,4 @@
-"""Desired data paths for the tests of it."""
+"""Builders of desired data path states for tests."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def peer(number: int) -> Peer:
 def network(
     index: int = 1, *, phase: str = "stable", peers: tuple[int, ...] = (2, 3), encrypted: bool = True
 ) -> DesiredNetwork:
-    """Each peer n has the endpoint 10.0.<index>.n."""
+    """Return a network on which each peer n has the endpoint 10.0.<index>.n."""
     id_ = f"net{index}".ljust(25, "0")
     ends = ((f"10.0.{index}.{number}", f"node{number}") for number in peers)
     return DesiredNetwork(
@@ -56,16 +56,16 @@ def network(
 
 
 def remote(ip: str, node_id: str, mac: str = "") -> Endpoint:
-    """Another node's task on a network."""
+    """Return an endpoint of another node."""
     return Endpoint("", "", ip_address(ip), mac or mac_of(ip), node_id)
 
 
 def task(slot: int, *networks: DesiredNetwork) -> DesiredSandbox:
-    """Has the address 10.0.<index>.<100 + slot> on each network."""
-    places = ((each, f"10.0.{each.index}.{100 + slot}") for each in networks)
+    """Return a sandbox with the address 10.0.<index>.<100 + slot> on each network."""
+    addresses = ((each, f"10.0.{each.index}.{100 + slot}") for each in networks)
     return DesiredSandbox(
         f"task{slot}".ljust(25, "0"),
-        tuple(LocalEndpoint(each.id, (f"{ip}/24",), mac_of(ip)) for each, ip in places),
+        tuple(LocalEndpoint(each.id, (f"{ip}/24",), mac_of(ip)) for each, ip in addresses),
     )
 
 

@@ -1,4 +1,4 @@
-"""Tasks' way out: subnets, addresses, and where it stands in a plan."""
+"""Egress subnets, addresses, and the order of egress steps in a plan."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from swarmnet.core.network.datapath.egress import (
 from swarmnet.core.network.datapath.layout import Layout, LayoutCache, layout
 from swarmnet.core.network.datapath.plan import BuildEgress, BuildSandbox, RemoveEgress, plan
 
-EXITS = EgressPool(("172.18.0.0/16", "fd73:6e65:1::/64"))
+POOL = EgressPool(("172.18.0.0/16", "fd73:6e65:1::/64"))
 
 
-def wanted(pool: EgressPool = EXITS, slots: int = 2) -> Layout:
+def wanted(pool: EgressPool = POOL, slots: int = 2) -> Layout:
     net = network()
-    tasks = tuple(replace(task(slot, net), egress=True) for slot in range(slots))
-    return layout(replace(desired(net), sandboxes=tasks), 1500, pool)
+    sandboxes = tuple(replace(task(slot, net), egress=True) for slot in range(slots))
+    return layout(replace(desired(net), sandboxes=sandboxes), 1500, pool)
 
 
 def addresses(found: Layout) -> list[str]:
     return [interfaces[-1].addresses[0] for interfaces in found.sandboxes.values()]
 
 
-def test_the_subnet_is_free_or_the_configured_one() -> None:
+def test_subnet_is_the_configured_current_or_first_free_one() -> None:
     assert choose_subnets((), (), ["172.18.3.0/24", "172.16.0.0/14"], (4,)) == ("172.20.0.0/16",)
     assert choose_subnets((), ("172.25.0.0/16",), ["172.18.0.0/16"], (4,)) == ("172.25.0.0/16",)
     assert choose_subnets((), ("172.25.0.0/16",), ["172.25.1.0/24"], (4,)) == ("172.18.0.0/16",)
@@ -48,12 +48,12 @@ def test_the_subnet_is_free_or_the_configured_one() -> None:
         choose_subnets((), (), ["172.16.0.0/12", "192.168.0.0/16"], (4,))
 
 
-def test_a_vpn_that_takes_all_traffic_leaves_a_way_out() -> None:
+def test_vpn_default_route_does_not_block_all_subnets() -> None:
     """OpenVPN's redirect-gateway def1 writes its default route as two halves."""
     assert choose_subnets((), (), ["0.0.0.0/1", "128.0.0.0/1", "10.8.0.0/24"], (4,)) == ("172.18.0.0/16",)
 
 
-def test_subnets_that_the_host_has_routes_to_are_found() -> None:
+def test_shadowed_finds_subnets_that_overlap_host_routes() -> None:
     docker0 = ["172.17.0.1/32", "172.17.0.0/16", "172.17.255.255/32"]
     vpn = ["0.0.0.0/1", "128.0.0.0/1", "fd00:1::/48"]
     subnets = ["10.0.1.0/24", "172.17.0.0/24", "172.16.0.0/12", "fd00:1::/64", "fd00:2::/64"]
@@ -65,21 +65,21 @@ def test_subnets_that_the_host_has_routes_to_are_found() -> None:
 
 
 @pytest.mark.parametrize(
-    "given", [["10.1.0.0"], ["x"], ["10.0.1.1/24"], ["10.1.0.0/24", "10.2.0.0/24"], ["fd00::/112"]]
+    "texts", [["10.1.0.0"], ["x"], ["10.0.1.1/24"], ["10.1.0.0/24", "10.2.0.0/24"], ["fd00::/112"]]
 )
-def test_impossible_subnets_are_refused(assigned: list[str]) -> None:
+def test_invalid_subnets_are_rejected(texts: list[str]) -> None:
     with pytest.raises(InvalidArgument, match="egress subnet"):
-        parse_subnets(assigned)
+        parse_subnets(texts)
 
 
-def test_tasks_keep_the_addresses_that_they_have() -> None:
+def test_sandboxes_keep_their_addresses() -> None:
     assert addresses(wanted()) == ["172.18.0.2/32", "172.18.0.3/32"]
     second = list(wanted().sandboxes)[1]
-    assert addresses(wanted(replace(EXITS, assigned={second: "172.18.0.2"}))) == [
+    assert addresses(wanted(replace(POOL, assigned={second: "172.18.0.2"}))) == [
         "172.18.0.3/32",
         "172.18.0.2/32",
     ]
-    assert addresses(wanted(replace(EXITS, assigned={second: "172.19.0.9"}))) == [
+    assert addresses(wanted(replace(POOL, assigned={second: "172.19.0.9"}))) == [
         "172.18.0.2/32",
         "172.18.0.3/32",
     ]
@@ -87,45 +87,45 @@ def test_tasks_keep_the_addresses_that_they_have() -> None:
         wanted(EgressPool(("172.18.0.0/28",)), slots=20)
 
 
-def test_a_task_that_may_reach_everything_has_its_address_where_the_firewall_knows_it() -> None:
+def test_open_egress_sandbox_gets_address_in_open_range() -> None:
     net = network()
     closed, opened = (replace(task(slot, net), egress=True, open_egress=slot == 1) for slot in range(2))
     names = [sandbox_name(each.id) for each in (closed, opened)]
     for assigned in (
         {},
         dict(zip(names, ("172.18.224.5", "172.18.0.2"), strict=True)),
-    ):  # as a task before had it
+    ):  # addresses left by previous sandboxes
         objects = layout(
-            replace(desired(net), sandboxes=(closed, opened)), 1500, replace(EXITS, assigned=assigned)
+            replace(desired(net), sandboxes=(closed, opened)), 1500, replace(POOL, assigned=assigned)
         )
         assert addresses(objects) == ["172.18.0.2/32", "172.18.224.0/32"]
     assert open_ranges(["172.18.0.0/28"]) == ("172.18.0.14/31",)
 
 
-def test_only_those_wait_for_whom_there_is_no_address() -> None:
-    """Of 14 addresses the bridge has one, and the last is for tasks that may reach everything."""
+def test_only_sandboxes_without_a_free_address_are_left_out() -> None:
+    """Of the 14 addresses, the bridge has the first, and the last is in the open range."""
     net = network()
     closed = [replace(task(slot, net), egress=True) for slot in range(10, 24)]
     opened = replace(task(24, net), egress=True, open_egress=True)
-    wish = replace(desired(net), sandboxes=(*closed, opened))
+    state = replace(desired(net), sandboxes=(*closed, opened))
     last = sandbox_name(closed[-1].id)
     pool = EgressPool(("172.18.0.0/28",), {last: "172.18.0.9"})
-    objects, allowed, waiting = LayoutCache().fit_egress(wish, 1500, pool)
+    objects, allowed, waiting = LayoutCache().fit_egress(state, 1500, pool)
     assert list(waiting) == [sandbox_name(each.id) for each in closed[11:-1]]
     assert set(objects.sandboxes) == {sandbox_name(each.id) for each in (*closed[:11], closed[-1], opened)}
     assert len(allowed.sandboxes) == len(objects.sandboxes)
 
 
-def test_ipv6_only_for_tasks_that_have_it() -> None:
+def test_only_sandboxes_with_ipv6_get_an_ipv6_egress_address() -> None:
     net = network()
     plain = replace(task(1, net), egress=True)
-    (place,) = plain.endpoints
+    (endpoint,) = plain.endpoints
     both = replace(
         plain,
         id="b" * 25,
-        endpoints=(replace(place, addresses=(*place.addresses, "fd00::a00:165/64")),),
+        endpoints=(replace(endpoint, addresses=(*endpoint.addresses, "fd00::a00:165/64")),),
     )
-    objects = layout(replace(desired(net), sandboxes=(plain, both)), 1500, EXITS)
+    objects = layout(replace(desired(net), sandboxes=(plain, both)), 1500, POOL)
     assert objects.egress == Gateway(("172.18.0.1/16", "fd73:6e65:1::1/64"), 1500)
     first, second = (objects.sandboxes[sandbox_name(each.id)][-1] for each in (plain, both))
     assert (first.addresses, first.gateways) == (("172.18.0.2/32",), ("172.18.0.1",))
@@ -134,10 +134,10 @@ def test_ipv6_only_for_tasks_that_have_it() -> None:
     assert (second.network, second.mac) == (EGRESS, "02:42:ac:12:00:03")
 
 
-def test_it_stands_before_the_tasks_and_goes_after_them() -> None:
-    with_it = wanted()
+def test_bridge_is_built_before_sandboxes_and_removed_after_them() -> None:
+    with_egress = wanted()
     without = layout(desired(network(), sandboxes=(task(0, network()), task(1, network()))), 1500)
-    there = [type(each) for each in plan(with_it, without)]
-    assert there == [BuildEgress, BuildSandbox, BuildSandbox]
-    assert [type(each) for each in plan(without, with_it)] == [BuildSandbox, BuildSandbox, RemoveEgress]
-    assert plan(with_it, with_it) == []
+    steps = [type(each) for each in plan(with_egress, without)]
+    assert steps == [BuildEgress, BuildSandbox, BuildSandbox]
+    assert [type(each) for each in plan(without, with_egress)] == [BuildSandbox, BuildSandbox, RemoveEgress]
+    assert plan(with_egress, with_egress) == []

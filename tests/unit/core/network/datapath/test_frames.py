@@ -1,4 +1,4 @@
-"""The program at every port: run here, instruction by instruction, as the kernel does."""
+"""The port filter, run in a small interpreter of classic BPF."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ OWN6, OTHER6 = "fd00::a00:103", "fd00::a00:104"
 BROADCAST = "ff:ff:ff:ff:ff:ff"
 
 
-def passes(frame: bytes, barred: tuple[str, ...] = ()) -> bool:
-    """What the kernel would say; a load past the end ends the program with 0, which passes."""
-    steps = list(frames.INSTRUCTION.iter_unpack(frames.program(barred)))
+def passes(frame: bytes, blocked: tuple[str, ...] = ()) -> bool:
+    """Report whether the filter passes a frame. As in the kernel, a load past the end returns 0, which
+    passes.
+    """
+    steps = list(frames.INSTRUCTION.iter_unpack(frames.program(blocked)))
     at = a = x = 0
     while True:
         operation, yes, no, k = steps[at]
@@ -95,7 +97,7 @@ def arp(ip: str, mac: str) -> bytes:
         arp(OWN, mac_of(OWN)),
     ],
 )
-def test_what_is_true_passes(frame: bytes) -> None:
+def test_genuine_frames_pass(frame: bytes) -> None:
     assert passes(frame)
 
 
@@ -124,13 +126,12 @@ def test_what_is_true_passes(frame: bytes) -> None:
         ethernet(0x0800, ipv4(OWN)[14:], source="52:54:" + mac_of(OWN)[6:]),
     ],
 )
-def test_what_is_not_is_dropped(frame: bytes) -> None:
+def test_forged_frames_are_dropped(frame: bytes) -> None:
     assert not passes(frame)
 
 
 @given(st.binary(min_size=14, max_size=120), st.sampled_from((0x0800, 0x0806, 0x86DD)))
-def test_no_address_passes_that_is_not_the_macs(noise: bytes, kind: int) -> None:
-    """Whatever else is in the frame."""
+def test_source_address_must_match_mac(noise: bytes, kind: int) -> None:
     frame = ethernet(kind, noise)
     at = {0x0800: 26, 0x0806: 28, 0x86DD: 34}[kind]
     if passes(frame) and len(frame) >= at + 4:
@@ -138,14 +139,14 @@ def test_no_address_passes_that_is_not_the_macs(noise: bytes, kind: int) -> None
 
 
 @given(st.ip_addresses(), st.sampled_from((8, 13, 24, 29)), st.sampled_from((32, 48, 64, 77, 96)))
-def test_barred_subnets_are_out_of_reach(to: object, bits4: int, bits6: int) -> None:
-    barred = tuple(
+def test_packets_to_blocked_subnets_are_dropped(to: object, bits4: int, bits6: int) -> None:
+    blocked = tuple(
         str(ip_network(f"{address}/{bits}", strict=False))
         for address, bits in (("10.9.8.7", bits4), ("fd00:5:6::1", bits6))
     )
     address = ip_address(str(to))
-    inside = any(address in ip_network(each) for each in barred)
+    inside = any(address in ip_network(each) for each in blocked)
     frame = ipv4(OWN, str(to)) if address.version == 4 else ipv6(OWN6, to=str(to))
-    assert passes(frame, barred) is not inside
-    assert not passes(ipv4(OWN, "10.9.8.6"), barred)
-    assert not passes(ipv6(OWN6, to="fd00:5:6::9"), barred)
+    assert passes(frame, blocked) is not inside
+    assert not passes(ipv4(OWN, "10.9.8.6"), blocked)
+    assert not passes(ipv6(OWN6, to="fd00:5:6::9"), blocked)

@@ -1,4 +1,4 @@
-"""Which SAs, policies, links and entries a wish is made of; MTUs."""
+"""The SAs, policies, links, forwarding entries and MTUs that a desired state is laid out as."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from swarmnet.core.secret import SecretBytes
 SECRET = EpochSecret(network().id, 1, SecretBytes(bytes(32)))
 
 
-def esp_packet(task_packet: int, ip_version: int, *, encap: bool) -> int:
-    """Bytes on the wire, the padding found by counting (RFC 4303, section 2.4)."""
-    inside = 8 + 8 + 14 + task_packet
+def esp_packet(inner_packet: int, ip_version: int, *, encap: bool) -> int:
+    """Return the size of the ESP packet on the wire, with its padding (RFC 4303, section 2.4)."""
+    inside = 8 + 8 + 14 + inner_packet
     padding = next(pad for pad in range(4) if (inside + pad + 2) % 4 == 0)
     outside = {4: 20, 6: 40}[ip_version] + (8 if encap else 0)
     return outside + 8 + 8 + inside + padding + 2 + 16
@@ -39,12 +39,12 @@ def test_the_mtu_of_an_encrypted_network_is_the_largest_that_fits(
     assert esp_packet(mtu + 1, ip_version, encap=encap) > underlay
 
 
-def test_mtus_on_an_ethernet() -> None:
+def test_mtus_on_ethernet() -> None:
     assert (endpoint_mtu(1500, encrypted=False), endpoint_mtu(1500, encrypted=True)) == (1450, 1416)
     assert endpoint_mtu(1500, encrypted=False, ip_version=6) == 1430
 
 
-def test_one_peer_behind_udp_leaves_room_for_it_on_the_whole_network() -> None:
+def test_one_peer_with_esp_in_udp_lowers_the_network_mtu() -> None:
     net = network(peers=(2, 3))
     behind = replace(net, peers=(net.peers[0], replace(net.peers[1], encap=True)))
     wanted = layout(desired(behind), 1500)
@@ -53,7 +53,7 @@ def test_one_peer_behind_udp_leaves_room_for_it_on_the_whole_network() -> None:
     assert {sa.encap for sa in wanted.sas.values() if "10.133.0.2" in (sa.source, sa.destination)} == {False}
 
 
-def test_a_network_has_the_mtu_it_was_given_unless_that_does_not_fit() -> None:
+def test_configured_mtu_is_used_unless_it_does_not_fit() -> None:
     net = network()
     wanted = layout(desired(replace(net, mtu=1300)), 1500)
     assert [links.mtu for links in wanted.networks.values()] == [1300]
@@ -61,7 +61,7 @@ def test_a_network_has_the_mtu_it_was_given_unless_that_does_not_fit() -> None:
         layout(desired(replace(net, mtu=1417)), 1500)
 
 
-def test_an_endpoint_is_at_both_its_addresses() -> None:
+def test_dual_stack_endpoint_has_entries_for_both_addresses() -> None:
     net = replace(network(peers=(2,)), subnets=("10.0.1.0/24", "fd00:1::/64"))
     (forwards,) = layout(desired(net), 1500).forwards.values()
     assert forwards == {
@@ -69,31 +69,31 @@ def test_an_endpoint_is_at_both_its_addresses() -> None:
     }
 
 
-def test_the_guards_are_of_the_underlays_ip_version() -> None:
+def test_guards_use_the_underlay_ip_version() -> None:
     net = replace(network(peers=(2,)), peers=(Peer("node2", 2, "fd00::2"),))
-    wish = replace(desired(net), address="fd00::1")
-    wanted = layout(wish, 1500)
+    state = replace(desired(net), address="fd00::1")
+    wanted = layout(state, 1500)
     assert {each.destination for each in wanted.policies.values()} == {"::", "fd00::2"}
-    assert all(each.guard for each in guards(wish, net))
+    assert all(each.guard for each in guards(state, net))
 
 
 def test_other_subnets_of_a_network_are_on_the_link() -> None:
     net = replace(network(), subnets=("10.0.1.0/24", "10.7.0.0/16", "fd01::/64"))
-    place = replace(task(1, net).endpoints[0], addresses=("10.0.1.101/24", "fd01::5/64"))
-    wanted = layout(desired(net, sandboxes=(replace(task(1, net), endpoints=(place,)),)), 1500)
+    endpoint = replace(task(1, net).endpoints[0], addresses=("10.0.1.101/24", "fd01::5/64"))
+    wanted = layout(desired(net, sandboxes=(replace(task(1, net), endpoints=(endpoint,)),)), 1500)
     ((interface,),) = wanted.sandboxes.values()
     assert interface.addresses == ("10.0.1.101/24", "fd01::5/64")
     assert interface.routes == ("10.7.0.0/16",)
 
 
-def test_an_underlay_that_is_too_narrow_is_refused_with_both_numbers() -> None:
-    with pytest.raises(FailedPrecondition, match="600 bytes leaves 516 to tasks; 576"):
+def test_too_small_underlay_mtu_is_rejected_with_both_sizes() -> None:
+    with pytest.raises(FailedPrecondition, match="600 bytes leaves 516 for containers, which need 576"):
         endpoint_mtu(600, encrypted=True)
     assert endpoint_mtu(MIN_TASK_MTU + 50, encrypted=False) == MIN_TASK_MTU
 
 
 @given(st.booleans(), st.sampled_from((4, 6)), st.booleans(), st.sampled_from((576, 577, 1280)))
-def test_the_mtu_that_is_needed_is_the_smallest_that_does(
+def test_hint_names_the_smallest_sufficient_underlay_mtu(
     encrypted: bool, ip_version: int, encap: bool, least: int
 ) -> None:
     def fits(underlay: int) -> int:
@@ -107,16 +107,16 @@ def test_the_mtu_that_is_needed_is_the_smallest_that_does(
         fits(needed - 1)
 
 
-def test_a_network_with_ipv6_is_refused_alone_where_the_kernel_would_take_that_off_its_links() -> None:
-    """Whether it is there already or not."""
+def test_mtu_too_small_for_ipv6_rejects_only_the_dual_stack_network() -> None:
+    """This holds whether or not the network is already built."""
     plain, dual = network(1), replace(network(2), subnets=("10.0.2.0/24", "fd00:2::/64"))
-    wish = desired(plain, dual)
+    state = desired(plain, dual)
     for built in ((), (network_name(plain.id), network_name(dual.id))):
-        fitting, refused = fit_mtu(wish, 1280, built)
+        fitting, refused = fit_mtu(state, 1280, built)
         assert fitting.networks == (plain,)
-        assert "leaves 1196 to tasks; 1280 are needed" in refused[network_name(dual.id)]
+        assert "leaves 1196 for containers, which need 1280" in refused[network_name(dual.id)]
         assert "to 1364 or more" in refused[network_name(dual.id)]
-    assert fit_mtu(wish, 1364, ()) == (wish, {})
+    assert fit_mtu(state, 1364, ()) == (state, {})
 
 
 def test_each_peer_and_epoch_has_one_sa_in_and_one_out_with_their_own_keys() -> None:
@@ -142,12 +142,12 @@ def test_policies_send_with_the_current_epoch_only() -> None:
         assert {policy.destination for policy in sent} == {"10.133.0.2", "10.133.0.3"}
 
 
-def test_without_a_current_epoch_only_the_guards_stand() -> None:
+def test_only_guards_exist_without_a_current_epoch() -> None:
     net = network(phase="none")
     assert list(layout(desired(net), 1500).policies.values()) == list(guards(desired(net), net))
 
 
-def test_the_guards_block_what_leaves_and_demand_esp_of_what_comes() -> None:
+def test_guards_block_outbound_and_require_esp_inbound() -> None:
     out, in_ = guards(desired(), network())
     assert (out.direction, out.action, out.reqid) == (Direction.OUT, Action.BLOCK, 0)
     assert (in_.direction, in_.action, in_.reqid) == (Direction.IN, Action.ESP, 1)
@@ -160,7 +160,7 @@ def test_a_plain_network_has_no_ipsec() -> None:
     assert [links.mtu for links in wanted.networks.values()] == [1450]
 
 
-def test_entries_that_nobody_vouches_for_are_left_out() -> None:
+def test_invalid_remote_endpoints_get_no_forwarding_entry() -> None:
     net = network(peers=(2,))
     mine = "10.0.1.101"
     bad = (
@@ -169,8 +169,8 @@ def test_entries_that_nobody_vouches_for_are_left_out() -> None:
         remote(mine, "node2", mac_of("10.0.1.50")),
         remote("10.0.1.51", "node2", mac_of(mine)),
     )
-    wish = desired(replace(net, endpoints=net.endpoints + bad), sandboxes=(task(1, net),))
-    (entries,) = layout(wish, 1500).forwards.values()
+    state = desired(replace(net, endpoints=net.endpoints + bad), sandboxes=(task(1, net),))
+    (entries,) = layout(state, 1500).forwards.values()
     assert list(entries.values()) == [Forward("10.0.1.2", mac_of("10.0.1.2"), "10.133.0.2")]
 
 
@@ -183,14 +183,14 @@ def test_a_peer_that_moved_gets_new_sas_and_entries() -> None:
     assert [each.vtep for entries in wanted.forwards.values() for each in entries.values()] == ["10.133.0.77"]
 
 
-def test_of_two_nodes_at_one_address_the_newer_counts_and_none_at_our_own() -> None:
+def test_only_newest_peer_at_an_address_is_kept_and_none_at_the_local_one() -> None:
     old, new, self_before = peer(2), Peer("node7", 7, "10.133.0.2"), Peer("node6", 6, "10.133.0.1")
     net = replace(network(peers=()), peers=(new, self_before, old, peer(3)))
     (current,) = without_stale_peers(desired(net)).networks
     assert set(current.peers) == {new, peer(3)}
 
 
-def test_no_key_shows_in_a_layout() -> None:
+def test_layout_repr_contains_no_key() -> None:
     wanted = layout(desired(network()), 1500)
     for sa in wanted.sas.values():
         assert sa.key is not None
@@ -198,14 +198,14 @@ def test_no_key_shows_in_a_layout() -> None:
         assert sa.key.reveal().hex() not in repr(wanted)
 
 
-def test_one_layout_after_the_other_is_what_each_would_be_by_itself() -> None:
-    """What is taken from the last one: neither keys of other secrets or nodes, nor entries of other tasks."""
+def test_cached_layouts_equal_fresh_ones() -> None:
+    """The cache must not reuse keys of other secrets or nodes, or entries of other endpoints."""
     net = network(phase="prepared")
     other_secrets = replace(
         net, epochs=epochs(net.id, [replace(e, secret=SECRET) for e in net.epochs.live[:1]])
     )
     moved = replace(net, peers=(replace(net.peers[0], node_id="another"), net.peers[1]))
-    story = [
+    states = [
         desired(),
         desired(net),
         desired(network(phase="switched"), network(2)),
@@ -216,11 +216,11 @@ def test_one_layout_after_the_other_is_what_each_would_be_by_itself() -> None:
         desired(replace(net, endpoints=(remote("10.0.1.101", "node2"),))),
         desired(net),
     ]
-    one_after_the_other = LayoutCache()
-    for wish in (each for each in story for _ in range(2)):
-        in_turn, alone = one_after_the_other.of(wish, 1500), layout(wish, 1500)
-        assert in_turn == alone
-        assert [sa.key for sa in in_turn.sas.values()] == [sa.key for sa in alone.sas.values()]
+    cache = LayoutCache()
+    for state in (each for each in states for _ in range(2)):
+        cached, fresh = cache.of(state, 1500), layout(state, 1500)
+        assert cached == fresh
+        assert [sa.key for sa in cached.sas.values()] == [sa.key for sa in fresh.sas.values()]
 
 
 def test_a_rotation_derives_no_key_twice() -> None:

@@ -1,4 +1,4 @@
-"""Plans reach what is wanted, from anything, and no prefix of one opens a gap."""
+"""Plans reach the desired state from any state, and never expose a network on the way."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from swarmnet.core.network.keys.epochs import Epoch, Role, epochs
 from swarmnet.core.secret import SecretBytes
 
 
-def take(step: Step, kernel: Layout) -> None:
-    """What a step does to a kernel; an AssertionError where a real one would refuse."""
+def apply_step(step: Step, kernel: Layout) -> None:
+    """Apply a step to a model of the kernel. Raise AssertionError where the real kernel would refuse."""
     match step:
         case PutPolicy(policy):
             kernel.policies[policy.id] = policy
@@ -81,8 +81,8 @@ def resize(step: Step, kernel: Layout) -> None:
             raise AssertionError(step)
 
 
-def assert_closed(kernel: Layout) -> None:
-    """Guards wherever there is an encrypted device; an SA for whatever a policy sends with."""
+def assert_protected(kernel: Layout) -> None:
+    """Assert that every encrypted network has its guards, and every peer policy its SA."""
     for links in kernel.networks.values():
         if links.port != 4789:
             assert PolicyId(Direction.OUT, ANY, ANY, links.port) in kernel.policies
@@ -92,7 +92,7 @@ def assert_closed(kernel: Layout) -> None:
 
 
 @st.composite
-def wishes(draw: st.DrawFn) -> Desired:
+def desired_states(draw: st.DrawFn) -> Desired:
     indices = draw(st.sets(st.integers(1, 3)))
     networks = tuple(
         network(
@@ -103,53 +103,53 @@ def wishes(draw: st.DrawFn) -> Desired:
         )
         for index in sorted(indices)
     )
-    tasks = tuple(
+    sandboxes = tuple(
         task(slot, *draw(st.lists(st.sampled_from(networks), unique_by=lambda each: each.id)))
         for slot in range(draw(st.integers(0, 3)) if networks else 0)
     )
-    return replace(desired(*networks, sandboxes=tasks), encap=draw(st.booleans()))
+    return replace(desired(*networks, sandboxes=sandboxes), encap=draw(st.booleans()))
 
 
 MTUS = st.sampled_from((1500, 9000))
 
 
-@given(wishes(), wishes(), MTUS, MTUS)
-def test_every_plan_arrives_and_no_prefix_opens_a_gap(
+@given(desired_states(), desired_states(), MTUS, MTUS)
+def test_plan_reaches_desired_state_and_is_safe_after_every_step(
     before: Desired, after: Desired, mtu_before: int, mtu_after: int
 ) -> None:
     kernel, wanted = layout(before, mtu_before), layout(after, mtu_after)
     for step in plan(wanted, kernel):
-        take(step, kernel)
-        assert_closed(kernel)
+        apply_step(step, kernel)
+        assert_protected(kernel)
     assert kernel == wanted
 
 
-@given(wishes())
-def test_there_is_nothing_to_do_twice(wish: Desired) -> None:
-    assert plan(layout(wish, 1500), layout(wish, 1500)) == []
+@given(desired_states())
+def test_plan_is_empty_when_nothing_differs(state: Desired) -> None:
+    assert plan(layout(state, 1500), layout(state, 1500)) == []
 
 
-@given(wishes(), wishes(), st.data())
-def test_a_plan_cut_short_anywhere_is_completed_by_the_next(
+@given(desired_states(), desired_states(), st.data())
+def test_interrupted_plan_is_completed_by_the_next(
     before: Desired, after: Desired, data: st.DataObject
 ) -> None:
     kernel, wanted = layout(before, 1500), layout(after, 1500)
     steps = plan(wanted, kernel)
     for step in steps[: data.draw(st.integers(0, len(steps)))]:
-        take(step, kernel)
+        apply_step(step, kernel)
     for step in plan(wanted, kernel):
-        take(step, kernel)
-        assert_closed(kernel)
+        apply_step(step, kernel)
+        assert_protected(kernel)
     assert kernel == wanted
 
 
-def test_a_rotation_is_new_sas_then_a_new_policy_then_no_old_sas() -> None:
+def test_rotation_adds_sas_then_switches_policy_then_drops_old_sas() -> None:
     phases = [layout(desired(network(peers=(2,), phase=name)), 1500) for name in ROLES if name != "none"]
     kinds = [[type(step) for step in plan(later, now)] for now, later in pairwise(phases)]
     assert kinds == [[PutSa, PutSa], [PutPolicy], [DropSa, DropSa]]
 
 
-def test_a_whole_rotation_at_once_is_still_make_before_break() -> None:
+def test_rotation_in_one_plan_is_make_before_break() -> None:
     stable, retired = (
         layout(desired(network(peers=(2,), phase=name)), 1500) for name in ("stable", "retired")
     )
@@ -157,22 +157,22 @@ def test_a_whole_rotation_at_once_is_still_make_before_break() -> None:
     assert kinds == [PutSa, PutSa, PutPolicy, DropSa, DropSa]
 
 
-def test_another_underlay_mtu_touches_nothing_but_mtus() -> None:
+def test_underlay_mtu_change_only_resizes_links() -> None:
     net = network(peers=(2,))
-    wish = desired(net, sandboxes=(task(1, net),))
-    kinds = [type(step) for step in plan(layout(wish, 1400), layout(wish, 1500))]
+    state = desired(net, sandboxes=(task(1, net),))
+    kinds = [type(step) for step in plan(layout(state, 1400), layout(state, 1500))]
     assert kinds == [ResizeNetwork, ResizeSandbox]
 
 
 def test_a_node_that_missed_rotations_never_has_four_epochs() -> None:
-    """What it has goes before what comes: nobody else has it any more."""
+    """Its old SAs are removed before the new ones are added, because no peer has them any more."""
     before = layout(desired(network(phase="prepared")), 1500)
     later = replace(network(), epochs=epochs(network().id, [live(3, Role.PREVIOUS), live(4, Role.CURRENT)]))
     after = layout(desired(later), 1500)
     steps = [step for step in plan(after, before) if isinstance(step, PutSa | DropSa)]
-    there = {split_spi(sa.spi)[2] for sa in before.sas.values()}
+    old_epochs = {split_spi(sa.spi)[2] for sa in before.sas.values()}
     assert [type(step) for step in steps] == [DropSa] * len(before.sas) + [PutSa] * len(after.sas)
-    assert there == {1, 2}
+    assert old_epochs == {1, 2}
     prepared = layout(desired(network(phase="stable")), 1500)
     assert [type(step) for step in plan(before, prepared) if isinstance(step, PutSa | DropSa)] == [PutSa] * 4
 
@@ -181,7 +181,7 @@ def live(number: int, role: Role) -> Epoch:
     return Epoch(EpochSecret(network().id, number, SecretBytes(bytes([number]) * 32)), role)
 
 
-def test_guards_come_before_the_device_and_go_after_it() -> None:
+def test_guards_are_added_before_the_device_and_removed_after_it() -> None:
     wanted = layout(desired(network(peers=(2,)), sandboxes=(task(1, network(peers=(2,))),)), 1500)
     up = [type(step) for step in plan(wanted, Layout())]
     assert up == [
@@ -199,18 +199,18 @@ def test_guards_come_before_the_device_and_go_after_it() -> None:
     assert down == [RemoveSandbox, RemoveNetwork, DropPolicy, DropSa, DropSa, DropPolicy, DropPolicy]
 
 
-def test_a_device_that_is_made_anew_gets_all_its_entries_again() -> None:
+def test_rebuilt_device_gets_all_forwarding_entries_again() -> None:
     wanted = layout(desired(network()), 1500)
     broken = replace(wanted, networks={name: NetworkLinks(0, 0, "", 0) for name in wanted.networks})
     kinds = [type(step) for step in plan(wanted, broken)]
     assert kinds == [BuildNetwork, PutForward, PutForward]
 
 
-def test_only_tasks_on_a_services_network_are_told_where_its_connections_go() -> None:
+def test_only_sandboxes_on_a_services_network_get_its_balancer() -> None:
     near, far = network(1), network(2)
-    tasks = task(1, near), task(2, far)
-    before = layout(desired(near, far, sandboxes=tasks), 1500)
+    sandboxes = task(1, near), task(2, far)
+    before = layout(desired(near, far, sandboxes=sandboxes), 1500)
     balanced = replace(near, virtuals=(VirtualIp("10.0.1.50", ("10.0.1.101",)),))
-    after = layout(desired(balanced, far, sandboxes=tasks), 1500)
-    assert plan(after, before) == [Balance(sandbox_name(tasks[0].id), balancer(balanced.virtuals))]
+    after = layout(desired(balanced, far, sandboxes=sandboxes), 1500)
+    assert plan(after, before) == [Balance(sandbox_name(sandboxes[0].id), balancer(balanced.virtuals))]
     assert plan(after, after) == []

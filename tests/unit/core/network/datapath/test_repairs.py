@@ -1,4 +1,4 @@
-"""What a hand undid is told by network, in words."""
+"""Summaries of repaired kernel state, by network."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from swarmnet.core.network.datapath.plan import plan
 from swarmnet.core.network.datapath.repairs import repairs
 
 ONE, TWO = network(1), network(2, encrypted=False)
-WISH = desired(ONE, TWO, sandboxes=(task(1, ONE),))
+DESIRED = desired(ONE, TWO, sandboxes=(task(1, ONE),))
 
 
-def told(kernel: Layout) -> dict[str, str]:
-    return repairs(plan(layout(WISH, 1500), kernel), WISH.networks)
+def summarise(kernel: Layout) -> dict[str, str]:
+    return repairs(plan(layout(DESIRED, 1500), kernel), DESIRED.networks)
 
 
-def test_nothing_is_told_of_what_is_right() -> None:
-    assert told(layout(WISH, 1500)) == {}
+def test_no_summary_without_drift() -> None:
+    assert summarise(layout(DESIRED, 1500)) == {}
 
 
-def test_what_went_is_told_with_its_network() -> None:
-    kernel = layout(WISH, 1500)
+def test_missing_objects_are_reported_by_network() -> None:
+    kernel = layout(DESIRED, 1500)
     gone = next(iter(kernel.sas))
     del kernel.sas[gone]
     kernel.policies.popitem()
     kernel.sandboxes.clear()
     del kernel.networks[network_name(TWO.id)]
-    messages = told(kernel)
-    assert messages[ONE.id] == "SA put back: 1, policy put back: 1"
-    assert messages[TWO.id].startswith("bridge or VXLAN device put back: 1")
-    assert messages[""] == "task connected again: 1"
+    messages = summarise(kernel)
+    assert messages[ONE.id] == "SA reinstalled: 1, policy reinstalled: 1"
+    assert messages[TWO.id].startswith("bridge or VXLAN device reinstalled: 1")
+    assert messages[""] == "container reconnected: 1"
 
 
-def test_what_came_is_told_too() -> None:
-    kernel = layout(WISH, 1500)
+def test_stray_objects_are_reported() -> None:
+    kernel = layout(DESIRED, 1500)
     sa = next(iter(kernel.sas.values()))
     stray = replace(sa, spi=sa.spi + 1)
     kernel.sas[stray.id] = stray
-    assert told(kernel) == {ONE.id: "stray SA removed: 1"}
+    assert summarise(kernel) == {ONE.id: "stray SA removed: 1"}

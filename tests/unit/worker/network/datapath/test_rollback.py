@@ -1,4 +1,4 @@
-"""A host that was put back to an earlier moment, as the data path hears of it."""
+"""The data path's handling of a host that was restored from a snapshot."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmnet.worker.network.ipsec.ledger import Ledger
 from swarmnet.worker.network.netlink.netlink import Netlink, NetlinkError
 
 
-async def test_the_kernel_is_listed_anew_once_and_not_whenever_the_managers_say_it_again(
+async def test_repeated_rollback_notice_rereads_the_kernel_only_once(
     tmp_path: Path,
 ) -> None:
     datapath = Datapath(tmp_path / "run", tmp_path / "state")
@@ -30,7 +30,9 @@ async def test_the_kernel_is_listed_anew_once_and_not_whenever_the_managers_say_
     assert datapath._actual is known
 
 
-def test_a_key_that_would_not_go_is_in_doubt_still(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rollback_stays_unhandled_if_an_sa_cannot_be_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ledger, netlink = Ledger(tmp_path / "ledger.json"), Mock(Netlink)
     ipsec, sas = Ipsec(netlink, ledger), layout(desired(network()), 1500).sas.values()
     monkeypatch.setattr(ipsec, "sas", lambda: [(sa, None) for sa in sas])

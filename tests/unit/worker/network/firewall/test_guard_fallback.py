@@ -1,4 +1,4 @@
-"""A node that cannot keep its users from encrypted networks says so."""
+"""The warning on a node whose firewall cannot keep its users out of encrypted networks."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from swarmnet.worker.network.firewall import firewall
 from swarmnet.worker.network.firewall.firewall import install_guard
 
 
-@pytest.mark.parametrize(("missing", "told"), [("", 0), ("--uid-owner", 1)])
-async def test_a_firewall_without_rules_for_users_is_told(
-    monkeypatch: pytest.MonkeyPatch, missing: str, told: int
+@pytest.mark.parametrize(("missing", "warnings"), [("", 0), ("--uid-owner", 1)])
+async def test_fallback_guard_logs_a_warning(
+    monkeypatch: pytest.MonkeyPatch, missing: str, warnings: int
 ) -> None:
     async def run(command: str, *_arguments: str, stdin: str = "") -> str:
         if command == "nft" or (missing and missing in stdin):
@@ -22,4 +22,4 @@ async def test_a_firewall_without_rules_for_users_is_told(
     with capture_logs() as logs:
         guard = await install_guard()
     assert guard.name.startswith("iptables")
-    assert len([each for each in logs if "users of this host" in each["event"]]) == told
+    assert len([each for each in logs if "users of this host" in each["event"]]) == warnings

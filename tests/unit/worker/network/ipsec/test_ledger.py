@@ -1,4 +1,4 @@
-"""The ledger of used keys, and the reports that managers get."""
+"""The ledger of used keys, and the network reports sent to managers."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ from swarmnet.worker.network.datapath.report import NetworkReport, report
 from swarmnet.worker.network.ipsec import ledger as ledger_module
 from swarmnet.worker.network.ipsec.ledger import Count, Ledger
 
-WISH = desired(network(phase="prepared"))
-NET = WISH.networks[0].id
-WANTED = layout(WISH, 1500)
+DESIRED = desired(network(phase="prepared"))
+NET = DESIRED.networks[0].id
+WANTED = layout(DESIRED, 1500)
 OUTBOUND = [sa for sa in WANTED.sas.values() if sa.outbound]
 INBOUND = [sa for sa in WANTED.sas.values() if not sa.outbound]
 
 
 def reported(actual: Layout) -> NetworkReport:
-    return report(WISH, WANTED, actual, {}, frozenset())[NET]
+    return report(DESIRED, WANTED, actual, {}, frozenset())[NET]
 
 
 def begins(path: Path, *sas: Sa) -> list[int]:
-    """Of a ledger that was read anew, as after a restart."""
+    """Reopen the ledger, as after a restart, and return the starting sequence number of each SA."""
     numbers = Ledger(path).begin(sas)
     return [numbers[sa.fingerprint] for sa in sas]
 
 
-def test_a_key_begins_at_0_once(tmp_path: Path) -> None:
+def test_new_key_starts_at_zero(tmp_path: Path) -> None:
     path = tmp_path / "state" / "ledger.json"
     assert begins(path, *OUTBOUND, *INBOUND) == [0] * 8
     assert not any(Ledger(path).lost(sa) for sa in WANTED.sas.values())
 
 
-def test_an_sa_that_was_taken_away_goes_on_where_it_stopped(tmp_path: Path) -> None:
-    """Packets may have left after the kernel was asked; none was received after the SA was gone."""
+def test_deleted_sa_resumes_after_its_last_sequence_number(tmp_path: Path) -> None:
+    """An outbound SA gets a margin for packets sent after its counter was read. An inbound one needs none."""
     path = tmp_path / "ledger.json"
     begins(path, OUTBOUND[0], INBOUND[0])
     Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=7), INBOUND[0].fingerprint: Count(received=5)})
@@ -51,8 +51,8 @@ def test_an_sa_that_was_taken_away_goes_on_where_it_stopped(tmp_path: Path) -> N
     assert not Ledger(path).lost(OUTBOUND[0])
 
 
-def test_an_sa_that_vanished_goes_on_where_none_has_been_and_its_key_is_lost(tmp_path: Path) -> None:
-    """Nobody saw how far it had come: the host restarted, or somebody flushed the kernel's tables."""
+def test_vanished_sa_restarts_at_a_random_high_number_and_its_key_is_lost(tmp_path: Path) -> None:
+    """An SA vanishes without a final count after a reboot or a flush."""
     path = tmp_path / "ledger.json"
     began = [begins(path, OUTBOUND[0])[0] for _ in range(4)]
     assert began[0] == 0
@@ -60,15 +60,15 @@ def test_an_sa_that_vanished_goes_on_where_none_has_been_and_its_key_is_lost(tmp
     assert len({each >> 40 for each in began}) == 4
     assert [Ledger(path).lost(sa) for sa in OUTBOUND] == [True, False, False, False]
     begins(path, INBOUND[0])
-    assert begins(path, INBOUND[0]) == [0]  # what it received is not known, but what it sends is nobody's
+    assert begins(path, INBOUND[0]) == [0]  # an inbound SA sends nothing, so it can reuse no nonce
     assert Ledger(path).lost(INBOUND[0])
     Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=began[-1] + 1)})
     assert begins(path, OUTBOUND[0]) == [began[-1] + 1 + (1 << 20)]
     assert Ledger(path).lost(OUTBOUND[0])
 
 
-def test_a_ledger_from_a_backup_uses_no_number_twice_and_asks_for_new_keys(tmp_path: Path) -> None:
-    """It may be older than the epoch: then it knows nothing of the key that was used since."""
+def test_ledger_from_backup_reuses_no_number_and_requests_new_keys(tmp_path: Path) -> None:
+    """The backup may predate the epoch, and then has no record of its keys."""
     folder, backup = tmp_path / "datapath", tmp_path / "backup"
     begins(folder / "ledger.json", OUTBOUND[0])
     shutil.copytree(folder, backup)
@@ -88,11 +88,12 @@ def test_a_ledger_from_a_backup_uses_no_number_twice_and_asks_for_new_keys(tmp_p
 
 
 def test_no_number_is_sent_twice_after_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `begin` said was on disk before the SA was made, the file's name included."""
+    """The result of `begin`, and the file's directory entry, are on disk before the SA is installed."""
     disk = tmp_path / "disk"
     disk.mkdir()
     power = Power(disk, monkeypatch)
-    monkeypatch.setattr(libc, "birth", lambda _path: "")  # what comes back after the cut is a copy here
+    # otherwise the recovered files would count as a copy
+    monkeypatch.setattr(libc, "birth", lambda _path: "")
     began = []
     for _ in range(3):
         began += begins(disk / "datapath" / "ledger.json", OUTBOUND[0])
@@ -100,8 +101,8 @@ def test_no_number_is_sent_twice_after_a_power_cut(tmp_path: Path, monkeypatch: 
     assert len({each >> 40 for each in began}) == 3
 
 
-def test_a_disk_that_is_put_back_twice_uses_no_number_twice(tmp_path: Path) -> None:
-    """The whole disk, so that nothing on it tells."""
+def test_disk_restored_repeatedly_reuses_no_number(tmp_path: Path) -> None:
+    """The whole disk is restored, so nothing on it reveals the rollback."""
     path = tmp_path / "ledger.json"
     begins(path, OUTBOUND[0])
     snapshot, began = path.read_bytes(), []
@@ -111,7 +112,7 @@ def test_a_disk_that_is_put_back_twice_uses_no_number_twice(tmp_path: Path) -> N
     assert len({each >> 40 for each in began}) == 3
 
 
-def test_a_host_that_was_put_back_before_a_key_hears_it_and_doubts_all_that_there_are(tmp_path: Path) -> None:
+def test_rollback_notice_distrusts_all_current_keys(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
     ledger.begin([OUTBOUND[0]])
@@ -125,13 +126,13 @@ def test_a_host_that_was_put_back_before_a_key_hears_it_and_doubts_all_that_ther
     for again in (restored, Ledger(path)):
         assert again.number > ledger.number
         begun = again.begin([*OUTBOUND, *INBOUND])
-        assert min(begun.values()) >= 1 << 62, "what was received before is not received again, either"
+        assert min(begun.values()) >= 1 << 62, "inbound SAs must reject replays too"
         assert all(map(again.lost, OUTBOUND))
     later = replace(OUTBOUND[0], epoch=OUTBOUND[0].epoch + 16, fingerprint="later")
     assert restored.begin([later]) == {later.fingerprint: 0}
 
 
-def test_a_restart_amid_the_rotation_of_a_host_that_was_put_back_spoils_no_newer_key(tmp_path: Path) -> None:
+def test_restart_during_rotation_after_rollback_trusts_newer_keys(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
     assert ledger.handle_rollback(7)
@@ -143,7 +144,7 @@ def test_a_restart_amid_the_rotation_of_a_host_that_was_put_back_spoils_no_newer
     assert not again.lost(later)
 
 
-def test_a_network_that_has_gone_keeps_its_doubt_and_spoils_no_other(tmp_path: Path) -> None:
+def test_absent_network_stays_distrusted_without_affecting_others(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
     assert ledger.handle_rollback(7)
@@ -156,11 +157,11 @@ def test_a_network_that_has_gone_keeps_its_doubt_and_spoils_no_other(tmp_path: P
         assert instance.begin([new]) == {"new": 0}
         assert not instance.lost(new)
         instance.end({"new": Count()})
-        inbound = replace(INBOUND[0], scope="gone", fingerprint="what it sends")
+        inbound = replace(INBOUND[0], scope="gone", fingerprint="inbound")
         assert min(instance.begin([back, inbound]).values()) >= 1 << 62
 
 
-def test_its_number_grows_with_each_change_and_is_told_only_once_it_is_on_disk(tmp_path: Path) -> None:
+def test_number_grows_with_each_saved_change(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     ledger = Ledger(path)
     numbers = [ledger.number]
@@ -171,7 +172,7 @@ def test_its_number_grows_with_each_change_and_is_told_only_once_it_is_on_disk(t
     assert numbers == sorted(set(numbers))
 
 
-def test_beyond_32_bits_a_new_receiver_cannot_follow(tmp_path: Path) -> None:
+def test_key_is_lost_beyond_32_bit_sequence_numbers(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     begins(path, OUTBOUND[0])
     Ledger(path).end({OUTBOUND[0].fingerprint: Count(sent=1 << 32)})
@@ -179,13 +180,13 @@ def test_beyond_32_bits_a_new_receiver_cannot_follow(tmp_path: Path) -> None:
     assert Ledger(path).lost(OUTBOUND[0])
 
 
-def test_a_foreign_sa_that_goes_is_not_noted(tmp_path: Path) -> None:
+def test_unknown_sa_is_not_recorded(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     Ledger(path).end({"unknown": Count(sent=1)})
     assert not path.exists()
 
 
-def test_epochs_that_are_over_are_forgotten_and_absent_networks_are_not(tmp_path: Path) -> None:
+def test_old_epochs_are_dropped_but_absent_networks_are_kept(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "ledger.json")
     for _ in range(2):
         ledger.begin(OUTBOUND)
@@ -197,10 +198,10 @@ def test_epochs_that_are_over_are_forgotten_and_absent_networks_are_not(tmp_path
 
 
 @pytest.mark.parametrize("network", ["each time another", "the same"])
-def test_keys_that_ended_are_not_remembered_for_ever_and_begin_far_out_if_they_come_back(
+def test_ended_keys_are_evicted_and_restart_at_a_high_number(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: str
 ) -> None:
-    monkeypatch.setattr(ledger_module, "_MOST", 20)
+    monkeypatch.setattr(ledger_module, "_MAX_ENDED_KEYS", 20)
     path = tmp_path / "ledger.json"
     stays = replace(OUTBOUND[0], scope="the same", fingerprint="stays")
     Ledger(path).begin([stays])
@@ -223,7 +224,7 @@ def test_keys_that_ended_are_not_remembered_for_ever_and_begin_far_out_if_they_c
     assert ledger.begin([later]) == {"later": 0}
 
 
-def test_the_file_holds_no_key_and_is_for_root_alone(tmp_path: Path) -> None:
+def test_file_holds_no_key_and_is_private(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     Ledger(path).begin(OUTBOUND)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -232,7 +233,7 @@ def test_the_file_holds_no_key_and_is_for_root_alone(tmp_path: Path) -> None:
         assert sa.key.reveal().hex() not in path.read_text()
 
 
-def test_a_damaged_ledger_is_named_and_not_overwritten(tmp_path: Path) -> None:
+def test_damaged_ledger_is_reported_and_not_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "ledger.json"
     path.write_text('{"net": [')
     with pytest.raises(Internal, match=str(path)):
@@ -248,7 +249,7 @@ def test_erase_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_all_as_wanted_is_reported_so() -> None:
+def test_report_of_a_fully_installed_network() -> None:
     assert reported(WANTED) == NetworkReport((1, 2), 1)
 
 
@@ -259,12 +260,12 @@ def test_an_epoch_that_lacks_one_sa_is_not_installed() -> None:
         assert network_report.installed == tuple(number for number in (1, 2) if number != missing.epoch)
 
 
-def test_an_sa_of_another_key_does_not_count() -> None:
+def test_sa_with_another_key_is_not_installed() -> None:
     forged = {id_: replace(sa, fingerprint="") for id_, sa in WANTED.sas.items()}
     assert reported(replace(WANTED, sas=forged)) == NetworkReport((), 0)
 
 
-def test_sending_is_what_every_policy_says_or_nothing() -> None:
+def test_sending_epoch_requires_all_policies_to_agree() -> None:
     switched = layout(desired(network(phase="switched")), 1500).policies
     assert reported(replace(WANTED, policies=switched)).sending == 2
     one = next(policy for policy in switched.values() if not policy.guard)
@@ -278,12 +279,12 @@ def test_without_a_guard_or_the_device_nothing_is_installed() -> None:
     assert reported(replace(WANTED, networks={})) == NetworkReport((), 0)
 
 
-def test_a_network_without_peers_acknowledges_what_it_was_given() -> None:
-    wish = desired(network(peers=(), phase="switched"))
-    wanted = layout(wish, 1500)
-    assert report(wish, wanted, wanted, {}, frozenset())[NET] == NetworkReport((1, 2), 2)
+def test_network_without_peers_acknowledges_all_epochs() -> None:
+    state = desired(network(peers=(), phase="switched"))
+    wanted = layout(state, 1500)
+    assert report(state, wanted, wanted, {}, frozenset())[NET] == NetworkReport((1, 2), 2)
 
 
-def test_failures_and_exhaustion_are_told() -> None:
-    reports = report(WISH, WANTED, WANTED, {f"sn-{NET[:12]}": "no room"}, frozenset({NET}))
+def test_report_includes_failures_and_exhaustion() -> None:
+    reports = report(DESIRED, WANTED, WANTED, {f"sn-{NET[:12]}": "no room"}, frozenset({NET}))
     assert reports[NET] == NetworkReport((1, 2), 1, error="no room", exhausted=True)

@@ -1,4 +1,4 @@
-"""What is read off the underlay, and what follows from it and from the SAs' counts."""
+"""Parsing of captured packets, probe results and tunnel statistics."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from swarmnet.worker.network.ipsec.xfrm import SaUse
 
 SPI = 0x0010_0011
 NET = network(phase="prepared", peers=(2,))
-WISH = desired(NET)
-WANTED = layout(WISH, 1500)
+DESIRED = desired(NET)
+WANTED = layout(DESIRED, 1500)
 
 
 def ethernet(source: str, destination: str, protocol: int, payload: bytes) -> bytes:
@@ -50,7 +50,7 @@ def udp(port: int, payload: bytes) -> bytes:
         (17, b"short", None),
     ],
 )
-def test_packets_are_told_apart(
+def test_parse_distinguishes_esp_and_plaintext(
     here: str, there: str, protocol: int, payload: bytes, seen: dict[str, int] | None
 ) -> None:
     out = parse(ethernet(here, there, protocol, payload), outgoing=True)
@@ -60,7 +60,7 @@ def test_packets_are_told_apart(
 
 
 @given(st.binary(max_size=80), st.booleans())
-def test_nothing_on_the_wire_can_hurt(frame: bytes, outgoing: bool) -> None:
+def test_parse_never_raises(frame: bytes, outgoing: bool) -> None:
     parse(frame, outgoing=outgoing)
     parse(bytes(12) + b"\x08\x00" + frame, outgoing=outgoing)
     parse(bytes(12) + b"\x86\xdd" + frame, outgoing=outgoing)
@@ -70,7 +70,7 @@ def use(packets: int) -> SaUse:
     return SaUse(packets, packets * 100, 0, 0, 0)
 
 
-def test_a_peer_is_counted_over_all_its_sas_and_seen_in_both_directions() -> None:
+def test_probe_counts_cover_all_sas_and_both_directions() -> None:
     sas = list(WANTED.sas.values())
     before = [(sa, use(5)) for sa in sas[:2]]
     after = [(sa, use(9 if sa.outbound else 6)) for sa in sas]
@@ -83,22 +83,22 @@ def test_a_peer_is_counted_over_all_its_sas_and_seen_in_both_directions() -> Non
         CapturedPacket(True, "10.133.0.9", spi=spi),
         CapturedPacket(True, "10.133.0.2", spi=0x0020_0011),
     ]
-    assert peer_probes(WISH, NET, seen, before, after) == [
+    assert peer_probes(DESIRED, NET, seen, before, after) == [
         PeerProbes("node2", PROBES, 9 - 5 + 9, 6 - 5 + 6, 1, 1, 0, 1)
     ]
 
 
-def test_an_sa_that_went_meanwhile_takes_nothing_away() -> None:
+def test_sa_deleted_during_a_probe_does_not_reduce_counts() -> None:
     sas = list(WANTED.sas.values())
     before = [(sa, use(1000)) for sa in sas]
     after = [(sa, use(1010)) for sa in sas[2:]]
-    (probe,) = peer_probes(WISH, NET, [], before, after)
+    (probe,) = peer_probes(DESIRED, NET, [], before, after)
     assert (probe.encrypted, probe.decrypted) == (10, 10)
 
 
-def test_tunnels_are_told_by_peer_and_epoch_with_what_is_missing() -> None:
+def test_tunnels_are_listed_by_peer_and_epoch_with_missing_sas() -> None:
     sas = [sa for sa in WANTED.sas.values() if sa.outbound or sa.epoch == 1]
-    (tunnels,) = network_tunnels(WISH, WANTED, [(sa, use(sa.epoch)) for sa in sas])
+    (tunnels,) = network_tunnels(DESIRED, WANTED, [(sa, use(sa.epoch)) for sa in sas])
     assert (tunnels.network_id, tunnels.sending, tunnels.guarded) == (NET.id, 1, True)
     first, second = tunnels.tunnels
     assert (first.peer, first.epoch, first.role) == ("node2", 1, Role.CURRENT)
@@ -107,16 +107,16 @@ def test_tunnels_are_told_by_peer_and_epoch_with_what_is_missing() -> None:
     assert second.spis == (0x0010_0012, 0x0010_0022)
 
 
-def test_a_network_without_one_of_its_guards_is_told() -> None:
-    actual = layout(WISH, 1500)
+def test_network_without_one_guard_is_unguarded() -> None:
+    actual = layout(DESIRED, 1500)
     guard = next(id_ for id_, policy in actual.policies.items() if policy.guard)
     del actual.policies[guard]
-    (tunnels,) = network_tunnels(WISH, actual, [])
+    (tunnels,) = network_tunnels(DESIRED, actual, [])
     assert not tunnels.guarded
 
 
 class SlowPeer:
-    """An interface on which an ESP packet of a peer comes every 0.4 s, and the clock of that."""
+    """A fake capture socket and clock that deliver one ESP packet every 0.4 s."""
 
     now = 0.0
 
@@ -132,7 +132,7 @@ class SlowPeer:
         return bytes(12) + b"\x08\x00" + ip + struct.pack("!III", 5, 1, 0), ("eth0", 0, 0)
 
 
-def test_a_host_waits_for_the_probes_of_a_peer_with_much_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_capture_waits_for_a_slow_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     peer = SlowPeer()
     monkeypatch.setattr(probes, "time", peer)
     monkeypatch.setattr(probes, "_tap", lambda _: nullcontext(peer))
@@ -142,7 +142,7 @@ def test_a_host_waits_for_the_probes_of_a_peer_with_much_to_do(monkeypatch: pyte
     assert peer.now < probes._LONGEST_S
 
 
-def test_a_host_with_much_to_do_sends_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_host_still_sends_all_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[tuple[str, int]] = []
 
     def send(_: str, destination: tuple[str, int], __: bytes) -> None:
@@ -151,6 +151,6 @@ def test_a_host_with_much_to_do_sends_all_probes(monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(probes, "_send", send)
     monkeypatch.setattr(probes, "_SEND_AFTER_S", 0.0)
-    monkeypatch.setattr(probes, "WATCH_S", 0.0)  # it is over when the first probe is to go
+    monkeypatch.setattr(probes, "WATCH_S", 0.0)  # the capture time is over before the first probe
     probes.exchange(network(peers=(2, 3)), "127.0.0.1", "lo")
     assert len(sent) == 2 * probes.PROBES

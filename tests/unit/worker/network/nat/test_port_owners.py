@@ -1,4 +1,4 @@
-"""Which ports others lead elsewhere, by the rules of their programs."""
+"""Detection of the ports that other programs' NAT rules forward."""
 
 from __future__ import annotations
 
@@ -37,5 +37,5 @@ def test_ports_of_other_programs(program: str, expected: list[tuple[str, int]]) 
         ('PREROUTING -p tcp -m tcp --dport 80 -m comment --comment "two', []),
     ],
 )
-def test_rules_that_lead_ports_elsewhere(rule: str, expected: list[int]) -> None:
+def test_forwarded_ports_of_single_rules(rule: str, expected: list[int]) -> None:
     assert [number for _, ports in forwarded_ports([rule]) for number in ports] == expected

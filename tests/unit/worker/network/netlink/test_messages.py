@@ -1,4 +1,4 @@
-"""XFRM and netlink messages, byte for byte, and back."""
+"""Encoding and decoding of XFRM and netlink messages."""
 
 from __future__ import annotations
 
@@ -48,19 +48,19 @@ GOLDEN_POLICY = (
 )  # fmt: skip
 
 
-def test_an_sa_byte_for_byte() -> None:
+def test_sa_encoding() -> None:
     message = xfrm.new_sa(SA)
     assert (message.type, message.flags) == (0x10, 0x600)
     assert message.body.hex() == GOLDEN_SA
 
 
-def test_a_policy_byte_for_byte() -> None:
+def test_policy_encoding() -> None:
     message = xfrm.put_policy(POLICY)
     assert (message.type, message.flags) == (0x19, 0x400)
     assert message.body.hex() == GOLDEN_POLICY
 
 
-def test_sas_and_policies_come_back_as_they_were_sent() -> None:
+def test_sas_and_policies_round_trip() -> None:
     wanted = layout(desired(network(phase="switched"), network(2)), 1500)
     for sa in wanted.sas.values():
         decoded = xfrm.read_sa(memoryview(xfrm.new_sa(sa).body))
@@ -74,14 +74,14 @@ def test_sas_and_policies_come_back_as_they_were_sent() -> None:
 @pytest.mark.parametrize(
     "change",
     [{"port": 4500}, {"reqid": 0}, {"reqid": 2}, {"spi": 0x1234}],
-    ids=["port", "no reqid", "reqid and SPI disagree", "SPI of nobody"],
+    ids=["port", "no reqid", "reqid and SPI disagree", "foreign SPI"],
 )
-def test_a_foreign_sa_is_not_ours(change: dict[str, int]) -> None:
+def test_foreign_sa_is_ignored(change: dict[str, int]) -> None:
     assert xfrm.read_sa(memoryview(xfrm.new_sa(replace(SA, **change)).body)) is None  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("changes", [{"encap": True}, {"source": "fd00::1", "destination": "fd00::2"}])
-def test_ipv6_and_esp_in_udp_survive_the_trip(changes: dict[str, Any]) -> None:
+def test_ipv6_and_esp_in_udp_round_trip(changes: dict[str, Any]) -> None:
     sa = replace(SA, **changes)
     decoded = xfrm.read_sa(memoryview(xfrm.new_sa(sa).body))
     assert decoded is not None
@@ -89,25 +89,25 @@ def test_ipv6_and_esp_in_udp_survive_the_trip(changes: dict[str, Any]) -> None:
     assert decoded[0] != replace(sa, encap=not sa.encap)
 
 
-def test_an_sa_in_udp_at_another_port_equals_none_of_ours() -> None:
+def test_sa_with_another_udp_port_has_no_fingerprint() -> None:
     body = xfrm.new_sa(replace(SA, encap=True)).body.replace(b"\x11\x94", b"\x11\x95")
     decoded = xfrm.read_sa(memoryview(body))
     assert decoded is not None
     assert decoded[0].fingerprint == ""
 
 
-def test_an_ipv6_policy_survives_the_trip() -> None:
+def test_ipv6_policy_round_trips() -> None:
     policy = replace(POLICY, source="fd00::1", destination="fd00::2")
     assert xfrm.read_policy(memoryview(xfrm.put_policy(policy).body)) == policy
     for guard in guards(replace(desired(), address="fd00::1"), network()):
         assert xfrm.read_policy(memoryview(xfrm.put_policy(guard).body)) == guard
 
 
-def test_a_foreign_policy_is_not_ours() -> None:
+def test_foreign_policy_is_ignored() -> None:
     assert xfrm.read_policy(memoryview(xfrm.put_policy(replace(POLICY, port=500)).body)) is None
 
 
-def test_an_sa_without_the_window_or_with_another_cipher_equals_none_of_ours() -> None:
+def test_sa_with_another_window_or_cipher_has_no_fingerprint() -> None:
     body = xfrm.new_sa(SA).body
     for weaker in (body[: 224 + 112], body.replace(b"rfc4106(gcm(aes))", b"rfc4309(ccm(aes))")):
         decoded = xfrm.read_sa(memoryview(weaker))
@@ -116,7 +116,7 @@ def test_an_sa_without_the_window_or_with_another_cipher_equals_none_of_ours() -
         assert decoded[0] != SA
 
 
-def test_a_policy_that_lets_packets_pass_in_clear_equals_none_of_ours() -> None:
+def test_policy_that_allows_plaintext_equals_no_desired_policy() -> None:
     for policy in (POLICY, guards(desired(), network())[1]):
         passing = xfrm.put_policy(policy).body[:168]
         assert xfrm.read_policy(memoryview(passing)) not in (None, policy)
@@ -130,31 +130,31 @@ def test_a_blocking_guard_has_no_template() -> None:
     assert out.source == out.destination == ANY
 
 
-def test_an_sa_without_a_key_cannot_be_made() -> None:
+def test_sa_without_a_key_cannot_be_encoded() -> None:
     with pytest.raises(ValueError, match="no key"):
         xfrm.new_sa(replace(SA, key=None))
 
 
-def test_no_key_shows_in_a_message() -> None:
+def test_message_repr_contains_no_key() -> None:
     assert KEY.hex() not in repr(xfrm.new_sa(SA))
     assert str(KEY)[2:-1] not in repr(Message(1, KEY))
 
 
-def test_uses_count_against_the_soft_limits() -> None:
+def test_sa_is_exhausted_at_the_soft_limits() -> None:
     assert xfrm.SaUse(1 << 32, 0, 0, 0, 0).exhausted
     assert xfrm.SaUse(0, 1 << 40, 0, 0, 0).exhausted
     assert not xfrm.SaUse((1 << 32) - 1, (1 << 40) - 1, 9, 9, 9).exhausted
 
 
-def test_attributes_survive_the_trip_and_a_lying_length_is_refused() -> None:
+def test_attributes_round_trip_and_truncation_is_rejected() -> None:
     raw = attribute(1, b"abc") + nested(2, attribute(3, b"x"))
     decoded = attributes(memoryview(raw))
     assert {kind: bytes(data) for kind, data in decoded.items()} == {1: b"abc", 2: attribute(3, b"x")}
-    with pytest.raises(ValueError, match="where 8 are left"):
+    with pytest.raises(ValueError, match="only 8 are left"):
         attributes(memoryview(struct.pack("=HHI", 40, 1, 0)))
 
 
-def test_errors_that_mean_absence() -> None:
+def test_missing_is_true_only_for_not_found_errors() -> None:
     assert NetlinkError(3).missing
     assert NetlinkError(2).missing
     assert not NetlinkError(17).missing
@@ -169,12 +169,12 @@ def test_a_remote_mac_goes_to_the_device_and_to_its_bridge() -> None:
 
 
 def expiry(body: bytes, kind: int = EXPIRE) -> bytes:
-    """As the kernel sends it: xfrm_user_expire is an xfrm_usersa_info and `hard`, padded to 8 bytes."""
+    """Return an expiry message: an xfrm_usersa_info and the flag `hard`, padded to 8 bytes."""
     whole = body[: xfrm.SA_INFO_BYTES] + bytes(8)
     return struct.pack("=IHHII", 16 + len(whole), kind, 0, 0, 0) + whole
 
 
-def test_the_kernels_word_of_an_expiry_is_read() -> None:
+def test_expired_returns_the_spis_of_own_sas() -> None:
     ours, foreign = xfrm.new_sa(SA).body, xfrm.new_sa(replace(SA, reqid=SA.reqid + 1)).body
     assert expired(memoryview(expiry(ours) + expiry(foreign) + expiry(ours))) == [SA.spi, SA.spi]
     assert expired(memoryview(expiry(ours, kind=xfrm.NEW_SA))) == []
@@ -183,8 +183,8 @@ def test_the_kernels_word_of_an_expiry_is_read() -> None:
     assert expired(memoryview(bytes(64))) == []
 
 
-def test_a_reader_finds_attributes_wherever_they_stand() -> None:
-    """Two messages of one length whose attributes stand at different places, one after the other."""
+def test_reader_finds_attributes_at_any_position() -> None:
+    """The two messages have the same length but different layouts."""
     read = Reader(struct.Struct("=I"), 1, 2)
     one = struct.pack("=I", 7) + attribute(1, b"abcd") + attribute(2, b"wxyz") + attribute(9, b"")
     two = struct.pack("=I", 8) + attribute(9, b"") + nested(2, attribute(1, b"")) + attribute(1, b"efgh")
@@ -192,5 +192,5 @@ def test_a_reader_finds_attributes_wherever_they_stand() -> None:
         assert read(memoryview(one)) == (7, b"abcd", b"wxyz")
         assert read(memoryview(two)) == (8, b"efgh", attribute(1, b""))
     assert read(memoryview(one[:12])) == (7, b"abcd", b"")
-    with pytest.raises(ValueError, match="netlink attribute of 8 bytes where 6 are left"):
+    with pytest.raises(ValueError, match="8 bytes, but only 6 are left"):
         read(memoryview(one[:10]))

@@ -1,4 +1,4 @@
-"""Messages that we pack by hand, read by pyroute2: somebody else's idea of the same kernel headers."""
+"""Hand-packed netlink messages, checked against pyroute2's independent decoder."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def read(message: Message, kind: Any) -> Any:
     return decoded
 
 
-def test_where_other_hosts_tasks_are() -> None:
+def test_forwarding_and_arp_entries_decode() -> None:
     entry = read(entries.new_remote_mac(4, MAC, "10.133.0.2"), ndmsg)
     assert (entry["ifindex"], entry.get_attr("NDA_LLADDR"), entry.get_attr("NDA_DST")) == (
         4,
@@ -33,8 +33,8 @@ def test_where_other_hosts_tasks_are() -> None:
     assert (neighbour.get_attr("NDA_DST"), neighbour.get_attr("NDA_LLADDR")) == ("10.0.1.2", MAC)
 
 
-def test_a_worker_loads_only_the_messages_of_pyroute2_that_it_sends() -> None:
-    """The whole package takes a tenth of a second and 8 MiB, and brings a database."""
+def test_worker_imports_only_the_needed_parts_of_pyroute2() -> None:
+    """The whole package takes 0.1 s and 8 MiB to import, and loads sqlite3."""
     program = "import sys, swarmnet.worker.network.netlink.rtnetlink; print('sqlite3' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert done.stdout == b"False\n"
