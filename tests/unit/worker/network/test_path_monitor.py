@@ -28,7 +28,7 @@ WIDE = 1500
         (1400, 0, ""),
         (0, 1400, "with --opt mtu=1316 or less"),
         (WIDE, 1300, "with --opt mtu=1216 or less"),
-        (1400, 1300, "the path MTU is 1300"),
+        (1400, 1300, "of 1300 they do"),
         (1400, WIDE, "packets of 1500 bytes reach 192.0.2.1 again"),
         (0, MIN_TASK_MTU, "too narrow for any network"),
     ],
